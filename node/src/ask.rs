@@ -40,7 +40,7 @@ pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl
     ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
 }
 
-/// The caller as the replica knows it. Unrestricted admins are exempt from shares.
+/// Converts the caller to the replica's `Submitter`. Unrestricted admins are exempt from quotas.
 pub(crate) fn submitter(caller: &Caller) -> Submitter {
     Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none())
 }
@@ -119,8 +119,8 @@ pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Fai
                 answer => answer?,
             };
             let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
-            // Waits until the shared `view` also shows that offset, because the protocol thread may
-            // reply before it publishes the view.
+            // Waits until the shared `view` also shows the read index's offset, because the
+            // protocol thread may reply before it publishes the view.
             let mut view = context.view.clone();
             let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
             Ok(next_offset)

@@ -1,4 +1,4 @@
-//! Limits on what a port holds for its callers, with a share for each caller.
+//! Limits on a port's resources, such as memory and connections, with a quota for each caller.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub struct Budget {
     all: Arc<Semaphore>,
     share: usize,
-    /// Unused entries are removed whenever a caller is added.
+    /// Each caller's quota. Unused entries are removed whenever a caller is added.
     callers: Mutex<HashMap<Arc<str>, Arc<Semaphore>>>,
 }
 
@@ -38,7 +38,7 @@ impl Budget {
         Arc::clone(callers.entry(Arc::clone(caller)).or_insert_with(|| Arc::new(Semaphore::new(self.share))))
     }
 
-    /// Waits until `amount` is free, or the caller's whole share if that is less.
+    /// Waits until `amount` is free, and takes it. `amount` is capped at the caller's whole quota.
     pub async fn charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
         let amount = u32::try_from(amount.min(self.share)).ok()?;
         let own = self.share_of(caller).acquire_many_owned(amount).await.ok()?;
@@ -64,7 +64,7 @@ impl Charge {
         self.0[0].num_permits()
     }
 
-    /// Adds another charge of the same caller to the same budget.
+    /// Merges another charge, of the same caller and budget, into this one.
     pub fn merge(&mut self, more: Charge) {
         for (permit, more) in self.0.iter_mut().zip(more.0) {
             permit.merge(more);

@@ -2,7 +2,7 @@
 //! certificate in use.
 //!
 //! graven's nodes and clients verify a node's name, never its address. HTTP clients verify the
-//! address, so after a move a node needs a new certificate for them only.
+//! address, so after a move a node needs a new certificate only for HTTP clients.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};

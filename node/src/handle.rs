@@ -49,7 +49,7 @@ use crate::config::NodeConfig;
 use crate::health;
 pub use crate::health::open_files;
 
-/// One port's access to a running node.
+/// The handle through which the HTTP or Kafka port accesses a running node.
 ///
 /// Methods return boxed futures, so that they are compiled once and not again in each port.
 #[derive(Debug, Clone)]
@@ -57,7 +57,8 @@ pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
     /// The port's append streams to the leader, whose tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
-    /// For staged batches, which do not pass the listener.
+    /// Checks the disk quota for staged transactional batches, which bypass the client listener's
+    /// check.
     pub(crate) disk_shares: Arc<DiskShares>,
 }
 
@@ -71,7 +72,7 @@ impl NodeHandle {
         Admitted { node: self.clone(), caller }
     }
 
-    /// Access to the records of streams, for a reader with cursors of its own.
+    /// Access to the records of streams, for a reader that keeps its own read positions.
     pub fn stream_reads(&self) -> StreamReads {
         StreamReads::new(&self.context)
     }
@@ -86,7 +87,7 @@ impl NodeHandle {
         self.context.identity
     }
 
-    /// The node's certificate, which follows renewals.
+    /// The node's TLS identity, which picks up renewed certificates.
     pub fn tls(&self) -> &TlsIdentity {
         &self.context.tls
     }
@@ -106,12 +107,13 @@ impl NodeHandle {
         &self.context.leader
     }
 
-    /// Why this node has no leader, if it knows more than that too few nodes answer.
+    /// The specific reason why this node has no leader; `None` if it only knows that too few nodes
+    /// answer.
     pub fn exclusion(&self) -> Option<String> {
         self.context.exclusion()
     }
 
-    /// The message of a node that knows no leader, with the likeliest cause.
+    /// The error message for requests while no leader is known. It names the likeliest cause.
     pub fn no_leader(&self) -> String {
         self.context.no_leader()
     }
@@ -183,7 +185,8 @@ impl NodeHandle {
         NodeFeed::new(&self.context, from, until)
     }
 
-    /// The kept bytes and the retention of the streams with these ids; `None` for one that is gone.
+    /// The retained size in bytes and the retention of each stream in `ids`; `None` for a dropped
+    /// stream.
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
         Box::pin(ask::look(&self.context, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
@@ -207,8 +210,8 @@ impl NodeHandle {
         }))
     }
 
-    /// Where a fork of the stream `id` begins: `further.0` records after `offset` if `further.1`,
-    /// otherwise that many bytes.
+    /// Resolves the position at which stream `id` is forked: `further.0` units after `offset`. The
+    /// unit is records if `further.1` is true, otherwise bytes.
     pub fn fork_point(
         &self,
         id: u64,
@@ -218,7 +221,7 @@ impl NodeHandle {
         Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
     }
 
-    /// The condition of an append that needs the lock with this fencing token.
+    /// The fence value for an append that requires the lock with this fencing token to be held.
     pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(locks::under_lock(&self.context, fence))
     }
@@ -247,7 +250,7 @@ impl NodeHandle {
     }
 }
 
-/// A stream's kept bytes, and its retention.
+/// A stream's retained size in bytes, and its retention.
 type Kept = (u64, StreamRetention);
 
 /// The result of [`NodeHandle::files`].

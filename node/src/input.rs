@@ -39,8 +39,8 @@ pub(crate) enum Input {
     Fetched(u64, Option<Box<Checkpoint>>),
     /// The checkpoint at this index was damaged and has been removed.
     CheckpointLost(u64),
-    /// This node's log differs from the leader's; these are the other members' answers on whether
-    /// their logs match this node's.
+    /// After a divergence from the leader's log: whether each other member's log matches this
+    /// node's.
     Compared(Vec<Said>),
     /// Whether the log has known damage.
     Damaged(bool),

@@ -13,7 +13,7 @@ use graven_protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Metric {
-    /// The name in `snake_case`, as Prometheus wants it. Names of durations have no unit suffix.
+    /// The name in `snake_case`, as Prometheus requires. Names of durations have no unit suffix.
     pub(crate) name: &'static str,
     /// Help text of one sentence.
     pub(crate) help: &'static str,

@@ -18,7 +18,7 @@ use super::machine_files;
 use super::transfer::divergence;
 use crate::config::{NodeConfig, SyncMode};
 
-/// Segments to preallocate: one in reserve, and enough for [`READY_BYTES`].
+/// Number of segments to preallocate: one in reserve, plus enough for [`READY_BYTES`].
 fn prepared_segments(segment_bytes: u64) -> usize {
     1 + usize::try_from(READY_BYTES.div_ceil(segment_bytes.max(1))).unwrap_or(1)
 }

@@ -12,22 +12,22 @@ use graven_replica::audit::table::Audit;
 use graven_replica::streams::table::{Streams, stream_of};
 use ring::digest::{SHA256, digest};
 
-/// A copy of the log, as far as it is committed.
+/// The committed part of a node's or a backup's log, against which a receipt is checked.
 pub struct LogCopy<'a> {
     /// Index, term and timestamp of the last entry.
     pub last: (u64, u64, u64),
     pub first_offset: u64,
-    /// The archive's front, before which the copy lacks the records that streams have trimmed or
-    /// compacted.
+    /// The offset up to which the log is archived. Before it, records that streams have trimmed or
+    /// compacted are missing.
     pub archived: u64,
     pub streams: &'a Streams,
     pub audit: &'a Audit,
 }
 
-/// What an entry says about some records of one append.
+/// The receipt data that a log entry yields for some records of one append.
 #[derive(Debug)]
 pub struct Statement {
-    /// Without the fields about cluster and nodes.
+    /// The receipt, with its cluster and node fields left empty.
     pub(crate) receipt: Receipt,
     stream_id: Option<u64>,
 }
@@ -52,8 +52,8 @@ pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option
 }
 
 impl Statement {
-    /// Describes `count` records from `log_offset` on; `None` unless one append in `frame` has
-    /// them.
+    /// Describes `count` records from `log_offset` on; `None` unless a single append in `frame`
+    /// contains them all.
     pub fn of(frame: &Frame, log_offset: u64, count: u64) -> Option<Statement> {
         let end = log_offset.checked_add(count).filter(|_| count > 0)?;
         let (first, group, stream) = appends(frame)
@@ -74,14 +74,14 @@ impl Statement {
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
     }
 
-    /// What `frame` says about the records of a receipt; see [`LogCopy::compare`]. `None` if
-    /// compaction has removed some of them.
+    /// The [`Statement`] of `frame` about the records of a receipt; see [`LogCopy::compare`].
+    /// `None` if compaction has removed some of them.
     pub fn about(frame: &Frame, log_offset: u64, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)
     }
 
-    /// How this differs from `claimed`, if it does.
+    /// Names the first difference between this statement and the receipt `claimed`, if any.
     fn difference(&self, claimed: &Receipt) -> Option<&'static str> {
         let found = &self.receipt;
         if (&found.records, &found.stream, found.offset) != (&claimed.records, &claimed.stream, claimed.offset) {
@@ -95,8 +95,8 @@ impl Statement {
 }
 
 impl LogCopy<'_> {
-    /// `entry` is what the copy's entry with the receipt's index says about its records; `None` if
-    /// the copy lacks that entry.
+    /// Checks a receipt against this log copy. `entry` is the statement of the entry at the
+    /// receipt's index; `None` if the copy lacks that entry.
     pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
         let (index, (last_index, last_term, last_ms)) = (receipt.index, self.last);
         if last_index < index {
@@ -129,7 +129,7 @@ impl LogCopy<'_> {
                 event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
             })
         };
-        // The drop of a topic names only its partition 0.
+        // The audit event of a dropped topic names only its partition 0.
         let topic = stream.map(|name| split_partition(name).0);
         let event = find(stream).or_else(|| find(topic).filter(|event| event.what == "drop"));
         Finding::Removed(event.cloned())

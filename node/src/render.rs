@@ -93,7 +93,7 @@ pub(crate) enum Form {
     Whole,
     /// Each key, name and value is shortened, and so is the list of headers.
     Cut(Preview),
-    /// Text is in base64 too, if its escapes would take more room.
+    /// Uses base64 even for text, if JSON escapes would be longer.
     Compact,
 }
 
@@ -464,7 +464,7 @@ pub fn parse_keep_bytes(text: &str) -> Result<KeepBytes, String> {
     size.map(KeepBytes).map_err(|why| format!("{why}; or all"))
 }
 
-/// A cursor in lists, which do not have its unfinished records.
+/// A cursor's JSON in a listing, which omits its unfinished records.
 pub fn json_listed_cursor(info: &CursorInfo) -> Value {
     let mut value = serde_json::json!(info);
     value.as_object_mut().map(|fields| fields.remove("unfinished"));

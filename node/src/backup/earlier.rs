@@ -1,4 +1,4 @@
-//! Preserves a backup that an update is about to begin anew, in a subdirectory.
+//! Preserves the old backup in a subdirectory, when an update has to start over with a full backup.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -12,10 +12,11 @@ pub(super) fn place(dir: &Path, manifest: &Manifest) -> PathBuf {
     dir.join(format!("earlier-{}", manifest.created_ms))
 }
 
-/// Durably links or copies the finished backup in `dir`, whose manifest this is, to its [`place`].
+/// Durably links or copies the finished backup in `dir`, which `manifest` describes, to its
+/// [`place`].
 pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     let to = place(dir, manifest);
-    // An interrupted update may have left files here. `dir` still has all of them.
+    // Remove what an interrupted update left here. That is safe, because `dir` still has all files.
     match fs::remove_dir_all(&to) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
         _ => DirBuilder::new().mode(0o700).create(&to)?,
@@ -24,7 +25,7 @@ pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     for name in manifest.files() {
         fs::hard_link(dir.join(&name), to.join(&name)).or_else(|_| copy(&name))?;
     }
-    // Not a link, because an update locks the manifest's file.
+    // Copy the manifest instead of linking it, because an update locks that file.
     copy(MANIFEST)?;
     File::open(&to)?.sync_all()
 }

@@ -58,8 +58,8 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<PlainFile>,
     pub frames: Vec<FramesFile>,
-    /// The files with the live records before the backup's entries. `None` if all those records are
-    /// trimmed, and before format version 4.
+    /// The archive files, which hold the untrimmed records before the backup's first entry. `None`
+    /// if all such records are trimmed, and before format version 4.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<FileList>,

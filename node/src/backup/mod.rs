@@ -23,15 +23,15 @@ pub use prefix::{Prefix, Until};
 pub use read::{Backup, Frames};
 pub use write::{BodyFile, Writer, lock};
 
-/// The newest backup format version. A backup is written in the oldest one from 3 on that has all
-/// that it needs.
+/// The newest backup format version. A backup is written in the oldest version that can represent
+/// it, but at least in version 3.
 pub const FORMAT_VERSION: u32 = 5;
 const CHECKPOINT: &str = "checkpoint";
 /// Size at which a backup starts a new file of log entries; the last entry may exceed it. Keeps the
 /// number of files low, and each file quick to copy again.
 pub const FILE_BYTES: u64 = 64 << 20;
 
-/// The name of the checkpoint after entry `index`, in a backup that an update has begun anew.
+/// The file name of the checkpoint at entry `index`, in a backup that an update has started over.
 fn later_checkpoint_name(index: u64) -> String {
     format!("{CHECKPOINT}-{index:016x}")
 }

@@ -29,7 +29,8 @@ pub struct Prefix {
     #[doc(hidden)]
     pub state: ReplayedState,
     pub(crate) entries: Entries,
-    /// The offset before which the backup lacks records that were not trimmed yet at that point.
+    /// If set, the backup lacks records before this offset that were still readable at the restore
+    /// point.
     #[doc(hidden)]
     pub lacks_before: Option<u64>,
 }
@@ -53,7 +54,7 @@ impl Prefix {
     /// Selects the entries before `until` for restoring. The backup must have been verified.
     ///
     /// If `until` splits the records of one append call, those before it are included. If it splits
-    /// a transaction, the prefix ends before that.
+    /// a transaction, the prefix ends before the transaction.
     ///
     /// # Errors
     /// [`BackupError::Until`]: the backup does not cover that time or offset. Also the errors of
@@ -161,8 +162,8 @@ impl Entries {
     }
 }
 
-/// Refuses a restore that ends with entry `after`, if the backup's archive has the records of a
-/// later entry, or may lack those that a later one has trimmed or dropped.
+/// Refuses a restore point at entry `after` if the backup's archive reflects a later entry: it
+/// holds that entry's records, or may lack records that the entry trimmed or dropped.
 fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
     let (as_of, front) = backup.manifest().archive.as_ref().map_or((0, 0), |list| (list.as_of, list.front));
     let is_archived = |header: &Header| header.count > 0 && header.base_offset < front;

@@ -44,11 +44,11 @@ pub struct Writer {
     frames: Vec<FramesFile>,
     snapshots: Vec<SnapshotFile>,
     state: Option<SnapshotFile>,
-    /// The archive of the finished backup that is continued; `None` if the entries begin anew.
+    /// The archive list of the backup that this update continues; `None` if the backup starts over.
     kept_archive: Option<Option<FileList>>,
-    /// The archive files in the directory, or passed on.
+    /// The archive files that were copied into the directory, or already streamed out.
     archived: BTreeSet<FileId>,
-    /// The manifest of the old backup, if the update begins anew.
+    /// The manifest of the old backup, if the update starts over.
     earlier: Option<Manifest>,
     open: Option<OpenFile>,
     /// Total size of the checkpoint and the log entries, without snapshots.
@@ -180,11 +180,11 @@ impl Writer {
         })
     }
 
-    /// Makes an update of `old` begin anew after `checkpoint`, because the log no longer has the
+    /// Makes an update of `old` start over from `checkpoint`, because the log no longer has the
     /// entries that follow the old ones. Returns the directory to which the old backup will move.
     ///
-    /// Returns `None` and changes nothing if the cluster never had streams. Only trims move its
-    /// log, so that a backup which falls behind them is a mistake.
+    /// Returns `None` and changes nothing if the cluster never had streams. The log of such a
+    /// cluster shrinks only by trims, so a gap after the backup indicates a mistake.
     #[doc(hidden)]
     pub fn begin_anew(&mut self, old: &Backup, checkpoint: &[u8]) -> Result<Option<PathBuf>, BackupError> {
         let replayed = state_in(checkpoint, self.cluster)?;
@@ -217,7 +217,7 @@ impl Writer {
         let needed: BTreeSet<FileId> = files.iter().map(|file| file.id).collect();
         for id in &self.archived - &needed {
             self.archived.remove(&id);
-            // A file that was passed on cannot be taken back, and is ignored in the backup.
+            // A file that was already streamed out cannot be removed; the backup just ignores it.
             if self.sink.is_none() {
                 self.discard(id.name())?;
             }

@@ -10,18 +10,18 @@ use tokio::sync::{Notify, watch};
 /// A backup keeps the node from deleting archived log and replaced files for this long after its
 /// last read.
 const BACKUP_HOLDS: Duration = Duration::from_secs(5);
-/// A demand lapses this long after it was last repeated.
+/// A request to archive now (a demand) expires this long after it was last repeated.
 const DEMAND_HOLDS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveState {
-    /// The state after the thread's last round.
+    /// The archive's state after the archive thread's last round.
     pub(crate) summary: watch::Sender<ArchiveSummary>,
-    /// Grows while the thread reads, writes or compacts.
+    /// A progress counter that grows while the archive thread reads, writes or compacts.
     work: AtomicU64,
     /// When a backup has last read from this node.
     backed_up: Mutex<Option<Instant>>,
-    /// The demand that covers those of all callers, and when one has last asked.
+    /// The maximum of all callers' requests to archive now, and the time of the latest request.
     demand: Mutex<Option<(Demand, Instant)>>,
     /// Wakes the thread for a new demand.
     pub(crate) demanded: Notify,
@@ -38,13 +38,13 @@ pub struct ArchiveSummary {
     pub missing_files: u64,
     /// The offset before which the records are archived.
     pub front: u64,
-    /// Number of the step that wrote the newest file that this node reads from.
+    /// Serial number of the archiving step that wrote the newest file in use on this node.
     pub step: u64,
-    /// The used share of the limit on the number of files.
+    /// The number of archive files, in percent of their limit.
     pub used_percent: u64,
-    /// Whether this node is in a pass of compaction.
+    /// Whether a compaction pass is running on this node.
     pub is_compacting: bool,
-    /// The last demand that this node has served.
+    /// The last request to archive now (`graven archive now`) that this node has completed.
     pub(crate) served: Option<Demand>,
     /// What failed in the last round.
     pub(crate) problem: Option<String>,
@@ -75,7 +75,7 @@ impl ArchiveState {
         lock(&self.backed_up).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
     }
 
-    /// Adds or repeats a caller's demand.
+    /// Registers or renews a caller's request to archive now.
     pub(crate) fn add_demand(&self, new: Demand) {
         let mut demand = lock(&self.demand);
         let old = demand.map_or(new, |(old, _)| old);
@@ -86,7 +86,7 @@ impl ArchiveState {
         self.demanded.notify_one();
     }
 
-    /// The demand that callers are waiting for.
+    /// The pending request to archive now, merged over all callers.
     pub(crate) fn demand(&self) -> Option<Demand> {
         let (demand, _) = lock(&self.demand).filter(|(_, at)| at.elapsed() < DEMAND_HOLDS)?;
         (self.summary.borrow().served != Some(demand)).then_some(demand)

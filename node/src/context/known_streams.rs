@@ -1,9 +1,10 @@
-//! A cache of the streams that transactions name. It spares each a turn of the protocol thread.
+//! A cache of the streams that transactions refer to. It saves a call to the protocol thread per
+//! transaction.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The cache is emptied when it has this many names: 2 MiB, if all have the greatest length.
+/// The cache is emptied when it has this many names: at most 2 MiB.
 const NAMES_MAX: usize = 4096;
 
 /// The properties of a stream that never change.

@@ -89,14 +89,15 @@ pub(crate) struct NodeContext {
     /// Wakes the readers that wait for a change of one particular stream.
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,
-    /// Limits the streams in which readers of topics and prefixes have unread records.
+    /// Limits the total number of streams with unread records, over all topic and prefix
+    /// subscriptions.
     pub(crate) set_streams: Budget,
     /// The most recently read page of key changes, cached by the revision that it starts after.
     /// Most watchers ask for the same page.
     pub(crate) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
-    /// The oldest record that is needed, as far as this node has searched while it led.
+    /// Progress of this node's search, as leader, for the oldest record that is still needed.
     pub(crate) log_front: std::sync::Mutex<Front>,
     pub(crate) log_health: watch::Receiver<LogHealth>,
     pub(crate) damage_reports: DamageReports,
@@ -130,7 +131,8 @@ impl NodeContext {
         self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
     }
 
-    /// Why this node has no leader, if it knows more than that too few nodes answer.
+    /// The specific reason why this node has no leader; `None` if it only knows that too few nodes
+    /// answer.
     pub(crate) fn exclusion(&self) -> Option<String> {
         let (refusals, is_recovering) = (self.peer_status.read().refusals, self.view.borrow().recovering);
         let members = self.members.borrow();
@@ -141,7 +143,7 @@ impl NodeContext {
         refusals.into_iter().find(|(node, _)| members.by_id(*node).is_some()).map(|(_, cause)| cause)
     }
 
-    /// The message of a node that knows no leader, with the likeliest cause.
+    /// The error message for requests while no leader is known. It names the likeliest cause.
     pub(crate) fn no_leader(&self) -> String {
         format!("no leader is known; {}", self.exclusion().as_deref().unwrap_or("is a majority of the nodes up?"))
     }

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_replica::shares::Capacity;
 
-/// The limit applies once to unrestricted admins, and once to all other callers.
+/// Limit on pending audit events. Unrestricted admins and all other callers each have one such
+/// limit.
 const PENDING: Capacity = Capacity { limit: 1024, of: "pending events" };
 
-/// Number of pending events by each caller of one kind.
+/// Number of pending audit events per caller, for either the admins or the other callers.
 #[derive(Debug, Default)]
 struct Counts(Mutex<HashMap<Arc<str>, usize>>);
 
@@ -50,7 +51,7 @@ impl PendingEvents {
     }
 }
 
-/// An event that is counted until this is dropped.
+/// A guard that counts one audit event as pending until it is dropped.
 #[derive(Debug)]
 pub(crate) struct PendingEvent {
     counts: Arc<Counts>,

@@ -13,7 +13,7 @@ pub(crate) struct SnapshotReaders(Arc<Mutex<BTreeMap<String, Readers>>>);
 #[derive(Debug)]
 struct Readers {
     count: usize,
-    /// When the last reader began or ended.
+    /// When a download of this file last began or ended.
     last: Instant,
 }
 

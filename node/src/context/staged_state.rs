@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     open: Mutex<OpenTransactions>,
-    /// Wakes the task when a commit has more parts to copy.
+    /// Wakes the copy task when a committed transaction has more parts to copy.
     pub(crate) decided: Notify,
 }
 
 impl StagedState {
-    /// The unfinished transactions, as of the task's last round.
+    /// The unfinished transactions, as of the copy task's last round.
     pub(crate) fn open(&self) -> OpenTransactions {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

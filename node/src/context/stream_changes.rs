@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_replica::streams::table::Streams;
 
-/// Maximum number of listed changes. A reader that misses some lists its streams again.
+/// Maximum number of buffered stream changes. A reader that misses changes must list its streams
+/// again.
 const CHANGES_MAX: usize = 16_384;
 
 /// The changes that some reader may not have seen. Empty while there is no reader.
@@ -20,7 +21,7 @@ struct Listed {
     changes: VecDeque<Change>,
     /// The serial number of the next change.
     next: u64,
-    /// The log offset before which every append is listed, or was before any reader began.
+    /// The log offset before which every append is either listed here or predates all readers.
     horizon: u64,
     readers: usize,
 }
@@ -54,8 +55,8 @@ impl StreamChanges {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lists the `changed` streams, or forgets all changes if they are unknown. `streams` has every
-    /// append before the log offset `horizon`.
+    /// Publishes the `changed` streams. If that is `None` (unknown), discards all listed changes
+    /// instead. `streams` reflects every append before the log offset `horizon`.
     pub(crate) fn publish(&self, changed: Option<&HashSet<u64>>, streams: &Streams, horizon: u64) {
         let mut listed = self.lock();
         listed.horizon = horizon;
@@ -85,8 +86,9 @@ impl StreamChanges {
 }
 
 impl ChangeReader {
-    /// The log offset up to which changes are known, and the drops and changes of wanted names
-    /// since the last call. `None` in place of those at the first call, and if some were missed.
+    /// Returns the log offset up to which changes are known, and the changes since the last call:
+    /// all drops, and the changes of wanted streams. The changes are `None` at the first call, or
+    /// if some were missed.
     pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (u64, Option<Vec<Change>>) {
         let listed = self.all.lock();
         let unread = self.next.replace(listed.next).and_then(|next| usize::try_from(listed.next - next).ok());

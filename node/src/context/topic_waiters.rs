@@ -1,7 +1,8 @@
 //! The workers that wait for records of a topic.
 //!
-//! A search for records visits every partition. So the workers of one queue stand in line, and only
-//! the first one follows the partitions and searches. It lets as many go as there are records.
+//! A search for records visits every partition. So the workers of one queue wait in line, and only
+//! the first watches the partitions and searches. It then releases as many workers as there are
+//! records.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -20,7 +21,7 @@ pub(crate) struct TopicWaiters(Mutex<HashMap<CursorKey, Arc<tokio::sync::Mutex<L
 pub(crate) struct Line {
     /// The partitions, in order.
     pub(crate) followed: Vec<Following>,
-    /// How many more workers may go without a new search.
+    /// How many more workers may be released without a new search.
     pub(crate) passes: usize,
 }
 

@@ -13,7 +13,7 @@ use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use graven_replica::work::table::CursorKey;
 
-/// Maximum number of queues whose position is kept. Others search for their records each time.
+/// Maximum number of queues whose position is kept. Further queues search the log on every request.
 const POSITIONS_MAX: usize = 64;
 const FRAMES_MAX: usize = 2;
 
@@ -52,7 +52,7 @@ impl WorkPositions {
 }
 
 impl Position {
-    /// A position with the same frames, if they have all of these records.
+    /// A copy of this position's cached frames, if they contain all `wanted` records.
     pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(u64, u32)]) -> Option<Position> {
         let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
         has_all.then(|| Position { cursor: None, frames: self.frames.clone() })

@@ -145,7 +145,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
 
     fn on_command(&mut self, command: Command<M>) {
         match command {
-            // The machine has restored a snapshot that includes this record.
+            // The state machine has restored a snapshot that includes this record, so there is no
+            // response.
             Command::Expect(offset, response) if offset < self.next => drop(response.send(Err(NodeError::Skipped))),
             Command::Expect(offset, response) => {
                 self.expected.insert(offset, response);

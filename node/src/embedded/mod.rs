@@ -173,8 +173,9 @@ impl<M: StateMachine> std::fmt::Debug for Proposed<M> {
 }
 
 impl<M: StateMachine> LocalReply for Proposed<M> {
-    /// Runs on the protocol thread, before the state machine's thread can see the committed entry.
-    /// The proposer is therefore always registered before its record is applied.
+    /// Registers the proposer. Runs on the protocol thread, before the state machine's thread can
+    /// see the committed entry. The proposer is therefore always registered before its record is
+    /// applied.
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>) {
         match answer {
             Ok(placed) => {
@@ -244,7 +245,7 @@ impl LocalStream {
                 FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
                 FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
                 FeedItem::Done => None,
-                // This node is catching up.
+                // This node lacks the record only because it is still catching up.
                 FeedItem::End(failure) if failure.number(MISSING_OFFSET).is_some() => continue,
                 FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => None,
                 FeedItem::End(failure) => Some(Err(failure.into())),

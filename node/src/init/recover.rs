@@ -185,8 +185,7 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     recover_with(config, Tokens::Keep).map(|(recovered, _)| recovered)
 }
 
-/// [`recover`] with a choice about access tokens. Also returns the names of those that it made
-/// void.
+/// [`recover`] with a choice about access tokens. Also returns the names of the revoked tokens.
 ///
 /// # Errors
 /// As [`recover`].

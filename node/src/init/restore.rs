@@ -5,7 +5,7 @@
 //! on all nodes:
 //!
 //! - a membership with the new nodes, which also voids the sessions;
-//! - the list of the backup's archive files, in place of the one that the entries leave;
+//! - the list of the backup's archive files, which replaces the list in the restored entries;
 //! - the removal of snapshot names for which the backup has no file;
 //! - the prohibitions from the rest of the backup, such as revoked access tokens.
 //!

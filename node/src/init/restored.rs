@@ -32,7 +32,7 @@ impl End {
     /// `replayed` is the state after the backup's entries.
     ///
     /// The entries set the new members, delete the snapshots whose ids are not in `held`, and
-    /// repeat later token revocations and fencing. Two also keep the downtime from counting
+    /// repeat later token revocations and fencing. Two more entries keep the downtime from counting
     /// towards idle timeouts. `now_ms` is the time in milliseconds since 1970.
     ///
     /// # Errors
@@ -128,7 +128,7 @@ impl<D: Disk> RestoredLog<D> {
                 unsynced = 0;
                 self.log(|wal| wal.sync())?;
             }
-            // A node deletes segments only up to a checkpoint, so a restored log needs them too.
+            // Write checkpoints along the way: a node can delete segments only up to a checkpoint.
             if until_checkpoint == 0
                 && let Some(checkpoint) = state.checkpoint(end.checkpoint.cluster)
             {

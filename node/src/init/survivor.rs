@@ -49,8 +49,8 @@ impl<D: Disk> SurvivorLog<D> {
         SurvivorLog::adopt_with(disk, options, (wanted, Tokens::Keep), me, now_ms).map(|(log, _)| log)
     }
 
-    /// [`SurvivorLog::adopt`] with a choice about access tokens. Also returns the names of those
-    /// that this call made void.
+    /// [`SurvivorLog::adopt`] with a choice about access tokens. Also returns the names of the
+    /// tokens that this call revoked.
     ///
     /// # Errors
     /// [`RecoverError`].
@@ -99,9 +99,9 @@ impl<D: Disk> SurvivorLog<D> {
 /// What a recovery does with the access tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tokens {
-    /// They stay valid, also those whose revocation the survivor has missed.
+    /// All tokens stay valid, even those whose revocation the surviving node has missed.
     Keep,
-    /// All are revoked.
+    /// All tokens are revoked.
     Void,
 }
 
@@ -232,7 +232,7 @@ fn found_cluster<D: Disk>(
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
     let tail = wal.tail();
-    // The membership comes after the other entries, because a rerun takes it as proof that they are
+    // The membership entry comes last, because a rerun takes it as proof that the other entries are
     // written.
     let (mut frames, mut founded) = (Vec::new(), tail);
     for (kind, body) in first.into_iter().chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
@@ -245,7 +245,8 @@ fn found_cluster<D: Disk>(
         // outage from idle time, so that streams with a time to live do not expire because of it.
         let ms = founded.timestamp_ms - tail.timestamp_ms;
         let excluded = next_entry(&founded, term, Kind::Cursor, encode_excluded(ms), now_ms);
-        // The same for consumer groups, replays and the leases of workers.
+        // Likewise exclude the outage from the timeouts of consumer groups, replays and workers'
+        // leases.
         let (end, outage) = (LogBase::after(excluded.header()), encode_outage(ms, founded.timestamp_ms));
         frames.push(excluded);
         if members.feature_level >= OUTAGE_LEVEL {

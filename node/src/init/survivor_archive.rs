@@ -14,8 +14,8 @@ use super::survivor::state_of;
 /// The state of a survivor's archive.
 pub(super) enum SurvivorArchive {
     Complete,
-    /// The node had not fetched the newest files, but still has those that they replace. This is
-    /// the body of the entry that returns to them.
+    /// The node lacks the newest archive files, but still has the files that they replace. Holds
+    /// the body of the log entry that reverts to the older files.
     Earlier(Vec<u8>),
     /// Records before this offset are missing.
     LacksBefore(u64),
@@ -54,7 +54,7 @@ pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Su
     Ok(state.archive_entry().map_or(SurvivorArchive::Complete, |entry| SurvivorArchive::Earlier(entry.to_vec())))
 }
 
-/// The last list of files since the start of the log that `is_complete`.
+/// The newest list of archive files in the log for which `is_complete` holds.
 fn last_list<D: Disk>(
     wal: &Wal<D>,
     recovered: &Recovered,

@@ -17,11 +17,12 @@ use crate::range::now_ms;
 /// How a piece of input, usually a line, becomes a record.
 #[derive(Debug, Clone)]
 pub enum InputFormat {
-    /// It is the payload, and every record gets these fields.
+    /// The input is the payload. Every record gets the given key and headers.
     Raw(RecordFields<'static>),
-    /// It is a payload of JSON, with the key at this pointer. Every record gets these headers.
+    /// The input is a JSON payload, with the record's key at the given pointer. Every record gets
+    /// the given headers.
     KeyFrom(JsonPointer, Headers<'static>),
-    /// It is a line of `read --format json`.
+    /// The input is a line in the format of `read --format json`.
     Json,
 }
 
@@ -46,7 +47,7 @@ impl InputFormat {
     }
 }
 
-/// The metadata of a record. Without a producer's timestamp, the current time stands in for it.
+/// Encodes a record's metadata. Uses the current time if there is no producer timestamp.
 pub(super) fn encode(fields: &RecordFields<'_>, timestamp_ms: Option<i64>) -> Vec<u8> {
     match timestamp_ms {
         None if fields.is_empty() => Vec::new(),
@@ -70,7 +71,7 @@ struct Line {
     kafka: Option<Kafka>,
     trimmed: Option<IgnoredAny>,
     cut: bool,
-    // Where and how the record was read.
+    // Fields of `read` output that describe a record's position; ignored on input.
     offset: IgnoredAny,
     id: IgnoredAny,
     timestamp: IgnoredAny,
@@ -103,7 +104,7 @@ fn parse_line(input: &[u8]) -> Result<Option<InputRecord<'static>>, String> {
         let cause = text_file::encoding_problem(input).unwrap_or(cause);
         format!("is not a record as `graven read --format json` prints it ({cause})")
     };
-    // A struct would also be read from an array.
+    // Require an object, because serde would also deserialize a struct from an array.
     if !input.trim_ascii_start().starts_with(b"{") {
         return Err(invalid("expected an object".to_owned()));
     }

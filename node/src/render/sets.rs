@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::render::{Preview, json_preview};
 
-/// What a read returns, which decides how a record names its place.
+/// The scope of a read, which decides the position fields in each record's JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Selection {
     /// The whole log, or one stream.
@@ -21,7 +21,7 @@ pub enum Selection {
     Prefix,
 }
 
-/// Where a record is, as its reader has found it.
+/// The position and time of a record, as its reader reports them.
 #[derive(Debug, Clone, Copy)]
 pub struct Place<'a> {
     /// The offset in the log, or in the only stream that is read.
@@ -61,8 +61,8 @@ impl Selection {
         out.extend_from_slice(b"}\n");
     }
 
-    /// The JSON for unread records of one stream in a set, which were trimmed before its offset
-    /// `to`.
+    /// The JSON line that reports lost records: one stream of a set was trimmed up to its offset
+    /// `to` before they were read.
     pub fn json_trimmed(&self, stream: &str, to: u64) -> String {
         match self {
             Selection::Topic(topic) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),

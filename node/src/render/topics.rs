@@ -26,7 +26,7 @@ impl<'a> JsonWhole<'a> {
     }
 }
 
-/// A group. Its details, if it has any, are among its other fields.
+/// A group as JSON. Its details, if any, are flattened into the same object.
 pub fn json_group(group: &GroupInfo) -> Value {
     let mut value = json!(group);
     if let Some(fields) = value.as_object_mut()

@@ -60,7 +60,7 @@ fn parse_line(json: &[u8]) -> Result<Line, String> {
     fields.0.first().map_or(Ok(line), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
 }
 
-/// The fields of a line that are not used yet. Unlike a map, it keeps a repeated name.
+/// The fields of a JSON line that are not consumed yet. A list, so that duplicate names are kept.
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
 impl Fields<'_> {

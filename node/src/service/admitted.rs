@@ -1,8 +1,8 @@
 //! The node's service, for the protocols other than graven's native one, such as HTTP.
 //!
 //! Native clients are redirected to the leader. Other clients cannot be, so the methods here
-//! forward to the leader themselves, and wait while there is none. Those that no append passes
-//! return boxed futures, which are compiled here and not again in each port.
+//! forward to the leader themselves, and wait while there is none. Methods off the append path
+//! return boxed futures, so that they are compiled once and not in each port.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -95,7 +95,7 @@ impl Admitted {
     }
 
     /// Commits a transaction through the leader. After a lost answer it is retried only if the
-    /// leader would recognise that.
+    /// leader can detect the duplicate.
     pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             let semantics = if request.retry == Retry::Never { Semantics::AtMostOnce } else { Semantics::Idempotent };

@@ -1,4 +1,4 @@
-//! Several appends of a port's caller, handed to the leader as one unit.
+//! Units: several appends of one caller that a port hands to the leader together.
 //!
 //! A unit costs one message to the protocol thread, or to the stream that forwards it, and one
 //! reply. Each of its appends is validated and answered by itself.
@@ -22,8 +22,9 @@ use crate::budget::Charge;
 pub type AppendResults = Vec<Result<Ack, Failure>>;
 
 impl Admitted {
-    /// Starts appends through the leader, without a client session and without retries. They keep
-    /// their order, also with those of later calls. `charge` is released when all are answered.
+    /// Starts appends through the leader, without a client session and without retries. They stay
+    /// in order, also relative to the appends of later calls. `charge` is released when all are
+    /// answered.
     ///
     /// The unit is admitted to the caller's limits as a whole, so it should not be much larger than
     /// a megabyte.
@@ -43,8 +44,9 @@ impl Admitted {
     }
 }
 
-/// Runs a future that queues a unit. Its first poll takes the unit's place in the order, so it must
-/// not yield before. If it has to wait, a task continues, because later units wait behind it.
+/// Polls the future `queueing` once, which fixes the unit's position in the append order; it must
+/// not yield before that. If it is still pending, a spawned task finishes it, because later units
+/// wait for it.
 fn start(mut queueing: BoxFuture<'static, ()>) {
     if unconstrained(&mut queueing).now_or_never().is_none() {
         task::spawn(queueing);

@@ -39,7 +39,8 @@ impl Execute for ArchiveNow {
         };
         let waits_for = look(context, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
-        // A goal beyond the log would keep the demands of other callers from being served.
+        // Cap the goal at the log's end. Goals are merged, so an unreachable one would block other
+        // callers.
         let until = goal.until.min(read_index(context).await?);
         context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
         let is_done =

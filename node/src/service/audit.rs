@@ -38,13 +38,13 @@ const NODE: &str = "(node)";
 const AUTOMATIC: &str = "automatic";
 const TARGET_BYTES_MAX: usize = 600;
 const PAGE_EVENTS: usize = 1000;
-/// How long the answer to a change waits for its event.
+/// How long the response to a change waits for the change's audit event to commit.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRIES: u32 = 3600;
 const HOUR_MS: u64 = 3_600_000;
 
-/// What a request changes; `None` for requests that are reversible or routine.
+/// The audit log's description of a request; `None` for requests that are reversible or routine.
 pub(super) fn change_of(request: &Request) -> Option<Change> {
     let other = |text: String| Target::Other(text);
     Some(match request {
@@ -79,7 +79,7 @@ fn describe_members(change: &MemberChange) -> String {
     }
 }
 
-/// New limits of a stream, in the words of `graven stream set`.
+/// Describes a stream's new retention in the syntax of `graven stream set`.
 pub(super) fn describe_retention(&StreamChanges { keep, keep_bytes, ttl_seconds }: &StreamChanges) -> String {
     let keep = keep.map(|keep| match keep {
         Keep::For(age) => format!(" --keep {age:?}"),
@@ -94,7 +94,7 @@ pub(super) fn describe_retention(&StreamChanges { keep, keep_bytes, ttl_seconds 
     [keep, bytes, ttl].into_iter().flatten().collect()
 }
 
-/// Runs `work`, and records `change` if it succeeds or may have.
+/// Runs `work`, and adds `change` to the audit log unless `work` certainly had no effect.
 pub(super) async fn audited<T: Send + 'static>(
     context: &Arc<NodeContext>,
     caller: &Caller,
@@ -106,9 +106,10 @@ pub(super) async fn audited<T: Send + 'static>(
     }
     let pending = admit(context, caller, &change)?;
     let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
-    // In a task of its own, so that a caller cannot avoid its event by disconnecting.
+    // Run in a separate task, so that a caller cannot avoid the audit event by disconnecting.
     let task = task::spawn(async move {
-        // A leader that has removed itself cannot reach its successor, so it records that first.
+        // A leader that has removed itself cannot reach its successor, so it records the event
+        // before the removal.
         let is_own_removal = event.what == "members" && removes(&event.target, &context.config.name);
         if is_own_removal && context.view.borrow().role == graven_raft::Role::Leader {
             let asked = AuditEvent { target: format!("{} (requested)", event.target), ..event.clone() };
@@ -135,8 +136,8 @@ pub(super) async fn audited<T: Send + 'static>(
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
 }
 
-/// Whether `target` is a trim of a stream that cannot change anything, and whose event is recorded
-/// or may be pending. Applications repeat such trims after each batch that they have handled.
+/// Whether `target` is a stream trim without effect, whose audit event is already recorded or may
+/// be pending. Applications often repeat such a trim after each batch.
 async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
     let Target::Stream(id, Some(before), _) = *target else { return Ok(false) };
     let may_be_pending = !context.pending_events.is_empty();
@@ -149,8 +150,9 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
     look(context, is_repeated).await
 }
 
-/// Counts the event of `change` as pending. An admin's change that frees space is never refused,
-/// because on a full disk the pending events wait for it; `None` means that it gets no event.
+/// Reserves a slot for the audit event of `change`. If none is free, the change is refused, unless
+/// an admin makes it to free disk space, which the pending events may need. That change proceeds
+/// without an event, and the result is `None`.
 fn admit(context: &NodeContext, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
     let (events, is_admin) = (&context.pending_events, caller.role == Role::Admin && caller.scope.is_none());
     let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };
@@ -215,14 +217,14 @@ async fn record(context: &NodeContext, event: &AuditEvent) -> Result<(), Failure
     at_leader(context, Again::Never, attempt).await
 }
 
-/// Records what retention has trimmed, at most once an hour. `seen` is the log's first offset at
-/// the last event. Returns `false` if there is something to record, and it must wait.
+/// Adds an audit event for the trims made by retention, at most once an hour. `seen` is the log's
+/// first offset at the last event. Returns `false` if an event is needed but had to be postponed.
 pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimmed_streams: bool) -> bool {
     let (first, hour_ago) = (context.view.borrow().first_offset, now_ms().saturating_sub(HOUR_MS));
     if first <= seen && !has_trimmed_streams {
         return true;
     }
-    // A pending event may explain the trim.
+    // Wait for pending events: one of them may show that a caller made the trim, not retention.
     if !context.pending_events.is_empty() {
         return false;
     }
@@ -244,8 +246,8 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
     record(context, &event).await.is_ok()
 }
 
-/// Records each change of the authorities that this node trusts, until the node stops. The change
-/// comes from a file, so it has no caller.
+/// Adds an audit event for each change of the certificate authorities that this node trusts, until
+/// the node stops. The change comes from a file, so it has no caller.
 pub(crate) async fn record_authorities(context: Weak<NodeContext>, mut credentials: watch::Receiver<Arc<Credentials>>) {
     let fingerprints = |credentials: &Credentials| {
         credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")

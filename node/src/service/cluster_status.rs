@@ -23,7 +23,7 @@ pub(crate) async fn collect(context: &Arc<NodeContext>) -> ClusterStatus {
         peers.members.present().map(|member| async { (member.name.clone(), report_of(peers, &member.name).await) });
     let reports = join_all(asked.collect::<Vec<_>>()).await;
     let mut status = assemble(peers, reports.into_iter().collect()).await;
-    // Other nodes may know members that this one does not, and has therefore not asked.
+    // Omit members that only other nodes know: this node has not asked them for their status.
     status.nodes.retain(|node| peers.named(&node.name).is_some());
     for node in &mut status.nodes {
         // Missing fields become `null`, so that the JSON has the same keys for every node.
@@ -63,7 +63,7 @@ impl Nodes for Peers<'_> {
             let id = self.named(name).ok_or_else(|| format!("{name} is not a member"))?.id;
             ask_member(self.context, id, request).await.map_err(|reason| {
                 tracing::debug!(node = id, "no status: {reason}");
-                // The transport knows better why a peer is unreachable.
+                // Prefer the peer transport's error, which says why the peer is unreachable.
                 let known = self.context.peer_status.read().unreachable.remove(&id);
                 known.unwrap_or_else(|| format!("{} received no answer", self.context.config.name))
             })

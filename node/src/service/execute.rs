@@ -14,7 +14,7 @@ pub(crate) trait Execute: Operation {
     /// to all callers that are restricted to some names.
     const CHECKS_SCOPE: bool = false;
 
-    /// What the audit log says about the operation; `None` if it is reversible or routine.
+    /// The audit log's description of the operation; `None` if it is reversible or routine.
     fn change(&self) -> Option<Change> {
         None
     }
@@ -32,9 +32,9 @@ pub(crate) type Change = (&'static str, Target);
 
 #[derive(Debug)]
 pub(crate) enum Target {
-    /// The records of the log before this offset.
+    /// The log's records before this offset.
     Log(u64),
-    /// A stream's id, the offset before which its records go, and words to follow its name.
+    /// A stream: its id, the offset before which it is trimmed, and text to append to its name.
     Stream(u64, Option<u64>, String),
     Other(String),
 }

@@ -42,7 +42,7 @@ struct Stream {
 #[derive(Debug)]
 struct Queue {
     units: mpsc::Sender<Forwarded>,
-    /// Held while a unit waits for room. The channel alone could let a later unit pass it.
+    /// Held while a unit waits for room in the channel, so that a later unit cannot overtake it.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -201,7 +201,8 @@ impl InFlight {
         }
     }
 
-    /// The unit of the unanswered append `number`: the number of its first append, and its waiter.
+    /// Finds the unit that contains the unanswered append `number`. Returns the number of the
+    /// unit's first append, and its waiter.
     fn unit_of(&mut self, number: u64) -> Option<(u64, &mut Waiter)> {
         let (first, waiter) = self.waiters.range_mut(..=number).next_back()?;
         waiter.results.get(usize::try_from(number - first).ok()?)?.is_none().then_some((*first, waiter))

@@ -18,7 +18,7 @@ use crate::ask::{look, look_linearizable, submit};
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
-    /// The names and protocol types of all stored groups, as this node has them.
+    /// The names and protocol types of all stored groups, from this node's local state.
     pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
         Box::pin(look(&self.context, |replica| {
             let groups = replica.stream_cursors().groups().iter();
@@ -41,7 +41,8 @@ impl NodeHandle {
         }))
     }
 
-    /// The names of the streams in which a group has committed, as this node has them.
+    /// The names of the streams in which a group has committed offsets, from this node's local
+    /// state.
     pub fn group_streams(&self, name: String) -> BoxFuture<'_, Result<Vec<String>, Failure>> {
         Box::pin(look(&self.context, move |replica| {
             let ids = replica.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
@@ -50,7 +51,7 @@ impl NodeHandle {
     }
 
     /// A group's offsets in the streams with these ids, and the ids of the streams in which open
-    /// transactions have staged others. Linearizable.
+    /// transactions have staged new offsets. Linearizable.
     pub fn group_offsets(
         &self,
         name: String,
@@ -65,11 +66,11 @@ impl NodeHandle {
 
 /// The name and the encoded members of each group.
 type GroupMembers = Vec<(String, Vec<u8>)>;
-/// Committed offsets and their texts, by stream id.
+/// Committed offsets with their metadata strings, by stream id.
 type GroupOffsets = BTreeMap<u64, (i64, String)>;
 
-/// A group's offset in a stream, and the text committed with it. Other protocols may have created
-/// or moved the cursor.
+/// A group's offset in a stream, and the metadata string committed with it. Other protocols may
+/// have created or moved the cursor.
 fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String)> {
     let cursors = replica.stream_cursors();
     let cursor = cursors.get(&(stream, group.to_owned()))?.offset();

@@ -69,7 +69,8 @@ pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange
     let scope = caller.scope.clone();
     match range {
         KeyRange::Key(key) => {
-            // No key is empty: clients ask for this one to learn the revision.
+            // Clients request the empty key, which cannot exist, just to learn the current
+            // revision.
             if !key.is_empty() {
                 caller.check_name("key", &key, Access::Read)?;
             }

@@ -70,10 +70,12 @@ struct Entry {
 }
 
 type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
-/// A decoded operation: its text for the audit log, and the work that yields its encoded reply.
+/// A decoded operation: its description for the audit log, and a future that yields its encoded
+/// reply.
 type Prepared = (Option<Change>, BoxFuture<'static, Result<Bytes, Refused>>);
 
-/// Only this function is compiled for each operation, so it holds nothing that they share.
+/// Builds the registry entry for `O`. It is instantiated for each operation, so shared code stays
+/// out of it.
 const fn entry<O: Execute>() -> Entry {
     Entry {
         name: O::NAME,

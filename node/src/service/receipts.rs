@@ -31,8 +31,8 @@ fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
         .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
 }
 
-/// The verified entry with this index, or what the archive has at `log_offset`; `None` if neither
-/// is stored any more.
+/// Reads and verifies the log entry `index`, or else the archived frame at `log_offset`; `None` if
+/// both are gone.
 fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
     match reader.log().frame(index) {
         Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
@@ -41,7 +41,8 @@ fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Fr
     }
 }
 
-/// Describes `count` records from `offset` on, which counts within `stream` if there is one.
+/// Describes `count` records from `offset` on. The offset is one of `stream` if that is set,
+/// otherwise of the log.
 fn describe(
     reader: &RecordReader,
     stream: Option<&Stream>,
@@ -105,7 +106,7 @@ fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
 }
 
-/// Adds this node's authorities to the replicated state, unless they are there.
+/// Adds this node's certificate authorities to the replicated state, unless it has them already.
 async fn store_authorities(context: &NodeContext, caller: &Caller) -> Result<(), Refused> {
     let mut missing: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
     let missing = look(context, move |replica| {
@@ -130,7 +131,7 @@ impl Execute for FindEvidence {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Evidence, Refused> {
         let FindEvidence(receipt) = self;
         check_rights(caller, receipt.stream.as_deref())?;
-        // A node that cannot catch up answers with what it has.
+        // Best effort: a node that cannot catch up answers from its local state.
         let _ = look_linearizable(context, |_| ()).await;
         let name = receipt.stream.clone().unwrap_or_default();
         let state =
@@ -142,7 +143,8 @@ impl Execute for FindEvidence {
             let frame = if !(1..=last.index).contains(&index) {
                 None
             } else if may_have_gaps && log_offset < reader.front() {
-                // A segment that is not deleted yet would confirm records that no reader gets.
+                // Read only the archive: a segment that awaits deletion would confirm records that
+                // are no longer readable.
                 reader.archived_frame_at(log_offset)?
             } else {
                 entry(&reader, index, log_offset)?
@@ -151,7 +153,7 @@ impl Execute for FindEvidence {
         };
         let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
         if let Some(statement) = &mut entry {
-            // The answer must not tell anything about the records of another stream.
+            // Do not reveal anything about the records of another stream.
             statement.take_if(|statement| statement.receipt.stream != receipt.stream);
         }
         let own: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();

@@ -37,7 +37,7 @@ pub(super) async fn check_request(context: &NodeContext, caller: &Caller, reques
         Request::ClaimLock(claim) => check_lock(caller, &claim.lock, Access::Write),
         Request::LockHolder { lock, .. } => check_lock(caller, lock, Access::Read),
         Request::StreamInfo { name } => caller.check_stream(name, Access::Read),
-        // The operation that it is translated to checks the rights.
+        // The `CreateStream` operation, to which this request is translated, checks the rights.
         Request::CreateStream { .. } => Ok(()),
         Request::CloseStream { id, .. } | Request::DropStream { id } => {
             check_stream_id(context, caller, *id, Access::Write).await
@@ -104,7 +104,7 @@ pub(super) fn streams_of<'a>(
 }
 
 /// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
-/// charged for the records that the streams which it may write keep on disk.
+/// charged for the disk space of all streams that it may write.
 #[derive(Debug, Default)]
 pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
@@ -133,7 +133,7 @@ fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// This node's disk and the bytes in use, if so much is in use that shares apply.
+/// This node's disk and its used bytes; `None` unless the disk is so full that quotas apply.
 fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     let used = size(context.reader.stats().bytes + context.archive.summary().bytes);
     let free = size(free_bytes(&context.config.data_dir)?);
@@ -141,8 +141,8 @@ fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     disk.is_scarce(used).then_some((disk, used))
 }
 
-/// Fails if the dead letters of the caller that created `source` have used up a share of the disk.
-/// They have a share of their own, because the leader appends them.
+/// Fails if the dead letters of the caller that created `source` exceed their disk quota. Dead
+/// letters have a separate quota, because the leader appends them.
 pub(super) async fn check_dead_letters(context: &NodeContext, source: &Arc<Stream>) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
     let (name, source) = (format!("the creator of stream {}", source.info.name), Arc::clone(source));
@@ -155,7 +155,7 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |replica: &Replica| {
         let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
-        // Staged batches need their space again at the commit.
+        // Staged batches count twice, because the commit copies them.
         kept_by(replica.streams(), streams, record_bytes_max) + 2 * replica.transactional_ids().staged_by(&by)
     };
     // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.

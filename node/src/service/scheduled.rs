@@ -1,5 +1,6 @@
-//! Scheduled records: the task that moves them. Their rules are in [`graven_replica::scheduled`],
-//! and their requests are [transactions](super::transactions).
+//! Scheduled records: the task that appends them to their streams when they are due. Their rules
+//! are in [`graven_replica::scheduled`], and their requests are
+//! [transactions](super::transactions).
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::ask::ask;
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 
-/// Pause between two rounds while records wait. They are late by about this much.
+/// Pause between two rounds while scheduled records exist. Records are delivered late by up to
+/// about this much.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Pause between two rounds while no record is scheduled. A new record is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
@@ -42,7 +44,7 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
 #[derive(Default)]
 struct Rounds {
     mover: Mover,
-    /// The last failure to read that was logged.
+    /// The last read error that was logged.
     warning: Option<String>,
 }
 
@@ -55,7 +57,8 @@ impl Rounds {
             *self = Rounds::default();
             return Ok(IDLE_PAUSE);
         }
-        // The entries are committed, so this ends when they are durable here, or the node stops.
+        // Wait until the surveyed entries are readable. They are committed, so only the local sync
+        // is missing.
         if context.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
             return Ok(PAUSE);
         }

@@ -33,11 +33,12 @@ impl StatusField {
 /// The field with the `HOST:PORT` of a node's Kafka port.
 pub const KAFKA_ADDRESS: &str = "kafka_address";
 
-/// The field that names who still uses the first authority, while a node trusts two.
+/// The status field that lists the clients still using the old certificate authority, while a node
+/// trusts two.
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
 
-/// The fields with the numbers of a node's archive.
+/// The status fields with statistics of a node's archive.
 pub const ARCHIVE_FIELDS: [&str; 5] =
     ["archive_bytes", "archive_raw_bytes", "archive_front", "archive_step", "archive_list_percent"];
 /// The field with the number of archive files that a node lacks, or that are damaged there.

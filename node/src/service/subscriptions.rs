@@ -137,7 +137,8 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
     Ok(from)
 }
 
-/// The detail of a failure that names a record which this node lacks, and others may have.
+/// The key of the failure detail that gives the offset of a record which this node lacks, but
+/// others may have.
 pub(crate) const MISSING_OFFSET: &str = "missing_offset";
 
 /// The client's error for a failed read. Reports damage of the log to the scrubber.
@@ -262,7 +263,7 @@ impl NodeFeed {
     /// in older segments, and only if a recent read missed the page cache.
     fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
         let next = self.feed.next_offset();
-        // The cursor has no entry while it is in the archive, where it reads ahead by itself.
+        // In the archive the cursor has no log entry, and does its own read-ahead.
         if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.feed.entry().is_some() {
             let (age, reader) = (self.age(), self.log.reader.log());
             let is_there = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();

@@ -24,7 +24,7 @@ use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
 use crate::refused::Refused;
 
-/// Number of streams that a listing reads in one turn of the protocol thread.
+/// Number of streams that a listing reads per call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
 
 impl Execute for CreateTopic {
@@ -79,7 +79,8 @@ impl Execute for FindPartitions {
     }
 }
 
-/// The right to `T` includes `T/1` and `T/failed`, but not their partitions.
+/// Checks the caller's right to a topic's partitions. The right to `T` includes the streams `T/1`
+/// and `T/failed`, but not partitions of those streams.
 fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
     if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
 }
@@ -155,7 +156,8 @@ impl Admitted {
         })
     }
 
-    /// Follows the rows of partitions that the caller has looked up, for reading their records.
+    /// Subscribes to the state of partitions that the caller has looked up, for reading their
+    /// records.
     pub fn follow_partitions(&self, streams: Vec<Arc<Stream>>) -> BoxFuture<'_, Result<Vec<Following>, Failure>> {
         Box::pin(async move {
             let mut all = Vec::new();
@@ -181,8 +183,8 @@ impl Admitted {
         Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
     }
 
-    /// The stream of each id, as this node has it; `None` if it is dropped, or the caller may not
-    /// read it.
+    /// The stream for each id, from this node's local state; `None` if it is dropped, or the caller
+    /// may not read it.
     pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
         Box::pin(async move {
             let is_visible =
@@ -198,8 +200,8 @@ impl Admitted {
         })
     }
 
-    /// The streams that the caller may read and whose names pass `is_wanted`, as this node has
-    /// them.
+    /// The streams that the caller may read and whose names pass `is_wanted`, from this node's
+    /// local state.
     pub fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> BoxFuture<'_, Result<Vec<Arc<Stream>>, Failure>> {
         Box::pin(async move {
             let (mut found, mut after) = (Vec::new(), String::new());

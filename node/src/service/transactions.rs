@@ -1,5 +1,5 @@
 //! Transactions of clients: checks rights and limits, and turns names and records into the steps
-//! that [`graven_replica::transactions`] judges.
+//! that [`graven_replica::transactions`] validates.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::refused::Refused;
 
 type Lines = Arc<[(u32, Line)]>;
 
-/// Where the ids of streams come from.
+/// How stream names are resolved to ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lookup {
     Cached,
@@ -56,7 +56,8 @@ impl Execute for Transact {
                     lookup = Lookup::Fresh;
                     continue;
                 }
-                // An earlier attempt may have passed, so the leader checks for a retry first.
+                // Submit the refusal as a step: an earlier attempt may have committed, so the
+                // leader must check for a duplicate first.
                 Err(failure) => vec![(0, Step::Refuse(failure))],
             };
             match submit(context, caller, Transaction::new(steps, attempt)).await {
@@ -69,7 +70,8 @@ impl Execute for Transact {
                     if !has_created && let Some(create) = CreateHidden::asked_by(&rejection) =>
                 {
                     has_created = true;
-                    // If the target is gone by now, the next attempt reports that.
+                    // If the target stream was dropped meanwhile, the transaction's next attempt
+                    // reports the error.
                     match crate::ask::submit(context, caller, create).await {
                         Ok(_) | Err(Refused::Rejected(Rejection::StreamGone)) => {}
                         Err(refused) => return Err(refused),
@@ -127,8 +129,8 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
         Retry::Session { session, sequence } => {
             caller.check_session(session).map(|()| Some(Attempt { session, sequence }))
         }
-        // Hashed here, so that no caller can name the key of another. The first bytes differ from
-        // those that are hashed for appends.
+        // Hash the idempotency key here, so that no caller can forge another's. The hash input
+        // begins differently from that of an append.
         Retry::Key { key, digest: sequence } => {
             let name = caller.name.as_bytes();
             let hash = digest(&SHA256, &[b"transact", &name.len().to_le_bytes()[..], name, &key].concat());
@@ -227,7 +229,7 @@ impl StepBuilder {
                 cursor: (self.streams[&cursor.stream].id, cursor.name.clone()),
                 offset: *offset,
                 expected: *expected,
-                // As for the single request.
+                // The same rule as for a cursor move outside a transaction.
                 by_admin: self.is_admin && expected.is_none(),
             },
             Line::Ack { cursor, hold, offsets } => {
@@ -236,7 +238,8 @@ impl StepBuilder {
             }
             Line::Lock(fence) => Step::Lock(*fence),
             Line::Schedule { name, placement, due, records } => {
-                // Building their append checks the records, so that their move cannot fail.
+                // Validate the records now by building their append, so that it cannot fail when
+                // they are due.
                 let mut group = GroupBuilder::new();
                 self.push(&mut group, name, records)?;
                 if group.count() == 0 {
@@ -284,7 +287,7 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
         }
     };
     let context = Arc::clone(context);
-    // A task of its own keeps the charge if the request is cancelled.
+    // Wait in a separate task, so that the memory stays reserved if the request is cancelled.
     let answered = task::spawn(async move {
         let _charge = charge;
         ask(&context, move |replica, _, request| replica.transact(client, request, by, transaction)).await

@@ -33,20 +33,21 @@ const IDLE: Duration = Duration::from_secs(1);
 /// quickly.
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
-/// Records are archived only after one to two times this long, so that readers of the whole log
-/// that lag slightly see no gaps.
+/// Records are archived only after one to two times this delay, so that slightly lagging readers of
+/// the whole log see no gaps.
 const SETTLING: Duration = Duration::from_secs(3);
-/// A survey that finds nothing is followed by a pause of this many times its duration.
+/// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
+/// the scan's duration.
 const SURVEY_REST: u32 = 50;
 /// Pause between two passes of verifying all files. Readers notice damage too.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
-/// With segments up to this size, the reserve always exists. It costs little, and a disk that suits
-/// such segments can fill up between two rounds.
+/// With segments up to this size, the archive always keeps its reserve of disk space. The reserve
+/// is cheap then, and such a small disk can fill up between two rounds.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// Minimum interval between two warnings.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
-/// A problem is logged when it has lasted this long. A node that catches up briefly asks for files
-/// that were replaced since.
+/// A problem is logged only after it has lasted this long, because a node that is catching up may
+/// briefly request files that were already replaced.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
 
 /// The thread's main loop; runs until `stopped` becomes true.
@@ -77,8 +78,9 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
         thread.keeper.reserve_permanently();
     }
-    // A new node waits until its addition is committed. Earlier entries may have a front that a
-    // restore moved back, and a node deletes the log before its front.
+    // A new node waits until its addition to the cluster is committed. Earlier entries may claim
+    // more of the log as archived than is true after a restore, and the node would delete that
+    // part.
     let me = context.identity.node;
     let is_added = move |replica: &Replica| {
         let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
@@ -95,7 +97,7 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
 struct ArchiveThread<'a> {
     keeper: ArchiveKeeper<RealDisk>,
     nodes: Nodes<'a>,
-    /// Number of the last step that was seen.
+    /// Serial number of the last archiving step that this thread has seen.
     serial: u64,
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
@@ -103,14 +105,15 @@ struct ArchiveThread<'a> {
     /// The next value of `settled`, and when the log ended there.
     settling: (u64, Instant),
     next_survey: Instant,
-    /// The position in the list of the file to verify next, and when.
+    /// The index of the next archive file to verify, and when to verify it.
     next_scrub: (usize, Instant),
     /// When to log a problem, while there is one.
     next_warning: Option<Instant>,
 }
 
 impl ArchiveThread<'_> {
-    /// Runs one round of the keeper. Returns the pause before the next; `None` if the node stops.
+    /// Runs one round of archive maintenance. Returns the pause before the next round; `None` if
+    /// the node stops.
     fn round(&mut self) -> Option<Duration> {
         let (context, began) = (self.nodes.context, Instant::now());
         if began >= self.settling.1 + SETTLING {
@@ -126,7 +129,8 @@ impl ArchiveThread<'_> {
         let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
         if !round.trims.is_empty() {
-            // Best effort: the stream's next trim, or the next pass, counts its bytes again.
+            // Best effort: the stream's next trim, or the next compaction pass, recomputes its
+            // size.
             let trims = std::mem::take(&mut round.trims);
             let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
@@ -188,7 +192,8 @@ impl ArchiveThread<'_> {
 
     fn maybe_scrub(&mut self, now: Instant) {
         let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.config.wal.scrub_bytes_per_second);
-        // Catches up on the pause after the last round, so that small files take no round each.
+        // Credit the pause since the last round to the rate limit, so that one round can verify
+        // several small files.
         due = due.max(now.checked_sub(IDLE).unwrap_or(now));
         while rate > 0 && due <= now && now.elapsed() < IDLE {
             (at, due) = match self.keeper.scrub(at) {
@@ -201,7 +206,7 @@ impl ArchiveThread<'_> {
     }
 }
 
-/// The keeper's access to the other nodes, and its pace.
+/// The archive keeper's connections to the other nodes, and its I/O pacing.
 struct Nodes<'a> {
     context: &'a NodeContext,
     runtime: &'a Runtime,
@@ -253,7 +258,7 @@ impl Peers for Nodes<'_> {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
         let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
         let mut peers = peers_file::others(&self.context.members.borrow(), self.context.identity.node);
-        // The leader has a new file first.
+        // Ask the leader first, because it writes new files.
         let leader = self.context.view.borrow().leader;
         peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
         peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))

@@ -8,19 +8,21 @@ use std::time::{Duration, Instant};
 use graven_wal::DiskFile;
 
 const STEP_BYTES: u64 = 1 << 20;
-/// With [`STEP_BYTES`], this frees about 50 MB a second beyond what is appended.
+/// Pause between two steps. With [`STEP_BYTES`], about 50 MB a second are freed beyond what is
+/// appended.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 /// Files are freed at once when nothing was appended for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(200);
 
 /// The deleted file whose space is being freed.
 pub(super) struct Freeing<F> {
-    /// With its length.
+    /// The open file and its remaining length.
     file: Option<(F, u64)>,
     next_step: Instant,
     /// The log is in use until this time.
     busy_until: Instant,
-    /// Bytes appended since the last step. The next one frees them too, so that it keeps up.
+    /// Bytes appended since the last step. The next step frees that many extra bytes, to keep up
+    /// with the appends.
     appended: u64,
 }
 
@@ -29,11 +31,11 @@ impl<F: DiskFile> Freeing<F> {
         Freeing { file: None, next_step: now, busy_until: now, appended: 0 }
     }
 
-    /// Takes a deleted file, in place of the previous one.
+    /// Starts freeing a deleted file, replacing the previous one.
     pub(super) fn begin(&mut self, file: Option<F>, now: Instant) {
         self.file = file.and_then(|file| file.len().ok().filter(|len| *len > STEP_BYTES).map(|len| (file, len)));
         if now > self.next_step + IDLE_AFTER {
-            // These bytes were appended while there was nothing to free.
+            // Ignore the bytes that were appended while there was nothing to free.
             self.appended = 0;
         }
     }

@@ -160,7 +160,8 @@ struct LogThread {
     handed: Vec<(Instant, u64)>,
     done: u64,
     full: bool,
-    /// Whether the last report had a limit for large entries, which must be kept up to date.
+    /// Whether the last report limited the size of entries because the disk is nearly full. That
+    /// limit must then be refreshed.
     is_tight: bool,
     preparing: bool,
     /// Appended bytes for which no replacement space has been preallocated yet.
@@ -217,7 +218,8 @@ impl LogThread {
                 }
                 self.done = ran.done.unwrap_or(self.done);
                 self.released = ran.released.or(self.released);
-                // The report lets the leader send more entries, so it must not assume any space.
+                // Preallocate before reporting: the report lets the leader send more entries, so
+                // the reported space must exist.
                 while self.wal.lacks_margin() {
                     self.prepare()?;
                 }
@@ -240,7 +242,8 @@ impl LogThread {
         }
     }
 
-    /// The space for further entries. One that is larger than a segment needs free disk space too.
+    /// The space available for further entries. An entry larger than a segment also needs free
+    /// space in the file system.
     fn room(&mut self) -> FreeSpace {
         let segment_bytes = self.wal.segment_bytes();
         let free = (segment_bytes < LARGE_SEGMENT_BYTES).then(|| self.wal.disk().free_bytes().ok()).flatten();
@@ -306,7 +309,8 @@ impl LogThread {
     }
 
     fn idle(&mut self) -> Result<(), DiskError> {
-        // While segments are deleted, the main loop comes here without the usual pause.
+        // During deletions the main loop skips its usual pause, so check that the log has really
+        // been idle.
         let is_deleting = self.released.is_some() || self.freeing.due().is_some();
         if self.wal.sync_point_due() && (!is_deleting || self.freeing.quiet_for(Instant::now()) >= SYNC_POINT_AFTER) {
             let began = Instant::now();

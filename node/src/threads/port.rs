@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Runtime};
 
-/// Processors that are left to the protocol thread and the log thread.
+/// Number of processors that the default leaves free for the protocol thread and the log thread.
 const SERIAL_THREADS: usize = 2;
-/// More threads than this would only queue in front of the protocol thread.
+/// Upper limit of the default thread count. More port threads would only wait for the protocol
+/// thread.
 const DEFAULT_THREADS_MAX: usize = 8;
 /// How long a stopping port waits for its threads to drop their tasks. A disk read may take longer.
 const STOP_MAX: Duration = Duration::from_secs(1);
@@ -35,13 +36,13 @@ pub struct PortThreads {
 }
 
 impl PortThreads {
-    /// `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
+    /// Prepares `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
     #[must_use]
     pub fn new(name: &'static str, count: usize, nice: i32) -> PortThreads {
         PortThreads { name, count, nice }
     }
 
-    /// Runs `serve` on a new thread, which ends the spawned tasks when `serve` returns, and then
+    /// Runs `serve` on a new thread. When `serve` returns, the thread cancels the spawned tasks and
     /// drops `running`.
     ///
     /// # Errors
@@ -58,7 +59,7 @@ impl PortThreads {
             };
             let _ = tell.send(Ok(()));
             runtime.block_on(serve);
-            // A single thread drops the tasks itself, so it waits for nothing.
+            // A single-threaded runtime drops its tasks on this thread, so it needs no timeout.
             runtime.shutdown_timeout(if self.count > 1 { STOP_MAX } else { Duration::ZERO });
             drop(running);
         };

@@ -1,7 +1,8 @@
 //! Commits Kafka's transactions; see [`graven_replica::staged::copy`].
 //!
-//! The request of the client copies the first part, which for most transactions is all. A task on
-//! the leader copies the further parts, also of a commit that an earlier leader has begun.
+//! A commit copies the staged batches into their streams, in parts. The client's request copies the
+//! first part, which is usually the only one. A task on the leader copies the remaining parts, even
+//! of a commit that an earlier leader began.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -26,17 +27,17 @@ use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::service::Admitted;
 
-/// Pause of the task after a round that has copied nothing.
+/// Pause of the copy task after a round that copied nothing.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Number of transactions that the task copies at once; each has one part in memory.
+/// Number of transactions that the copy task handles at once; each has one part in memory.
 const COPIES_MAX: usize = 4;
-/// How long a client's commit waits for the leader's own disk, and for the task. It is below the
-/// timeouts of Kafka's clients, which then ask again.
+/// How long a client's commit waits for the leader's disk and for the copy task. Shorter than the
+/// timeouts of Kafka's clients, so that they get an answer and retry.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl Admitted {
-    /// Commits the transaction that `id` has at the first poll. Fails with [`Refusal::Busy`] if the
-    /// copy takes long; it then goes on.
+    /// Commits the transaction that is open under `id` when the future is first polled. Fails with
+    /// [`Refusal::Busy`] if copying takes too long; the copy then continues in the background.
     pub fn commit_transaction<'a>(
         &'a self,
         id: &'a str,
@@ -73,7 +74,8 @@ impl Admitted {
     }
 }
 
-/// Reads the part after `from`, once its staged entries are readable here.
+/// Reads the next part of a transaction after the progress `from`. Waits until its staged entries
+/// are readable on this node.
 async fn read(
     context: &NodeContext,
     mut copier: Copier,
@@ -95,7 +97,8 @@ async fn read(
     with_permit(&context.disk_reads.recent, read).await
 }
 
-/// Reports damage, which makes this node hand over the leadership and repair its log.
+/// Converts a failed read to an error. Also reports any damage, which makes this node hand over the
+/// leadership and repair its log.
 fn unread(context: &NodeContext, cause: &CopyError) -> Failure {
     if let CopyError::Damaged(index) = cause {
         context.damage_reports.report(*index);
@@ -133,8 +136,8 @@ pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedSt
     }
 }
 
-/// Publishes the unfinished transactions, and tells the leader how much space they have. Returns
-/// those to copy next.
+/// Publishes the state of unfinished transactions, and reports the free disk space to the replica.
+/// Returns the transactions to copy next.
 async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
     let survey = |replica: &Replica| {
         let copies = Vec::from_iter(replica.copies().take(COPIES_MAX));
@@ -152,7 +155,7 @@ async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
     Ok(copies)
 }
 
-/// Copies the part after `from`.
+/// Copies the next part of a transaction after the progress `from`.
 async fn copy_next(context: &NodeContext, copier: Copier, from: Progress) -> Result<Copier, Failure> {
     let (id, begun) = (from.id.clone(), from.begun);
     let (copier, part) = read(context, copier, from).await?;

@@ -45,8 +45,8 @@ impl Admitted {
         Ok(Claim { id: id.to_owned(), by, is_restricted })
     }
 
-    /// Makes a request about the transactional id `id`. The first poll queues it for the leader, so
-    /// that it precedes the requests of later polls.
+    /// Submits a request about the transactional id `id`. The future's first poll queues it, so
+    /// requests are ordered by their first polls.
     pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, Failure>> {
         Box::pin(unconstrained(async move {
             let claim = self.claim(id)?;
@@ -54,8 +54,8 @@ impl Admitted {
         }))
     }
 
-    /// Stages batches in the transaction of `id`. When this returns, they have their places in the
-    /// leader's queue. `charge` is released when all are answered.
+    /// Stages batches in the transaction of `id`. On return they are queued at the leader, so their
+    /// order is fixed. `charge` is released when all are answered.
     #[allow(clippy::async_yields_async, reason = "the caller waits for the answers later")]
     pub fn start_staging<'a>(
         &'a self,
@@ -73,7 +73,7 @@ impl Admitted {
         })
     }
 
-    /// Queues the batches, in as few requests as fit into entries.
+    /// Queues the batches in as few requests as possible, each of which fits into one log entry.
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
         let (context, claim) = (&self.node.context, self.claim(id)?);
         if claim.is_restricted {
@@ -95,7 +95,7 @@ impl Admitted {
                 }
                 replica.stage(now, request, claim, Action::Stage(groups));
             });
-            // A failure drops the request, which its answer then reports.
+            // If sending fails, the request is dropped, and its receiver reports the error.
             let _ = context.inputs.send(Input::Request(request)).await;
             requests.push((answer, counts));
         }
@@ -137,7 +137,7 @@ impl NodeHandle {
 
     /// Waits for the transactions that have batches for `streams` now, at most until `deadline`;
     /// see [`awaited`](graven_replica::staged::table::TransactionalIds::awaited). Returns the end
-    /// of each stream that exists; `None` for one that still waits.
+    /// offset of each existing stream; `None` if such a transaction is still open.
     pub fn settled_ends(
         &self,
         streams: BTreeMap<u64, bool>,
@@ -158,11 +158,11 @@ impl NodeHandle {
     }
 }
 
-/// Streams, each with the entry that opened a transaction.
+/// Pairs of a stream id and the index of the entry that opened a transaction on it.
 type Awaited = BTreeSet<(u64, u64)>;
 
-/// The transactions that are awaited now and were `before`, and the end of each stream that exists.
-/// The end is `None` if the stream has such a transaction.
+/// Returns the transactions of `before` that are still open, and the end offset of each existing
+/// stream. The offset is `None` if one of these transactions affects the stream.
 fn unsettled(
     replica: &Replica,
     streams: &BTreeMap<u64, bool>,

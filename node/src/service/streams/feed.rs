@@ -161,9 +161,11 @@ pub(crate) async fn fork_point(
             }
         }
         if let Some(last) = source.next_offset().checked_sub(1) {
-            // The fork inherits no trimmed record, so it needs no link to one.
+            // If all inherited records are trimmed, the fork needs no link to its parent's last
+            // append.
             let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
-            // An old fork without appends of its own accepts no later place than its own link.
+            // If the parent is an old fork without appends of its own, the link must not lie after
+            // the parent's own link.
             source.place = place.min(stream.newest());
         }
         Ok(Some(source))
@@ -231,7 +233,8 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
     }
 
-    /// Makes the feed pass compacted records without an item. The caller must warn its reader.
+    /// Makes the feed skip compacted records silently, without a gap item. The caller must then
+    /// tell its reader about the compaction.
     pub fn skip_gaps(&mut self) {
         self.tells_gaps = false;
     }
@@ -249,7 +252,7 @@ impl StreamFeed {
 
     /// Waits until the stream differs from the last state that this feed has seen.
     pub async fn changed(&mut self) {
-        // The sender lives as long as `followed`.
+        // Cannot fail: the sender lives as long as `followed`.
         let _ = self.followed.stream.changed().await;
     }
 

@@ -15,13 +15,13 @@ use super::feed::unread;
 use crate::context::NodeContext;
 use crate::disk_calls::{DiskReads, ended, with_permit};
 
-/// Access to the records of streams. It checks no rights: a read needs a stream's row, and those
-/// are given out only to callers that may read it.
+/// Access to the records of streams. It checks no rights, because a read needs the `Stream` object,
+/// which only authorized callers obtain.
 #[derive(Debug, Clone)]
 pub struct StreamReads {
     context: Arc<NodeContext>,
-    /// Holding it marks this node as having readers, so that the leader sends commits without
-    /// delay.
+    /// Holding this receiver marks the node as having readers, so that the leader sends commits
+    /// without delay.
     pub(super) view: watch::Receiver<View>,
 }
 
@@ -57,7 +57,7 @@ impl StreamReads {
         Entries::new(&self.context.records, self.view.borrow().first_offset)
     }
 
-    /// Runs `read` on the blocking pool. It reads nothing before `log_offset`.
+    /// Runs `read` on the blocking pool. `log_offset` is the lowest offset that it may read.
     pub fn spawn<T: Send + 'static>(
         &self,
         log_offset: u64,

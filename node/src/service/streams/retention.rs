@@ -36,8 +36,8 @@ const READ_BYTES: usize = 1 << 20;
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the
 /// node shuts down.
 pub(crate) async fn keep_trimmed(context: Weak<NodeContext>) {
-    // What the audit log has not been told: trims of the log from this offset on, and trims of
-    // streams.
+    // Trims not yet in the audit log: those of the log after `audited_first`, and whether streams
+    // were trimmed.
     let (mut audited_first, mut has_trimmed_streams) = (None, false);
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;

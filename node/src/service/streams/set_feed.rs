@@ -28,12 +28,13 @@ use crate::service::subscriptions::start_offset;
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// Number of streams that a listing reads in one turn of the protocol thread.
+/// Number of streams that a listing reads per call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
-/// Maximum number of streams in which all of a node's subscriptions together have unread records.
-/// Each takes about 400 bytes. One caller's share covers all streams of a cluster.
+/// Limit on the streams with unread records, summed over all set subscriptions of a node. Each
+/// takes about 400 bytes. One caller's quota is enough for all streams of a cluster.
 pub(crate) const SET_STREAMS_MAX: usize = 256 << 10;
-/// A subscription with unread records in up to this many streams needs no budget.
+/// A subscription with unread records in up to this many streams does not count against the node's
+/// limit.
 const FREE_STREAMS: usize = 16;
 
 /// Delivers the committed records of a set of streams to a subscriber.
@@ -70,7 +71,7 @@ struct Members {
 }
 
 impl Members {
-    /// Whether a stream of this name may be a member.
+    /// Whether a stream with this name may belong to the set.
     fn may_have(&self, name: &str) -> bool {
         match &self.set {
             StreamSet::Topic { name: topic, .. } => name == topic || split_partition(name).0 == topic,
@@ -82,7 +83,8 @@ impl Members {
         self.caller.scope.as_ref().is_none_or(|scope| scope.allows_stream(name, Access::Read))
     }
 
-    /// The member that `stream` is, if any. Fails if the topic is gone, or forbidden in part.
+    /// Makes `stream` a member of the set; `None` if it does not belong to it. Fails if the topic
+    /// was dropped, or if the caller may not read this partition.
     fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
         let floor = match &self.set {
             StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
@@ -104,8 +106,8 @@ impl Members {
         topic.ok_or_else(topic_gone)
     }
 
-    /// The members whose names sort after `after`, or all partitions. Also returns whether there
-    /// may be more.
+    /// A page of the set's streams whose names sort after `after`; for a topic, all partitions.
+    /// Also returns whether more may follow.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
             StreamSet::Prefix(prefix) => {
@@ -139,7 +141,7 @@ fn topic_gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
 }
 
-/// Opens a feed of `set` at `start`, which counts in offsets of the log.
+/// Opens a feed of `set` at `start`. An offset in `start` is a log offset.
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -196,7 +198,8 @@ pub(crate) fn open<'a>(
     })
 }
 
-/// Runs a search in steps, so that a long one shares the disk and ends with its request.
+/// Searches for the start of the last records, in steps, so that a long search shares the disk and
+/// can be cancelled.
 async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
     loop {
         let step = move |reads: &StreamReads| (search.step(&mut reads.entries()), search);
@@ -208,7 +211,8 @@ async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, 
     }
 }
 
-/// The log offset of `start`, or the end of the log for a number of records before the end.
+/// Resolves `start` to a log offset. For a start given as the last N records, returns the end of
+/// the log.
 async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeRequest) -> Result<u64, Failure> {
     let start = match start {
         StreamStart::Beginning => Start::Beginning,
@@ -296,7 +300,7 @@ impl SetFeed {
         };
         let streams = look(&self.context, find).await??;
         if matches!(self.members.set, StreamSet::Prefix(_)) {
-            // The other streams were dropped after their change.
+            // Changed streams that the lookup did not return were dropped since.
             streams.iter().for_each(|joined| drop(changed.remove(&joined.stream.info.id)));
             self.cursor.remove(|id| changed.contains_key(&id));
             let next = self.cursor.next_offset();
@@ -308,8 +312,8 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Reads about `max_bytes`, or with `None` only finds each stream's next record. The read runs
-    /// at once if its entries are in memory, otherwise on the blocking pool.
+    /// Starts a read of about `max_bytes`. With `None`, it only locates each stream's next record.
+    /// The read runs inline if its entries are in memory, otherwise on the blocking pool.
     fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
         let (next, horizon) = (self.cursor.next_offset(), self.horizon);
         let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
@@ -356,7 +360,7 @@ impl SetFeed {
         if next_offset < self.until {
             return None;
         }
-        // The subscriber learns its position first, because the last records may be of other
+        // Report the position before `Done`, because the log's last records may belong to other
         // streams.
         let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })

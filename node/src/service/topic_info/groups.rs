@@ -30,10 +30,11 @@ use crate::service::execute::Execute;
 use crate::service::work::allows;
 use crate::service::work::info::{timestamp_at, unfinished};
 
-/// The reads of the log for ages in one request, shared equally among its groups. A list of all
-/// topics' groups may make as many again for first offsets.
+/// Maximum number of log reads per request for finding the age of lagging records, divided equally
+/// among the groups. A list over all topics may make as many reads again for first offsets.
 const READS_MAX: usize = 256;
-/// The unfinished records in the details of a group, shared equally among its partitions.
+/// Maximum number of unfinished records listed in a group's details, divided equally among its
+/// partitions.
 const UNFINISHED_SHOWN: usize = 256;
 
 impl Execute for DescribeGroups {
@@ -74,7 +75,7 @@ pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> R
 /// The members of Kafka's groups that a caller may see, by the name of the group.
 struct Members {
     groups: BTreeMap<String, Vec<Consumers>>,
-    /// Whether the caller is restricted, so that all these members are its own.
+    /// Whether the caller is restricted, and therefore sees only its own members.
     are_own: bool,
 }
 
@@ -89,7 +90,8 @@ impl Members {
         for (name, stored) in look(context, copy).await? {
             let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
             teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
-            // A later partition that is described by itself has only the member that reads it.
+            // When a single partition other than 0 is described, keep only the member assigned to
+            // it.
             if let Some((_, partition @ 1..)) = split {
                 teams.retain_mut(|team| {
                     team.topic = topic.map(str::to_owned);
@@ -103,8 +105,9 @@ impl Members {
         Ok(Members { groups, are_own: own.is_some() })
     }
 
-    /// The topics and names of the groups that exist even without a cursor. Other callers' teams
-    /// are left out if they are restricted, because they can name topics that they may not read.
+    /// The (topic, group) pairs that exist through a subscription, even without a cursor. Teams of
+    /// other restricted callers are omitted, because they can subscribe to topics that they may not
+    /// read.
     fn subscriptions(&self) -> impl Iterator<Item = (&str, &str)> {
         self.groups.iter().flat_map(|(name, teams)| {
             let trusted = teams.iter().filter(|team| self.are_own || team.restricted.is_none());
@@ -127,7 +130,7 @@ enum Names {
 #[derive(Default)]
 struct Tally<'a>(Vec<(u32, &'a WorkQueue)>);
 
-/// A group as the replicated state has it. The lag is still missing.
+/// A group as found in the replicated state, before its lag is computed.
 struct Found {
     info: GroupInfo,
     streams: Arc<[Arc<Stream>]>,
@@ -135,7 +138,8 @@ struct Found {
     cursors: HashMap<u32, GroupPartition>,
 }
 
-/// The groups of one topic, in order of name: one more than a page, if there are as many.
+/// The groups of one topic, sorted by name. Returns up to one more than a page, to show whether
+/// more follow.
 fn of_topic(
     replica: &Replica,
     scope: Option<&Scope>,
@@ -269,8 +273,9 @@ impl Tally<'_> {
     }
 }
 
-/// Fills in the lag. A partition without a cursor lags by all of its records. After `seeks_max` of
-/// these partitions, records that a trim of the whole log has removed are counted too.
+/// Computes the groups' lag. A partition without a cursor lags by all of its records. The log is
+/// searched for the first readable record of at most `seeks_max` such partitions; for the rest, the
+/// lag may include records that a log trim has removed.
 async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) -> Vec<GroupInfo> {
     let reads = (READS_MAX / found.len().max(1)).max(1);
     let (mut groups, mut firsts, mut timestamps) = (Vec::new(), HashMap::new(), HashMap::new());
@@ -300,7 +305,7 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
             };
             timestamps.insert(oldest, timestamp);
             let age_ms = timestamp.map(|timestamp| now_ms().saturating_sub(timestamp));
-            // If the record is trimmed or unreadable, the time since the cursor moved stands in.
+            // If the record is trimmed or unreadable, use the time since the cursor last moved.
             let age_ms = age_ms.or(position.still_ms).unwrap_or(0);
             info.lag_ms = info.lag_ms.max(age_ms);
             info.stalled_ms = info.stalled_ms.max(age_ms.min(position.still_ms.unwrap_or(u64::MAX)));

@@ -37,7 +37,7 @@ fn topic_of<'a>(replica: &'a Replica, scope: Option<&Scope>, stream: &'a Arc<Str
     first.map_or((stream, 0), |first| (first, partition))
 }
 
-/// The partitions of a topic, in order. The right to a topic covers all of them or only the first.
+/// The partitions of a topic that the caller may read, in order: either all, or only partition 0.
 fn partitions_of(replica: &Replica, scope: Option<&Scope>, first: &Stream) -> Vec<Arc<Stream>> {
     let all = (0..first.partitions()).map_while(|partition| replica.streams().partition(first, partition));
     all.take_while(|stream| may_read(scope, stream)).cloned().collect()
@@ -114,7 +114,7 @@ fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: 
             kept_bytes: sum(Stream::kept_bytes),
         }
     });
-    // Partitions are counted, because they are the work of the protocol thread.
+    // Limit the page by its number of partitions, which determines the protocol thread's work.
     page_of(topics, PARTITIONS_MAX as usize, |topic| topic.partitions as usize)
 }
 

@@ -99,7 +99,7 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
         }
         last = Some(number);
     }
-    // The letters before one that cannot be stored are finished all the same.
+    // Even if one dead letter cannot be stored, acknowledge those stored before it.
     let Some(last) = last else { return stored.map(|()| None) };
     let offset = change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
     stored.map(|()| Some(offset))
@@ -160,7 +160,8 @@ async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, Str
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
-    // The stream outlives its source, so it counts against the same share.
+    // The dead-letter stream outlives its source, so it counts against the quota of the source's
+    // creator.
     let by = source.creator();
     match ask(context, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new)))
         .await?
@@ -183,12 +184,13 @@ async fn append_once(
         let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
         let epoch = match append(context, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
             Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
-            // The producer's last append is this letter.
+            // The producer's last append is this dead letter, so it is already stored.
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
             appended => return appended,
         };
-        // Letters are stored in order. So this one is stored if the epoch is the number of a later
-        // letter, or if a concurrent move has finished it. Any other epoch is another writer's.
+        // Dead letters are stored in order. This letter is therefore stored if the producer's epoch
+        // is the number of a later letter, or if a concurrent move has finished it. Any other epoch
+        // belongs to another writer.
         let key = key.clone();
         let is_stored = move |replica: &Replica| {
             let unfinished = || replica.stream_cursors().get(&key).into_iter().flat_map(|it| it.unfinished.values());

@@ -42,8 +42,8 @@ const TAKE_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting worker's request polls for records that are due for redelivery. New appends
 /// wake it at once.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The delay for records that were leased but could not be handed to their worker. Takes get later
-/// records meanwhile, which may be readable.
+/// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
+/// workers get later records, which may be readable.
 const UNDELIVERED_DELAY_MS: u64 = 2000;
 const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -111,7 +111,8 @@ impl Execute for MoveCursor {
         let stream = stream_of(context, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
-            // `graven read --cursor` names `expected`. It must not discard work, even for an admin.
+            // A conditional advance, as by `graven read --cursor`, must not discard unfinished
+            // work, even for an admin.
             MoveCursor::Advance { offset, expected, .. } => {
                 CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
             }
@@ -236,7 +237,8 @@ fn take_from_stream<'a>(
     })
 }
 
-/// Puts the caller's name before the worker's, so that no other caller can repeat its takes.
+/// Prefixes the worker's name with the caller's, so that no other caller can replay the worker's
+/// take requests.
 fn of_caller(terms: Terms, caller: &Caller) -> Terms {
     let worker =
         if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
@@ -320,7 +322,8 @@ fn deliver<'a>(
             let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
             CursorCommand::new(stream.info.id, name.to_owned(), report)
         };
-        // A worker repeats a numbered take that it has abandoned, and may already have the records.
+        // A worker retries an abandoned take under the same number, and so may already have the
+        // records.
         let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
         let loaded = load(context, caller, (stream, name), (hold, taken)).await;
         abandoned.release = None;
@@ -328,13 +331,15 @@ fn deliver<'a>(
             Ok(records) => return Ok(Taken { hold, records, is_drained: false }),
             Err(failure) => failure,
         };
-        // Without other work there is no delay, or takes would report an empty queue.
+        // Delay the redelivery only if the queue has other work. Otherwise takes would report an
+        // empty queue.
         let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
         let has_more =
             move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
         let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
-        // No worker has seen the records, so the end of their lease must count no attempt. If the
-        // release fails too, the cluster has an outage, which excuses the lease.
+        // No worker has seen the records, so release them without counting an attempt. If the
+        // release fails too, the cluster has an outage, and a lease that expires in an outage
+        // counts no attempt either.
         let _ = submit(context, caller, release(delay_ms)).await;
         // The records were leased, so the error must not claim that nothing has happened.
         Err(Failure { outcome: Outcome::Unknown, ..failure })
@@ -361,8 +366,8 @@ async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure>
     look(context, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
 }
 
-/// Reads the records that `hold` has `taken`. Releases those that do not fit into the reply, and
-/// gives up on those that can never be delivered.
+/// Reads the records `taken` under the lease `hold`. Releases records that do not fit into the
+/// reply, and gives up on records that can never be delivered.
 async fn load(
     context: &NodeContext,
     caller: &Caller,

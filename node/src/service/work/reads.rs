@@ -38,7 +38,8 @@ pub(super) async fn read(
 ) -> Result<Records, Failure> {
     let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
     let position = queue.map(|name| context.work_positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
-    // Most takes find their records in the entry of the previous one, and need no reader thread.
+    // Most takes find their records in the log entry cached by the previous take, and need no
+    // blocking read.
     let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
     let is_in_memory = in_memory.is_some();
     let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));

@@ -31,9 +31,9 @@ use crate::service::Admitted;
 use crate::service::execute::{Change, Execute, Target};
 use crate::service::streams::feed::first_offset;
 
-/// The most partitions of `topic` in which `scope` permits the cursor `name`, if it does so in
-/// partition 0. The right to `T` includes the streams `T/1` and `T/failed`, but not their
-/// partitions.
+/// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`, given
+/// that it does in partition 0. The right to `T` includes the streams `T/1` and `T/failed`, but not
+/// partitions of those streams.
 pub(super) fn partitions_max(scope: Option<&Scope>, topic: &str, name: &str) -> u32 {
     if scope.is_none_or(|scope| scope.allows(topic, scope.access_for_cursor(name))) { u32::MAX } else { 1 }
 }
@@ -105,7 +105,8 @@ impl<'a> TopicCursor<'a> {
             let mut first = Arc::clone(&line).lock_owned().await;
             if first.passes == 0 {
                 let records = usize::try_from(self.available(&mut first).await?).unwrap_or(usize::MAX);
-                // The map and the guard have a reference each; the others are workers.
+                // Count the waiting workers: all references to the line, except the map's and the
+                // guard's.
                 first.passes = records.min(Arc::strong_count(&line).saturating_sub(2));
             }
             first.passes = first.passes.saturating_sub(1);
@@ -139,8 +140,8 @@ impl<'a> TopicCursor<'a> {
     }
 }
 
-/// The end of a worker's wait for records. Keep it until the take has returned: the other waiting
-/// workers of a topic would otherwise ask for the same records.
+/// A worker's turn to take records, at the end of its wait. Keep it until the take has returned;
+/// otherwise the topic's other waiting workers would compete for the same records.
 #[derive(Debug, Default)]
 pub struct WorkTurn {
     _line: Option<OwnedMutexGuard<Line>>,
@@ -256,9 +257,9 @@ impl Admitted {
         Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
     }
 
-    /// The stream to which a report about `offsets` of `hold` belongs, among the partitions of a
-    /// topic. If the hold has no records left, that is a partition which has given out one of these
-    /// offsets again after a failure, or none. Linearizable.
+    /// Finds the partition of a topic that a worker's report on `offsets` under the lease `hold`
+    /// refers to. If the lease has no records left, returns a partition that has redelivered one of
+    /// these offsets, if any. Linearizable.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,

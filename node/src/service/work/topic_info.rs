@@ -44,7 +44,7 @@ impl Execute for DescribeTopicCursor {
     }
 }
 
-/// The first name after `name` of a cursor in the topic `id` that `scope` permits.
+/// The name of the next cursor after `name` in the topic `id` that `scope` permits.
 fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
     let partitions = partitions_of(replica.streams(), id);
     let topic = partitions.first()?;
@@ -58,8 +58,8 @@ fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Optio
     partitions.iter().filter_map(next).min().map(str::to_owned)
 }
 
-/// The cursor as far as the tables describe it, with up to `listed` unfinished records, and its
-/// state in each partition. `None` if no partition has it.
+/// Describes a topic's cursor from the replicated state alone: a summary with up to `listed`
+/// unfinished records, and its state in each partition. `None` if no partition has the cursor.
 fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
     let partitions = partitions_of(replica.streams(), id);
     let queues = replica.stream_cursors().in_each(&partitions, &name);

@@ -12,8 +12,8 @@ use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 use crate::service::streams::feed::unread;
 
-/// The offset of `start` in each of the `partitions`. An offset in `start` is one of the log, and
-/// the last records are those of all partitions in the order of the log.
+/// Resolves `start` to an offset in each of the `partitions`. An offset in `start` is a log offset,
+/// and "the last N records" counts over all partitions in log order.
 pub(super) fn resolve<'a>(
     context: &'a NodeContext,
     partitions: &'a [Arc<Stream>],
