@@ -108,7 +108,8 @@ impl<'a> LogAppend<'a> {
         let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
         let Some(key) = self.idempotency_key else { return spec };
         set_idempotency_key(&mut spec, &by.caller, key, stream, body, self.is_lines);
-        // The same body makes other records with another key or format.
+        // Include the record key and format in the hash, because they change the records that a
+        // body yields.
         let (name, value): (&[u8], &[u8]) = match &self.format {
             InputFormat::Raw(RecordFields { key: None, .. }) => return spec,
             InputFormat::Raw(RecordFields { key: Some(key), .. }) => (b"key=", key),
@@ -118,8 +119,8 @@ impl<'a> LogAppend<'a> {
         spec
     }
 
-    /// Encodes the records of `body`, in one builder for each of `partitions`. Those without a key
-    /// go to the partition `keyless`. With `is_json`, blank lines are skipped.
+    /// Encodes the records of `body`, in one builder for each of `partitions`. Records without a
+    /// key go to the partition `keyless`. With `is_json`, blank lines are skipped.
     pub(crate) fn records(
         &self,
         body: &[u8],
@@ -143,12 +144,12 @@ impl<'a> LogAppend<'a> {
     }
 }
 
-/// The usual answer to an append.
+/// The response to an append without a receipt: the records' offsets.
 pub(crate) fn offsets(ack: &Ack) -> Response<Body> {
     json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last))
 }
 
-/// Reads `?receipt=true`. Fails before the append if the cluster cannot give one.
+/// Reads `?receipt=true`. Fails before the append if the cluster cannot issue receipts.
 pub(crate) fn wants_receipt(by: &Admitted, query: &mut Query) -> Result<bool, HttpError> {
     match query.take("receipt").as_deref() {
         None | Some("false") => Ok(false),

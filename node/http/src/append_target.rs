@@ -46,7 +46,8 @@ struct Part {
 }
 
 impl Target {
-    /// Removes `stream`, `topic` and `partition`. `None` for an append outside of streams.
+    /// Removes and parses the parameters `stream`, `topic` and `partition`. `None` for an append
+    /// outside of streams.
     pub(crate) fn of(query: &mut Query) -> Result<Option<Target>, HttpError> {
         let number = |text: &str| text.parse().map_err(|_| format!("{text:?} is not the number of a partition"));
         let (name, kind) = match (query.take("stream"), query.take("topic"), query.parsed("partition", number)?) {
@@ -58,7 +59,8 @@ impl Target {
         Ok(Some(Target { name, kind }))
     }
 
-    /// Refuses the request before its body is read, if the caller or the conditions do not fit.
+    /// Refuses the request before its body is read, if the caller lacks the rights or the
+    /// preconditions are invalid.
     pub(crate) fn check(&self, by: &Admitted, request: &LogAppend<'_>) -> Result<(), HttpError> {
         by.caller.check_stream(&self.name, Access::Write)?;
         if request.when.is_some() && (request.expected_offset.is_some() || request.wants_receipt) {
@@ -67,7 +69,7 @@ impl Target {
         if self.kind == Kind::Topic && (request.expected_offset.is_some() || request.wants_receipt) {
             return Err(HttpError::usage("with `topic`, `expect` and `receipt` need `partition`"));
         }
-        // A stream's head encodes "no lock" as 0, so the leader would skip the check.
+        // Refuse `lock=0`: the log encodes "no lock" as 0, so the leader would skip the check.
         if request.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
     }
 
@@ -77,8 +79,8 @@ impl Target {
         request: &LogAppend<'_>,
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
-        // A stream is looked up in this node's possibly stale state first, to save a round trip.
-        // Scheduled records go by the name, so the leader would not notice a stale id.
+        // Look the stream up in this node's possibly stale state first, to save a round trip. Not
+        // for scheduled records: they are sent by name, so the leader would not notice a stale id.
         if self.kind == Kind::Stream
             && request.when.is_none()
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
@@ -141,8 +143,9 @@ impl Target {
             return Box::pin(when.schedule(by, target, request, (body, streams.is_json))).await;
         }
         let parts = self.parts(by, streams, request, body)?;
-        // With an idempotency key the first part goes alone. It fails if the key was used for
-        // another request, and then nothing may be stored.
+        // With an idempotency key, send the first partition's records before the others. That
+        // append fails if the key was used for a different request, and then nothing must be
+        // stored.
         let (first, others) = parts.split_at(usize::from(request.idempotency_key.is_some()));
         let mut stored = Vec::new();
         for parts in [first, others] {
@@ -202,9 +205,9 @@ impl Target {
     }
 }
 
-/// Derives an idempotency key for each part of an append to a topic. It depends on the part's
-/// position and not on its partition. So a retry after the topic has grown, which would divide the
-/// records differently, is refused as a reuse of the key instead of stored again.
+/// Derives an idempotency key for each part of an append to a topic. The key depends on the part's
+/// index, not on its partition. A retry after the topic has grown divides the records differently,
+/// so it is refused as a reused key instead of being stored twice.
 fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
     let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
     let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));

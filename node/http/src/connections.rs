@@ -41,7 +41,7 @@ pub(crate) struct Peer {
     /// health checks and metrics.
     pub(crate) is_beyond_limit: bool,
     unfinished: Unfinished,
-    /// The origin of requests without a token.
+    /// The audit log's origin for requests that carry no token.
     origin: Option<Origin>,
 }
 
@@ -123,8 +123,8 @@ impl Acceptor {
         peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
         let leaf = chain.and_then(|chain| chain.first()).cloned();
         peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
-        // The node's own identity replaces the port's when the node has started, and only that is
-        // reloaded.
+        // Wait for the node to start, and use its TLS identity: unlike the port's initial one, it
+        // is reloaded.
         let lapse = async {
             let tls = port.node.wait().await.tls();
             lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
@@ -173,8 +173,8 @@ where
             if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
                 response = response.map(|body| ends_with_connection(body, Arc::clone(&peer.unfinished)));
             }
-            // Moved into the body, so that the request counts as active until the whole body is
-            // sent.
+            // Move the `active` guard into the body, so that the request counts as active until the
+            // whole body is sent.
             let keep_active = move |cause| {
                 let _ = &active;
                 cause

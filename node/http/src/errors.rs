@@ -112,7 +112,8 @@ impl HttpError {
         if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
     }
 
-    /// Marks the request as possibly stored in part. `stored` describes the acknowledged part.
+    /// Marks the error as following a partial success. `stored` describes the part that was
+    /// acknowledged.
     pub(crate) fn after(mut self, stored: &str) -> HttpError {
         self.failure.outcome = Outcome::Unknown;
         self.failure.message = format!("{}; {stored}", self.failure.message);

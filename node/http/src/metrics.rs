@@ -66,7 +66,8 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
 /// How long `/metrics` waits for the disk's free space before it leaves that metric out.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The items of a list; none if they are late, because the other metrics must still be served.
+/// Waits for a list with a timeout. Returns no items on timeout, so that the other metrics are
+/// still served.
 async fn in_time<T>(list: BoxFuture<'_, Result<Vec<T>, Failure>>) -> Vec<T> {
     tokio::time::timeout(DISK_TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default()
 }
@@ -315,7 +316,8 @@ impl Out<'_> {
         self.series(name, help, MetricType::Gauge, cursors.iter().map(labelled).collect())
     }
 
-    /// Writes a gauge or a counter with one sample for each set of labels; nothing without any.
+    /// Writes a gauge or a counter with one sample for each set of labels; writes nothing if there
+    /// are no samples.
     fn series(&mut self, name: &str, help: &str, kind: MetricType, samples: Vec<(Labels, f64)>) -> fmt::Result {
         if samples.is_empty() {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Positions in a stream, as HTTP clients store them.
 //!
-//! A dropped stream's name can be used again, and the offsets then begin anew. So a position names
-//! its stream's id, and any other stream refuses it. A position without an id, as earlier versions
-//! gave out, is valid in every stream.
+//! A dropped stream's name can be used again, and its offsets then restart. So a position includes
+//! the stream's id, and is refused for any other stream. A position without an id, as earlier
+//! versions gave out, is valid in every stream.
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::{Admitted, NodeHandle};
@@ -12,11 +12,11 @@ use hyper::header::HeaderValue;
 
 use super::errors::HttpError;
 
-/// The lowest feature level at which positions name their stream. Earlier nodes refuse such a
+/// The lowest feature level at which positions include the stream's id. Earlier nodes refuse such a
 /// position, and a client may resume at any node.
 const STREAM_POSITIONS_LEVEL: u32 = 9;
 
-/// The offset of a reader's next record, and the stream that it counts in.
+/// The offset of a reader's next record, and the stream that the offset belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) next: u64,
@@ -52,7 +52,7 @@ impl Position {
     }
 
     /// A server-sent event of `/v1/log` without data. Its id is the offset before `next`, or -1,
-    /// followed by `@STREAM` if the position names one.
+    /// followed by `@STREAM` if the position has a stream id.
     pub(crate) fn event(self) -> String {
         let stream = if self.stream == 0 { String::new() } else { format!("@{}", self.stream) };
         format!("id: {}{stream}\n\n", i128::from(self.next) - 1)
@@ -65,8 +65,8 @@ impl Position {
         Some(Position { next, stream: stream.parse().ok()? })
     }
 
-    /// Fails unless the position is of the stream `info`, or lies in records that it shares with
-    /// that stream through a fork.
+    /// Fails unless the position belongs to the stream `info`, or lies in records that the two
+    /// streams share through a fork.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
         if self.stream == 0
             || self.stream == info.id

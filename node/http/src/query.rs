@@ -20,7 +20,8 @@ impl Query {
         parse_pairs(parts.uri.query().unwrap_or_default()).map(Query)
     }
 
-    /// Like [`Query::of`], but returns the parameter `name` apart, as bytes that need not be UTF-8.
+    /// Like [`Query::of`], but returns the parameter `name` separately, as bytes that need not be
+    /// UTF-8.
     pub(crate) fn with_bytes(parts: &Parts, name: &str) -> Result<(Query, Option<Vec<u8>>), HttpError> {
         let mut pairs: Vec<&str> = parts.uri.query().unwrap_or_default().split('&').collect();
         let found = pairs.iter().position(|pair| pair.split('=').next() == Some(name)).map(|at| pairs.remove(at));
@@ -73,12 +74,12 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
-    /// Removes `preview`. Without it, nothing is shortened.
+    /// Removes and parses the parameter `preview`. Without it, nothing is shortened.
     pub(crate) fn preview(&mut self) -> Result<Preview, HttpError> {
         Ok(self.size("preview")?.map_or(Preview::WHOLE, Preview))
     }
 
-    /// Removes `prefix`, `after` and `count`.
+    /// Removes and parses the parameters `prefix`, `after` and `count`.
     pub(crate) fn selection(&mut self) -> Result<Selection, HttpError> {
         let (prefix, after) = (self.take("prefix").unwrap_or_default(), self.take("after").unwrap_or_default());
         Ok(Selection { prefix, after, count: self.size("count")?.unwrap_or(usize::MAX) })

@@ -34,7 +34,8 @@ pub(crate) const READ_BYTES: usize = 64 << 10;
 /// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,
-    /// The record before `from`, which must still be the same.
+    /// The id of the record before `from`. The read fails if that offset now holds a different
+    /// record.
     after: Option<RecordId>,
     until: Option<Until>,
     count: Option<u64>,
@@ -115,7 +116,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         return Ok(empty(StatusCode::NO_CONTENT));
     }
     let may_have_gaps = matches!(&feed, ClientFeed::Stream(feed) if feed.may_have_gaps());
-    // The header reports compaction. Clients take a `trimmed` line for a loss, and stop.
+    // Report compaction only in the response header: clients treat a `trimmed` line as data loss,
+    // and stop.
     limits.tells_gaps &= !may_have_gaps;
     let selection = range.source.selection();
     let (kind, body) = if is_done {
@@ -123,7 +125,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     } else if !range.is_live {
         (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, (Format::Lines(range.preview), selection)))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
-        // The events that followers share contain whole records.
+        // Use the shared fan-out only without a preview, because its events contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
@@ -136,8 +138,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     Ok(response)
 }
 
-/// Checks that no other record has the offset of this id, in a stream or in the whole log. The
-/// record may be trimmed, which is no loss for a reader that has it already.
+/// Checks that the offset in a record id does not hold a different record now, in a stream or in
+/// the whole log. A trimmed record passes, because the reader already has it.
 async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
     let offset = id.offset;
     let request =
@@ -378,8 +380,8 @@ impl RangeBody {
                 && self.selection.is_set()
                 && next_offset > self.position.next
             {
-                // The records of other streams were passed. A heartbeat tells the reader, so that
-                // it does not resume at an offset that the log has trimmed.
+                // The feed has skipped records of other streams. Send the new position in a
+                // heartbeat, so that the reader does not resume at a trimmed offset.
                 self.position.next = next_offset;
                 self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
             }
@@ -395,8 +397,8 @@ impl RangeBody {
                     if let Err(cause) = written {
                         return Some(Err(cause));
                     }
-                    // Previews of large records do not fill the socket's buffer, so without this
-                    // the read would not let other requests run.
+                    // Yield explicitly: previews of large records never fill the socket's buffer,
+                    // so the read would starve other requests.
                     if format.preview() != Preview::WHOLE {
                         tokio::task::yield_now().await;
                     }

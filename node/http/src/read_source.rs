@@ -21,7 +21,8 @@ pub(crate) enum Source {
     Prefix(String),
 }
 
-/// A [`Source`] as the cluster has it. Without `stream` and `set`, it is the whole log.
+/// A [`Source`] after its lookup in the cluster's state. Without `stream` and `set`, it is the
+/// whole log.
 pub(crate) struct Found {
     /// The only stream that is read. Offsets then count its records, not the log's.
     pub(crate) stream: Option<StreamInfo>,

@@ -128,7 +128,7 @@ async fn route(
     let caller = access::caller(port, peer, parts, resource).await?;
     request_headers::check(parts)?;
     if path == "/metrics" {
-        // Their labels contain the names of cursors.
+        // Restricted callers may not read the metrics, whose labels contain the names of cursors.
         caller.check_unrestricted("read the metrics")?;
         return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
     }

@@ -17,7 +17,8 @@ use super::query::Query;
 /// The time at which an append is due.
 pub(crate) struct When {
     due: Due,
-    /// The parameter as it was written. A retry has the same text, but `at=@-1m` another time.
+    /// The parameter's original text. It identifies a retry, because a relative time such as
+    /// `at=@-1m` resolves differently each time.
     text: String,
 }
 
@@ -44,7 +45,8 @@ impl When {
         let spec = request.spec(by, Some(id), body);
         let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
             let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
-            // No header can have a zero byte, so this key differs from those of transactions.
+            // The leading zero byte cannot occur in a header, so this idempotency key never
+            // collides with a transaction's.
             Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
         });
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };

@@ -41,7 +41,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
         Arc::<str>::from(serde_json::to_string(&status).unwrap_or_default())
     };
     let text = port.last_status.get((), FRESH, ask).await;
-    // All callers share the cached object, so the caller is appended to a copy of it.
+    // Add the caller's rights to a copy of the status, because all callers share the cached object.
     let Caller { name, role, scope } = &by.caller;
     let caller = json!({"name": &**name, "role": role.as_str(), "scope": scope.as_deref()});
     json_response(&format!("{},\"caller\":{caller}}}", text.strip_suffix('}').unwrap_or(&text)))

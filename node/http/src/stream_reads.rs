@@ -116,7 +116,8 @@ enum Live {
 /// The query parameters of `GET /v1/stream/NAME`.
 struct ReadParameters {
     start: StreamStart,
-    /// The position from which `start` is taken, unless that is an end of the stream.
+    /// The position that the client gave for `start`; `None` if it asked for the stream's beginning
+    /// or end.
     position: Option<Position>,
     live: Live,
     /// Whether `start` comes from a `Last-Event-ID`.
@@ -450,7 +451,7 @@ impl Rest {
                 }
                 FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
                 FeedItem::End(failure) => return Err(failure),
-                // The last messages were replaced by newer ones during the read.
+                // Compaction has removed the last messages during the read.
                 FeedItem::Done if self.feed.may_have_gaps() => self.messages.next = self.until,
                 FeedItem::Done => {
                     return Err(Failure::refused(ErrorCode::Unavailable, "the read of the stream ended early"));

@@ -165,8 +165,8 @@ struct DetailedStream<'a> {
     stream: JsonStream<'a>,
     /// Distinguishes the stream from earlier ones with the same name.
     id: u64,
-    /// Size of the records that the stream has not trimmed itself. A trim of the whole log does not
-    /// lower it.
+    /// Size of the stream's records, counting only the stream's own trims. A trim of the whole log
+    /// does not lower it.
     kept_bytes: u64,
     #[serde(flatten)]
     retention: JsonRetention,
@@ -275,7 +275,7 @@ impl StreamRequest<'_> {
         if retention != StreamRetention::default() {
             return self.by.run(&CreateStream { name, attributes, is_closed, source, retention }).await;
         }
-        // Earlier versions know this request too.
+        // Use the old request type, which nodes of earlier versions understand too.
         match self.by.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other)),

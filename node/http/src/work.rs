@@ -28,11 +28,12 @@ use super::query::Query;
 use super::work_target::{Extent, Target, streams_of};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
-/// Has the value `full` if a take is empty because the queue has too many unfinished records.
+/// Response header with the value `full`, if a take is empty because the queue has too many
+/// unfinished records.
 const QUEUE: HeaderName = HeaderName::from_static("graven-queue");
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause after a take found nothing although this node saw records, for example because another
-/// worker was faster, or because its clock is ahead.
+/// worker was faster, or because this node's clock is ahead.
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError> {
@@ -164,7 +165,7 @@ pub(crate) async fn answer(
     } else {
         serde_json::from_slice(without_mark(&received.bytes)).map_err(wrong)?
     };
-    // An empty array names no record, but a missing body stands for all of the hold.
+    // An empty array selects no record, whereas a missing body selects all records of the lease.
     let stream = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
         None
     } else if extent == Extent::Topic {
