@@ -39,7 +39,7 @@ pub(crate) struct Context {
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
-    /// The due time up to which this leader last decided to deliver scheduled records.
+    /// The latest due time up to which this leader has decided to deliver scheduled records.
     pub(crate) schedule_fence: Option<Fence>,
 }
 
@@ -122,7 +122,7 @@ impl Context {
     pub(crate) fn no_room(&self) -> Option<Rejection> {
         match self.core.cluster_space() {
             ClusterSpace::Here => None,
-            // Leadership is about to move to a node with free space, which takes the append.
+            // Leadership is about to move to a node with free space, which will accept the append.
             ClusterSpace::Elsewhere => Some(Rejection::Transferring),
             ClusterSpace::Nowhere => Some(Rejection::DiskFull),
         }

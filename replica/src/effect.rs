@@ -373,7 +373,7 @@ pub enum Rejection {
     /// Refused: the request is invalid. For example, an append has no records, or has only one of
     /// session and sequence number.
     Malformed,
-    /// Refused: the step of a transaction with this number is refused.
+    /// Refused: a transaction failed at the step with this number, for the given reason.
     Line(u32, Box<Rejection>),
 }
 

@@ -15,7 +15,7 @@ use crate::transactions::entry::Stamp;
 pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     let header = frame.header();
     frame.check_groups()?;
-    // The tables refuse no records.
+    // A plain record entry needs no check by the tables, which never reject one.
     if header.kind != Kind::Records || header.has_commands() {
         Tables::check(frame)?;
     }
@@ -71,7 +71,8 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
             let mut first = header.base_offset;
             for start in frame.group_starts() {
                 let (group, record) = start?;
-                // Only a session or an idempotency key keeps the offset.
+                // The stream offset is stored only for appends with a session or an idempotency
+                // key.
                 let own = group.session.and_then(|_| own_number(&group, &record)).unwrap_or(first);
                 sessions.append(&group, placed(&group, header.index, own, header.term, header.timestamp_ms));
                 first += u64::from(group.count);

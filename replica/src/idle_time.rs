@@ -38,7 +38,7 @@ pub(crate) struct IdleTime {
     /// Start of the outage: the log's last timestamp at the election. `None` once the outage has
     /// been excluded from expiry times.
     uncounted_since: Option<u64>,
-    /// Like `uncounted_since`, but for the entry that needs [`OUTAGE_LEVEL`].
+    /// Like `uncounted_since`, but for groups, replays and workers' leases; see [`OUTAGE_LEVEL`].
     pub(crate) outage_since: Option<u64>,
 }
 
@@ -54,7 +54,8 @@ impl IdleTime {
         self.outage_since.get_or_insert(time_ms);
     }
 
-    /// Called when the outage is excluded for streams and idempotency keys, or concerns none.
+    /// Called once the outage is excluded from the expiry of streams and idempotency keys, or when
+    /// there are none.
     pub(crate) fn counted(&mut self) {
         self.uncounted_since = None;
     }
@@ -143,7 +144,7 @@ mod tests {
         node.pass(500);
         assert!(node.replica.streams().named("chat").is_some(), "nobody could use it for an hour");
         // The stream has three to five seconds left: its two idle seconds before the stop count
-        // only as far as an entry recorded the time.
+        // only up to the last timestamp entry.
         for _ in 0..5 {
             node.pass(1_000);
         }

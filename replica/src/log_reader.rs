@@ -2,8 +2,8 @@
 //!
 //! A read cursor returns the committed records in order and never skips one silently: it reports
 //! trimmed records as [`Step::Trimmed`]. It reads only entries that are committed and durable on
-//! this node. In the archive, each run of records that streams have trimmed is such a step too. The
-//! caller calls [`ReadCursor::step`] and carries out the result.
+//! this node. Gaps in the archive, where streams have trimmed records, are reported the same way.
+//! The caller calls [`ReadCursor::step`] and carries out the result.
 
 use graven_frame::{Frame, Kind};
 use graven_wal::ReadError;
@@ -104,7 +104,7 @@ impl ReadCursor {
         self.next < self.next_stored()
     }
 
-    /// The offset of the next record that is not known to be missing from the archive.
+    /// The offset of the next record, skipping any known gap in the archive.
     fn next_stored(&self) -> u64 {
         self.archived_ahead().first().map_or(self.archived.end, |frame| frame.header().base_offset)
     }
@@ -129,7 +129,8 @@ impl ReadCursor {
         found
     }
 
-    /// Frees the frames that were passed, because they take memory or keep their file open.
+    /// Frees the archived frames already returned, because they take memory or keep their file
+    /// open.
     fn forget_archived(&mut self) {
         if (1..=self.next).contains(&self.archived.end) {
             self.archived = Archived::default();

@@ -175,8 +175,8 @@ impl Replica {
         bytes
     }
 
-    /// The time of the next expiry from which outages are excluded. `last_ms` is the log's last
-    /// timestamp.
+    /// The time of the next expiry that outages postpone, such as a stream's. `last_ms` is the
+    /// log's last timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
@@ -189,7 +189,8 @@ impl Replica {
     /// workers. Returns its size; 0 if none is due.
     fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
         if self.ctx.feature_level() < OUTAGE_LEVEL {
-            // Outages are not recorded yet, so all time until the level rises may have been one.
+            // Below this feature level outages are not recorded, so treat all time until the
+            // upgrade as an outage.
             self.idle_time.outage_since = Some(0);
             return 0;
         }

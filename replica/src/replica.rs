@@ -693,9 +693,9 @@ impl Replica {
     /// Frees space on a full disk for the checkpoint at `base` that the leader offers, by releasing
     /// all records committed on this node.
     ///
-    /// They are trimmed or archived: a leader offers a checkpoint only after deleting the entry
-    /// that this node needs next, and it deletes only such records. For the same reason, the
-    /// transactions that are staged there have finished.
+    /// Those records are trimmed or archived: a leader offers a checkpoint only after deleting the
+    /// entry that this node needs next, and it deletes only such records. For the same reason, any
+    /// transactions staged in that part of the log have finished.
     ///
     /// The uncommitted end of the log stays until the checkpoint replaces it. This node has
     /// acknowledged those entries, and its votes depend on them.

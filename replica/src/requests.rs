@@ -235,7 +235,8 @@ impl Replica {
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        // A leaked token may be what fills the disk. The reserve has room for all revocations.
+        // Allow revocations on a full disk, because a leaked token may be what fills it. The
+        // reserve has room for all of them.
         let is_revocation = matches!(command, TokenCommand::Revoke(_));
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
         if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
@@ -287,7 +288,8 @@ impl Replica {
     }
 
     /// Requests the streams that exceed their retention, at most `most`. The answer is a
-    /// [`DueStreams`] by this node's clock and tables; [`crate::streams::trim`] plans their trims.
+    /// [`DueStreams`], based on this node's clock and tables; [`crate::streams::trim`] plans their
+    /// trims.
     pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
@@ -306,7 +308,7 @@ impl Replica {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);
         if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
-            // If the proposal fails, the next leader plans the step again.
+            // If the proposal fails, the next leader plans this archiving step again.
             let _ = self.propose(now, entry);
         }
         self.settle(now);

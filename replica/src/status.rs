@@ -164,8 +164,9 @@ impl Replica {
         self.tables.archive.visible().list()
     }
 
-    /// The work for the keeper of the archive's files. With `until`, a leader may plan a step that
-    /// moves the front up to that offset; the task then takes time in proportion to the streams.
+    /// The next task for the thread that maintains the archive's files. With `until`, a leader may
+    /// plan to archive the log up to that offset; building the task then takes time linear in the
+    /// number of streams.
     #[must_use]
     pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
         ArchiveTask::of(&self.ctx, &self.tables, until)

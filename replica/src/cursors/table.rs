@@ -140,7 +140,8 @@ pub(crate) struct Moves {
     /// Offset of the next record when the entry was written; no cursor may exceed it.
     next_offset: u64,
     pub(crate) moves: Vec<Move>,
-    /// The owner of the cursor that each change may create; empty if there is none.
+    /// For each change, the owner of the cursor that it may create; empty if no change has an
+    /// owner.
     owners: Vec<Owner>,
 }
 

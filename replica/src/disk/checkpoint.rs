@@ -45,7 +45,7 @@ const ROOM_US: u64 = 1_000_000;
 /// Between two checkpoints, the log must grow by at least this multiple of the large tables' size
 /// (keys, streams and archive list). Otherwise checkpoints would dominate disk use.
 const TABLES_SPACING: u64 = 16;
-/// Usual size of an archive file's description.
+/// Typical size of one archive file's entry in a checkpoint.
 const ARCHIVE_FILE_BYTES: usize = 350;
 
 #[derive(Debug)]
@@ -147,7 +147,8 @@ pub(crate) struct Checkpoints {
     pub(crate) log_begins: u64,
     /// The first offset that readers saw at startup; see [`Tables::first_offset`].
     pub(crate) first_at_start: u64,
-    /// The log before this offset may be deleted on this node, even without a known trim.
+    /// The log before this offset is archived or trimmed, so this node may delete it even without a
+    /// trim entry.
     unneeded: u64,
     /// Index of the first staged entry of the oldest unfinished transaction.
     pub(crate) first_staged: Option<u64>,

@@ -55,7 +55,7 @@ pub(crate) struct DiskQueue {
     messages: VecDeque<(u64, NodeId, Message)>,
     pub(crate) is_full: bool,
     room: FreeSpace,
-    /// The file system's free bytes when they were last reported, minus the writes since.
+    /// The file system's free bytes at the last report, minus the bytes written since.
     pub(crate) free_bytes: Option<u64>,
 }
 

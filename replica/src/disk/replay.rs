@@ -104,15 +104,15 @@ impl ReplayedState {
         self.tables.archive.visible().list()
     }
 
-    /// Whether a copy whose log begins at `offset`, and that has the files of `list`, lacks
-    /// archived records.
+    /// Whether archived records would be missing from a copy whose log begins at `offset` and which
+    /// has the archive files in `list`.
     #[must_use]
     pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
         self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
     }
 
-    /// Whether a copy whose log begins after the entry `index` may lack batches of a transaction
-    /// that is partly copied.
+    /// Whether a copy whose log begins after entry `index` may lack staged batches of a transaction
+    /// whose commit is unfinished.
     #[must_use]
     pub fn lacks_batches_up_to(&self, index: u64) -> bool {
         self.tables.transactional_ids.visible().copies_from(index)

@@ -21,7 +21,8 @@ use crate::work::table::CURSOR_BYTES;
 const ENTRY_BYTES: usize = 256 << 10;
 /// Maximum size of one command.
 const COMMAND_BYTES_MAX: usize = 2 * MEMBERS_BYTES_MAX;
-/// A commit that changes nothing is logged this often, so that its group does not expire.
+/// An offset commit that changes nothing is still logged at this interval, so that its group does
+/// not expire.
 const REFRESH_MS: u64 = 3_600_000;
 
 /// Commands for consumer groups that are not in the log yet.
@@ -108,7 +109,7 @@ impl Queue for GroupQueue {
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
             }
         }
-        // Below `OUTAGE_LEVEL`, a group's idle time may include an outage.
+        // Below `OUTAGE_LEVEL`, a group's idle time may include time in which the cluster was down.
         let may_expire =
             leader.ctx.no_room().is_none() && leader.ctx.knows_its_term() && leader.ctx.feature_level() >= OUTAGE_LEVEL;
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
@@ -131,8 +132,8 @@ pub(crate) fn check_commit(
     Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |it| it.owner), growth.unwrap_or(0))
 }
 
-/// The command for offsets that have passed [`check_commit`] earlier, and can no longer be refused.
-/// It leaves out dropped streams, and cursors that have become work queues.
+/// Builds the command for offsets that passed [`check_commit`] earlier and can no longer be
+/// refused. Omits dropped streams, and cursors that have become work queues.
 pub(crate) fn commit_unchecked(
     tables: &Tables,
     owner: Owner,

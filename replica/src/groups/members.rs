@@ -8,7 +8,8 @@ use graven_protocol::topics::PARTITIONS_MAX;
 
 use super::subscriptions::{teams_in, topics_in};
 
-/// The most topics that are decoded of one team. Bounds the memory that invented names can cost.
+/// Maximum number of topics decoded per team. Bounds the memory that a client can waste by
+/// subscribing to made-up names.
 const TOPICS_MAX: usize = 1024;
 
 /// The members of one team that consume one topic.
@@ -16,11 +17,11 @@ const TOPICS_MAX: usize = 1024;
 pub struct Consumers {
     /// `None` if the stored members do not tell their topics.
     pub topic: Option<String>,
-    /// The name of the team's caller, if that is restricted.
+    /// The name of the team's caller, if the caller is restricted.
     pub restricted: Option<String>,
     /// Whether the members have yet to get their assignments.
     pub is_rebalancing: bool,
-    /// The members, which all their topics share, each with its partitions of this topic.
+    /// Each member with its partitions of this topic. The member objects are shared between topics.
     pub members: Vec<(Arc<Assignment>, Vec<u32>)>,
 }
 

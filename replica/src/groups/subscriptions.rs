@@ -9,9 +9,10 @@ use super::table::{ConsumerGroup, MEMBERS_BYTES_MAX};
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
-/// Owner and whether it is restricted, generation, protocol type, protocol, members.
+/// A stored group: (owner, whether it is restricted), generation, protocol type, protocol, members.
 type Members = ((String, bool), i32, String, String, Vec<Member>);
-/// Id, instance, client id, host, two timeouts, protocols with their metadata, assignment, silence.
+/// A stored member: id, instance id, client id, host, two timeouts, protocols with their metadata,
+/// assignment, and silent time.
 type Member = (String, Option<String>, String, String, u64, u64, Vec<(String, Vec<u8>)>, Vec<u8>, u64);
 
 impl ConsumerGroup {

@@ -17,20 +17,23 @@ pub(crate) const ENTRY_VERSION: u32 = 6;
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.
 pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
-/// Maximum length of the text that is committed with an offset; as in Kafka.
+/// Maximum length of the metadata string that is committed with an offset; as in Kafka.
 pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
 /// A group without members is deleted with its cursors after this long without a commit.
 const IDLE_MS_MAX: u64 = 7 * 86_400_000;
-/// In [`Committed::cursor`]: a consumer of another protocol has taken the cursor over.
+/// The value of [`Committed::cursor`] once a consumer of another protocol has taken the cursor
+/// over.
 pub(crate) const CLAIMED: u64 = u64::MAX;
-/// Upper bound of the numbers and lengths of a group, or of a committed offset, in a checkpoint.
+/// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one group or
+/// one committed offset.
 const FIXED_BYTES: usize = 40;
 
 /// A consumer group. Its fields and those of [`Committed`] are part of the checkpoint format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerGroup {
     pub(crate) owner: Owner,
-    /// The kind of its last members, such as `consumer`; empty if it never had any.
+    /// The protocol type of the group's last members, such as `consumer`; empty if it never had
+    /// any.
     pub protocol_type: String,
     /// Generation, members and assignments in the coordinator's encoding; empty without members.
     pub members: Vec<u8>,
@@ -43,12 +46,12 @@ pub struct ConsumerGroup {
 /// A committed offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The client's number, which may lie outside the stream.
+    /// The offset as the client committed it, which may lie outside the stream.
     pub offset: i64,
     /// Where the commit put the cursor: the nearest offset within the stream. The leader fills it
     /// in. `u64::MAX` once a consumer of another protocol has taken the cursor over.
     pub cursor: u64,
-    /// The text that the client committed with the offset.
+    /// The metadata string that the client committed with the offset.
     pub text: String,
 }
 
@@ -100,7 +103,7 @@ impl ConsumerGroup {
         self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
     }
 
-    /// Upper bound of the size in a checkpoint of the group `name`.
+    /// Upper bound of this group's size in a checkpoint, including its `name`.
     pub(crate) fn cost(&self, name: &str) -> usize {
         let offsets: usize = self.offsets.values().map(|committed| committed.cost(name)).sum();
         FIXED_BYTES + name.len() + self.protocol_type.len() + self.members.len() + offsets
@@ -108,12 +111,13 @@ impl ConsumerGroup {
 }
 
 impl Committed {
-    /// The nearest offset within a stream that ends at `end`.
+    /// The committed offset, clamped to a stream that ends at `end`.
     pub(crate) fn cursor_within(&self, end: u64) -> u64 {
         u64::try_from(self.offset).unwrap_or(0).min(end)
     }
 
-    /// Includes the group's name, because it may be longer than that of an ordinary cursor.
+    /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than
+    /// an ordinary cursor's.
     pub(crate) fn cost(&self, group: &str) -> usize {
         FIXED_BYTES + group.len() + self.text.len()
     }
@@ -123,7 +127,7 @@ impl Committed {
 #[derive(Debug, Clone, Default)]
 pub struct ConsumerGroups {
     pub(crate) rows: BTreeMap<String, ConsumerGroup>,
-    /// Last use and name of the groups without members.
+    /// The groups without members, as (time of last use, name).
     idle: BTreeSet<(u64, String)>,
 }
 

@@ -273,8 +273,8 @@ impl Entry<'_> {
     }
 }
 
-/// Validates the changes of a transaction. Returns the last revision and the command for its entry;
-/// 0 and `None` if no key changes.
+/// Validates the key changes of a transaction. Returns the last revision and the command for the
+/// transaction's entry; 0 and `None` if no key changes.
 pub(crate) fn judge_alone(
     tables: &Tables,
     by: &Submitter,

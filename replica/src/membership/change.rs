@@ -29,7 +29,7 @@ pub enum ChangeRefused {
     #[error("{name} is a member already, at {address}; `graven member update {name}` gives it another address")]
     MemberElsewhere {
         name: String,
-        /// Its current address for the other nodes.
+        /// The member's current peer address.
         address: String,
     },
     /// A replacement must move a vote from a voter to a learner, and `old` and `new` are not such a
@@ -44,7 +44,7 @@ pub enum ChangeRefused {
     },
     #[error("not every member is known to understand feature level {level}; upgrade and start, or remove: {}", .names.join(", "))]
     NotUpgraded {
-        /// Members that announced a lower level, or none since this leader started.
+        /// The members that announced a lower feature level, or none since this leader started.
         names: Vec<String>,
         level: u32,
     },
@@ -68,7 +68,8 @@ pub enum ChangeRefused {
         /// Upper bound on the entries that the learner lacks: the leader's last index.
         entries_max: u64,
     },
-    /// A new voter lacks files of the archive, or too few of the voters after the change have all.
+    /// A new voter lacks archive files, or too few voters would have the complete archive after the
+    /// change.
     #[error("{name} lacks {files} files of the archive; the voters can change when it has fetched them")]
     LacksArchive { name: String, files: u64 },
     #[error(

@@ -60,7 +60,7 @@ impl FollowerReports {
         self.archive = held;
     }
 
-    /// The numbers that `node` has reported, among which are those about its archive files.
+    /// The raw numbers in the last report of `node`, which include the state of its archive files.
     pub(crate) fn archive_of(&self, ctx: &Context, node: NodeId) -> &[u64] {
         if node == ctx.id() { &self.archive } else { self.heard.get(&node).map_or(&[], |heard| &heard.report.held) }
     }

@@ -105,8 +105,8 @@ impl Installs {
     ) {
         let base = ctx.core.base().index.0;
         let kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
-        // A follower that may become the leader must get all staged entries. The oldest checkpoint
-        // is too late for that only if an earlier one was damaged.
+        // Offer only a checkpoint that precedes all staged entries, because the follower may become
+        // leader and need them. The oldest checkpoint does, unless an earlier one was damaged.
         let kept = kept.filter(|kept| checkpoints.first_staged.is_none_or(|first| kept.index < first));
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {

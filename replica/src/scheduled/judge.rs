@@ -1,4 +1,5 @@
-//! The leader's decisions about scheduled records: admission, surveys and moves.
+//! The leader's decisions about scheduled records: admitting them, finding the due ones (a survey),
+//! and appending those to their target (a move).
 
 use std::sync::Arc;
 
@@ -24,20 +25,22 @@ use crate::transactions::{Extension, Step, Transaction};
 use crate::trims::retention::cluster_time;
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
-/// The end of the year 9999, beyond which a time cannot be written.
+/// The latest allowed due time: the end of the year 9999, the last that a timestamp can express.
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
-/// A delay counts from the leader's clock, unless that is further ahead of the majority's.
+/// A relative due time counts from the leader's clock, capped at this far ahead of the majority's
+/// clocks.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// A survey's time fence expires after this long, so that a wrong clock cannot delay records for
-/// long.
+/// The time bound (fence) that a survey sets expires after this long, so that a wrong clock cannot
+/// delay records for long.
 const FENCE_US: u64 = 60_000_000;
-/// Maximum number of streams that the moves of one round may append to.
+/// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
-/// A hidden stream may keep this fraction of a segment in moved parcels, whatever waits in it.
+/// A hidden stream may always keep 1/`SLACK_PARTS` of a segment in already delivered records
+/// without being compacted.
 const SLACK_PARTS: u64 = 64;
-/// The lane of the fair queue that all moves share.
+/// The client id under which all deliveries of scheduled records enter the leader's fair queue.
 const LANE: u64 = u64::MAX;
-/// The detail of the refusal that asks for a [`CreateHidden`].
+/// The key of the failure detail which says that a [`CreateHidden`] is needed first.
 const NO_HIDDEN: &str = "schedule_of";
 
 /// The [step](Step::Schedule) of a transaction that schedules records.
@@ -53,12 +56,13 @@ pub struct Scheduling {
     pub count: u64,
 }
 
-/// The command that creates the hidden stream of a target.
+/// The command that creates the hidden stream in which a target stream's scheduled records wait.
 #[derive(Debug, Clone, Copy)]
 pub struct CreateHidden(u64);
 
 impl CreateHidden {
-    /// The command that a transaction needs first, if that is why it was refused.
+    /// The command to submit before retrying, if `rejection` says that the hidden stream is
+    /// missing.
     #[must_use]
     pub fn asked_by(rejection: &Rejection) -> Option<CreateHidden> {
         match rejection {
@@ -83,8 +87,8 @@ impl Command for CreateHidden {
     }
 }
 
-/// The time up to which the moves of the leader's last survey may go. It is not replicated, because
-/// only that leader accepts those moves.
+/// The latest due time that may be delivered after the leader's last survey. It is not replicated,
+/// because only that leader accepts the survey's moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fence {
     pub(super) time_ms: u64,
@@ -131,7 +135,7 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     Ok((parcel.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
-/// The earlier of two times, for which 0 means none.
+/// The earlier of two times, where 0 means none.
 fn earliest(one_ms: u64, other_ms: u64) -> u64 {
     [one_ms, other_ms].into_iter().filter(|ms| *ms > 0).min().unwrap_or(0)
 }
@@ -146,8 +150,9 @@ fn check_due(target: &Stream, due_ms: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the limit, and the share of the caller. A caller is charged for the hidden streams that
-/// it has created, or for the one that it adds to, in which `waiting` records are.
+/// Checks the limit on scheduled records, and the caller's quota. The caller is charged the larger
+/// of: the records in hidden streams that it created, and the `waiting` records of the stream that
+/// it adds to.
 fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;
@@ -160,19 +165,21 @@ fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Re
     CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)
 }
 
-/// Whether records wait for the stream `id` or for one of its partitions, at the end of the log.
+/// Whether scheduled records wait for the stream `id` or for one of its partitions, at the end of
+/// the log.
 pub(crate) fn has_waiting(streams: &Streams, id: u64) -> bool {
     let waits = |id| streams.hidden_of(id).is_some_and(|hidden| hidden.schedule().records > 0);
     streams.summary.schedules.records > 0 && (waits(id) || others(streams, id).any(|it| waits(it.info.id)))
 }
 
-/// Fails if records wait for the stream `id`, because a close would lose them.
+/// Fails if scheduled records wait for the stream `id`, because a close would lose them.
 pub(crate) fn check_close(streams: &Streams, id: u64) -> Result<(), Rejection> {
     let message = "scheduled records wait for the stream; close it when they are appended, or drop it";
     if has_waiting(streams, id) { Err(Rejection::refused(ErrorCode::Conflict, message)) } else { Ok(()) }
 }
 
-/// The refusal of a trim of the log before the offset `before`, if it would remove waiting records.
+/// The refusal of a trim of the log before the offset `before`, if it would remove waiting
+/// scheduled records.
 pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
     let hidden = streams.waiting().min_by_key(|hidden| hidden.mark().place)?;
     let offset = hidden.mark().place.saturating_sub(1);
@@ -186,12 +193,12 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
 /// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// The mover needs the log to be readable up to this index.
+    /// The log must be readable up to this index before the survey's moves are planned.
     pub index: u64,
-    /// The log's first offset, and the one after the entry `index`.
+    /// The log's first offset, and the offset after entry `index`.
     pub(super) log_first: u64,
     pub(super) log_next: u64,
-    /// The hidden streams in which records wait, those that are due soonest first.
+    /// The hidden streams with waiting records, earliest due time first.
     pub(super) hidden: Vec<Arc<Stream>>,
     pub(super) tasks: Vec<Task>,
 }
@@ -204,18 +211,20 @@ impl Survey {
     }
 }
 
-/// A hidden stream for which the leader wants a move.
+/// A hidden stream for which the leader wants due records delivered, or space reclaimed.
 #[derive(Debug, Clone)]
 pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
     pub(super) fence: Fence,
-    /// Whether the oldest parcels should be copied to the end, because they keep too much on disk.
+    /// Whether to compact the hidden stream, by copying its oldest waiting parcels to its end so
+    /// that its start can be trimmed.
     pub(super) compacts: bool,
 }
 
-/// One step of a hidden stream: due records for their target, and copies of the oldest parcels.
+/// One atomic change of a hidden stream: appends its due records to their target, and copies its
+/// oldest waiting parcels to its end.
 #[derive(Debug)]
 pub struct Move {
     pub(super) fence: Fence,
@@ -225,7 +234,8 @@ pub struct Move {
     pub(super) copies: Vec<Parcel>,
     /// The schedule after the move, without the parcels that were admitted since the survey.
     pub(super) left: Schedule,
-    /// The oldest parcel that stays where it is.
+    /// The oldest parcel that is neither delivered nor copied. The hidden stream is trimmed up to
+    /// it.
     pub(super) front: Mark,
 }
 
@@ -271,8 +281,8 @@ impl Replica {
         tasks
     }
 
-    /// Whether copying the waiting parcels of `hidden` would free more bytes than it writes: moved
-    /// parcels after them, or a part of the log that its retention wants to trim.
+    /// Whether compacting `hidden` would free more bytes than it writes. Its waiting parcels pin
+    /// the delivered parcels after them, and the part of the log that retention wants to trim.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
         let offset = hidden.mark().place.saturating_sub(1);
@@ -281,7 +291,7 @@ impl Replica {
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
 
-    /// Submits a move of the last survey. Answered when it is committed.
+    /// Submits a `Move` that was planned from the last survey. Answered when it is committed.
     pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
         let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
         let mut transaction = Transaction::new(steps.collect(), None);

@@ -38,25 +38,26 @@ pub(crate) fn target_of(name: &str) -> Option<u64> {
     name.strip_prefix(HIDDEN_PREFIX)?.parse().ok()
 }
 
-/// The position of a parcel in the order of moves.
+/// The sort key that determines the order in which parcels are delivered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) due_ms: u64,
-    /// The offset that the parcel first had in the hidden stream. A copy keeps it.
+    /// The parcel's original offset in the hidden stream. It stays the same when compaction copies
+    /// the parcel.
     pub(crate) serial: u64,
 }
 
-/// The replicated state of a hidden stream. It is the default while nothing waits.
+/// The replicated state of a hidden stream. It has the default value while no records wait.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Schedule {
     /// The number of waiting records.
     pub(crate) records: u64,
     /// The [cost](parcel::Parcel::cost) of the waiting parcels.
     pub(crate) bytes: u64,
-    /// When the first parcel is due. After a move that raced with a new parcel, it may be too low
-    /// until the next round.
+    /// The earliest due time of a waiting parcel. After a move that raced with a new parcel, it may
+    /// be too early until the next round.
     pub(crate) next_due_ms: u64,
-    /// The earliest time among the parcels that were admitted since the last move; 0 without any.
+    /// The earliest due time of the parcels admitted since the last move; 0 if there are none.
     pub(crate) recent_due_ms: u64,
     pub(crate) moved: Key,
 }

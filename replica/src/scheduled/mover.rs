@@ -1,8 +1,9 @@
-//! The heaps of waiting parcels, and the planning of moves.
+//! Plans the delivery of scheduled records, from a min-heap of the waiting parcels of each hidden
+//! stream.
 //!
 //! The replica does no I/O, so its host passes each [`Survey`] to a [`Mover`], on a thread that may
-//! block, and submits the moves. Followers do so too, and get no moves: their heaps are then
-//! complete when they are elected. A heap changes only by what a survey shows as committed.
+//! block, and submits the moves. Followers also update their heaps, without planning moves, so that
+//! they are ready when elected. A heap reflects only committed state.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -20,9 +21,11 @@ use crate::streams::front::Mark;
 use crate::streams::reader::StreamCursor;
 use crate::streams::table::Stream;
 
-/// A move ends after the parcel that brings it to this size, so that other appends get their turn.
+/// Size limit of one delivery of scheduled records, so that other appends can interleave. The last
+/// parcel may exceed it.
 const MOVE_BYTES: u64 = 1 << 20;
-/// Size limit of all moves of one round, which are in memory together, as a multiple of one move's.
+/// Size limit of one round's deliveries, as a multiple of the limit for a single one. They are all
+/// in memory at once.
 const MOVES_PER_ROUND: u64 = 8;
 /// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of a
 /// move's size limit.
@@ -62,7 +65,7 @@ impl Mover {
         Mover { heaps: HashMap::new(), move_bytes }
     }
 
-    /// Brings the heaps up to `survey`, and plans its moves. Blocks on the disk.
+    /// Updates the heaps to the state in `survey`, and plans its moves. Blocks on the disk.
     pub fn plan(&mut self, reader: &RecordReader, survey: &Survey) -> Plan {
         let (mut plan, entries) = (Plan::default(), &mut Entries::new(reader, survey.log_first));
         let ids: HashSet<u64> = survey.hidden.iter().map(|hidden| hidden.info.id).collect();
@@ -96,7 +99,8 @@ impl Mover {
                 Err(error) => plan.error = Some(error),
             }
             budget = budget.saturating_sub(planner.bytes);
-            // The move may fail. If it does not, the next survey shows that.
+            // Put the parcels back, because the move may fail. If it commits, the next survey
+            // removes them.
             planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
         }
         plan
@@ -111,7 +115,7 @@ struct Waiting {
     place: u64,
 }
 
-/// The waiting parcels of one hidden stream, as far as it is read.
+/// A min-heap of the waiting parcels in the part of a hidden stream that was read so far.
 #[derive(Debug, Default)]
 struct Heap {
     waiting: BinaryHeap<Reverse<Waiting>>,
@@ -125,8 +129,8 @@ impl Heap {
         self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.info.next_offset)
     }
 
-    /// Removes the parcels that are moved or trimmed, and adds about `most` bytes of new ones.
-    /// Returns their size.
+    /// Removes delivered and trimmed parcels from the heap, and reads about `most` bytes of new
+    /// parcels into it. Returns the bytes read.
     fn scan(&mut self, entries: &mut Entries<'_>, hidden: &Arc<Stream>, most: u64) -> Result<u64, RecordReadError> {
         let moved = hidden.schedule().moved;
         while self.waiting.peek().is_some_and(|first| first.0.key <= moved) {
@@ -157,7 +161,7 @@ impl Heap {
         Ok(bytes)
     }
 
-    /// The `count` lowest places, in ascending order.
+    /// The log positions of the `count` oldest waiting parcels, in ascending order.
     fn oldest(&self, count: usize) -> Vec<u64> {
         let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
         for Reverse(Waiting { place, .. }) in &self.waiting {
@@ -184,7 +188,7 @@ struct Planner<'a, 'b> {
 }
 
 impl Planner<'_, '_> {
-    /// `log_next` is the offset after the surveyed log.
+    /// Plans the move. `log_next` is the log's next offset at the time of the survey.
     fn plan(&mut self, log_next: u64) -> Result<Move, RecordReadError> {
         let Task { hidden, partitions, fence, .. } = self.task;
         let (mut left, mut deliveries) = (hidden.schedule(), Deliveries::new(partitions));
@@ -199,7 +203,8 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost() + count * RECORD_HEADER_BYTES as u64;
             (left.records, left.bytes) = (left.records.saturating_sub(count), left.bytes.saturating_sub(parcel.cost()));
         }
-        // The heap decides whether anything is left, so that lost parcels are not counted forever.
+        // Trust the heap, not the counters, on whether records are left. Otherwise lost parcels
+        // would be counted forever.
         let left = match self.heap.waiting.peek() {
             Some(next) => Schedule { records: left.records.max(1), next_due_ms: next.0.key.due_ms, ..left },
             None => Schedule { moved: left.moved, ..Schedule::default() },
@@ -216,7 +221,8 @@ impl Planner<'_, '_> {
     fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
         let most = if self.task.compacts { self.most } else { 0 };
         let (mut copies, mut bytes) = (Vec::new(), 0);
-        // Each parcel costs at least the overhead, so the last of these stays.
+        // Each parcel costs at least `OVERHEAD_BYTES`, so this many exceed the limit, and the last
+        // one is not copied.
         let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
@@ -228,11 +234,13 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost();
             copies.push(parcel);
         }
-        // If some were lost, the parcels after them are unknown, and the front stays.
+        // If parcels were lost, the list may have ended before the next waiting one, so trim
+        // nothing.
         Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
     }
 
-    /// The parcel at `place`, and the mark of a trim up to it. `None` if the log has lost it.
+    /// Reads the parcel at the log position `place`, with the mark for trimming up to it. `None` if
+    /// the log has lost the parcel.
     fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
         let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;

@@ -1,4 +1,5 @@
-//! A parcel: the records of one request, as an append to a hidden stream. Bytes: `wal/FORMAT.md`.
+//! A parcel: the scheduled records of one request, stored as one append to a hidden stream. The
+//! encoding is in `wal/FORMAT.md`.
 //!
 //! The append has empty payloads, and the parcel is in its metadata. So a reader of the whole log
 //! does not mistake it for the records themselves.
@@ -30,7 +31,7 @@ pub(super) const OVERHEAD_BYTES: u64 = 256;
 pub(super) struct Parcel {
     pub(super) key: Key,
     pub(super) placement: Placement,
-    /// The size of the hidden stream before this append, which a trim up to it needs.
+    /// The hidden stream's size before this append. A trim up to this parcel needs it.
     pub(super) bytes_before: u64,
     pub(super) records: PackedRecords,
 }
@@ -41,7 +42,7 @@ impl Parcel {
         (HEADER_BYTES + self.records.len_bytes()) as u64
     }
 
-    /// About the bytes that the parcel takes on disk.
+    /// The parcel's approximate size on disk.
     pub(super) fn cost(&self) -> u64 {
         self.len_bytes() + OVERHEAD_BYTES
     }
@@ -60,7 +61,7 @@ impl Parcel {
         finish(builder, hidden)
     }
 
-    /// The key of an append to a hidden stream, without a copy of its records.
+    /// Decodes only the key of the parcel in `group`, without copying its records.
     pub(super) fn key_of(group: &Group) -> Option<Key> {
         Some(decode_header(&group.first_record().borrowed_meta())?.0.key)
     }
@@ -77,7 +78,8 @@ impl Parcel {
     }
 }
 
-/// A parcel without records, and the part of them that is in the first record's metadata.
+/// Decodes a parcel's header from the first record's metadata. Returns the parcel without its
+/// records, and the remaining bytes.
 fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
     let (header, rest) = meta.get(StreamHeadRef::decode(meta)?.len..)?.split_at_checked(HEADER_BYTES)?;
     let mut from = Fields::new(header);

@@ -88,7 +88,8 @@ impl SnapshotFiles {
         if offset > next_offset {
             return Err(Rejection::Beyond { next_offset });
         }
-        // The archive lacks the records that streams have trimmed, which a reader would miss.
+        // A snapshot must not predate the archived part, which lacks records that streams have
+        // trimmed.
         let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_whole_from());
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });

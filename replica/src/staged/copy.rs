@@ -2,8 +2,8 @@
 //! their streams.
 //!
 //! The replica does no I/O, so its host takes a [`Progress`], lets a [`Copier`] read the next
-//! [`Part`], and submits that with [`Replica::copy`]. A part is conditional on the progress that it
-//! was read for, so concurrent and repeated copies store nothing twice.
+//! [`Part`], and submits that with [`Replica::copy`]. A part is accepted only if the progress has
+//! not changed since it was read, so concurrent and repeated copies cause no duplicates.
 
 use bytes::Bytes;
 use graven_frame::{Body, Group};
@@ -32,7 +32,7 @@ const PART_BYTES: u64 = 1 << 20;
 /// Maximum number of indexes of staged entries that a copier collects at once.
 const INDEXES_MAX: usize = 65_536;
 
-/// How far an unfinished transaction is staged and copied.
+/// The state of an unfinished transaction: how much is staged, and how much is copied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The transactional id.
@@ -51,8 +51,8 @@ impl Progress {
         Progress { id: id.to_owned(), begun, last, copied, bytes }
     }
 
-    /// The progress for a client's commit. Its part is empty if the copy has begun, because the
-    /// leader will refuse it anyway.
+    /// The progress to use for a client's commit request. If copying has already begun, it yields
+    /// an empty part, because the leader will refuse the request anyway.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > 0 { Progress::of(&self.id, None) } else { self }
@@ -70,8 +70,8 @@ pub struct Part {
 }
 
 impl Part {
-    /// Whether this part completes the transaction. A large one leaves no room for the offsets of
-    /// groups, so an empty part follows it.
+    /// Whether this part completes the transaction. An oversized part leaves no room in its entry
+    /// for the consumer groups' offsets, so an empty part follows it.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES
@@ -103,18 +103,19 @@ impl CopyError {
     }
 }
 
-/// Reads the staged entries of a transaction in order, in bounded memory. They are linked
-/// backwards, so it keeps the indexes of the next ones between its calls.
+/// Reads the staged entries of a transaction in order, in bounded memory. The entries are linked
+/// backwards, so the copier caches the indexes of the upcoming entries.
 #[derive(Debug)]
 pub struct Copier {
     whole_bytes: u64,
     part_bytes: u64,
     indexes_max: usize,
-    /// The transaction's last staged entry, and the last one that was read.
+    /// The indexes of the transaction's last staged entry, and of the entry that was read last.
     at: (u64, u64),
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<u64>,
-    /// The last entry of each further run of `indexes_max` entries, the first run last.
+    /// For the entries beyond `next`: the last index of each run of `indexes_max` entries. A stack,
+    /// with the earliest run on top.
     runs: Vec<u64>,
 }
 
@@ -150,7 +151,8 @@ impl Copier {
             if part.bytes > 0 && part.bytes + bytes > most {
                 break;
             }
-            // The copy keeps the protocol thread from faulting on a page of the log.
+            // Copy the bytes out of the mapped log, so that the protocol thread takes no page fault
+            // on them.
             let body = Body::from(Bytes::copy_from_slice(&frame.body().concat()));
             let staged = (body.crc() == frame.header().body_crc).then(|| Staged::decode(&body)).flatten();
             let staged = staged.ok_or(CopyError::Damaged(index))?;
@@ -165,8 +167,8 @@ impl Copier {
         Ok(part)
     }
 
-    /// The index of the transaction's staged entry after the one at `done`. The links are not
-    /// verified here, because that would read all records.
+    /// The index of the transaction's next staged entry after `done`. Follows the links without
+    /// verifying checksums, which would require reading all records.
     fn next_index(&mut self, log: &LogReader, done: u64) -> Result<u64, CopyError> {
         if self.next.is_empty() {
             let mut index = self.runs.pop().unwrap_or(done);
@@ -194,7 +196,8 @@ fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
     Ok(previous)
 }
 
-/// The damaged entry whose link has led from `last` to the wrong entry `wrong`.
+/// Finds the damaged entry that made the chain of links from `last` lead to the unrelated entry
+/// `wrong`.
 fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     let mut index = last;
     while index > wrong
@@ -206,7 +209,8 @@ fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     index
 }
 
-/// Removes the producer from a batch, whose sequence number the table of ids has already counted.
+/// Removes the producer fields from a batch. Its sequence number was already checked when it was
+/// staged.
 fn without_producer(group: &Group) -> Group {
     let meta = group.first_record().borrowed_meta();
     let Some(head) = StreamHeadRef::decode(&meta) else { return group.clone() };
@@ -214,7 +218,7 @@ fn without_producer(group: &Group) -> Group {
     StreamHeadRef { producer: None, ..head }.encode(&mut changed);
     changed.extend_from_slice(&meta[head.len..]);
     let group = group.with_first_meta(&changed, group.header().fence);
-    // The group caches its CRC, so the protocol thread need not read the records for it.
+    // Compute the CRC here. The group caches it, so the protocol thread need not read the records.
     let _ = group.crc();
     group
 }
@@ -226,14 +230,15 @@ impl Replica {
         Progress::of(id, self.tables.transactional_ids.latest().get(id).and_then(Row::open))
     }
 
-    /// The progress of the decided transactions at the end of the log, if this node leads.
+    /// The progress of the transactions whose commit is decided but not fully copied; empty unless
+    /// this node leads.
     pub fn copies(&self) -> impl Iterator<Item = Progress> {
         let unfinished = self.tables.transactional_ids.latest().unfinished().take_while(|_| self.ctx.leads());
         unfinished.filter(|(_, row, _)| row.is_copying()).map(|(id, _, open)| Progress::of(id, Some(open)))
     }
 
-    /// Submits a part of a commit. The first part needs the `client` that commits; without one, the
-    /// transaction must be decided. Answered when the part is committed.
+    /// Submits a part of a commit. The first part needs the `client` that commits; without a
+    /// client, the commit must already be decided. Answered when the part is committed.
     pub fn copy(&mut self, now: Now, request: RequestId, client: Option<(Claim, ProducerEpoch)>, part: Part) {
         if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
@@ -248,7 +253,8 @@ impl Replica {
     }
 }
 
-/// The condition of a part, and its change of the id.
+/// The precondition for copying a part (the progress `from` still holds), and the resulting change
+/// of the transactional id.
 #[derive(Debug)]
 struct Condition {
     client: Option<(Claim, ProducerEpoch)>,

@@ -1,4 +1,5 @@
-//! The leader's aborts of transactions at their deadlines, and its removal of unused ids.
+//! Aborts transactions at their deadlines, and removes unused transactional ids. Runs on the
+//! leader.
 
 use graven_frame::Kind;
 use graven_raft::Tick;
@@ -10,27 +11,28 @@ use crate::effect::{Now, Rejection};
 use crate::replica::Replica;
 use crate::trims::retention::cluster_time;
 
-/// Minimum time between two searches that find nothing due.
+/// Minimum interval between two checks for expired transactions, if the first found none.
 const LOOK_EVERY_US: u64 = 50_000;
-/// Maximum number of ids in one entry; half a megabyte with the longest ones.
+/// Maximum number of transactional ids in one entry; half a megabyte with the longest ids.
 const IDS_AT_ONCE: usize = 512;
-/// While the disk is full, aborts at the request of clients may take this part of a segment.
+/// While the disk is full, aborts that clients request may use up to 1/`RESERVE_PARTS` of a
+/// segment.
 const RESERVE_PARTS: u64 = 16;
 
 /// The leader's own state for deadlines, and for aborts on a full disk.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     next_look: Option<Tick>,
-    /// While the disk is full: the term, the start of the outage that cannot be logged, and the
-    /// time at which this leader first saw it.
+    /// Set while the disk is full: the term, the start of this outage, and the time at which this
+    /// leader first noticed it.
     unlogged: Option<(u64, u64, u64)>,
-    /// Bytes of the reserve that clients' aborts have taken since the disk last had room.
+    /// Bytes of the disk reserve that clients' aborts have used since the disk became full.
     spent: u64,
 }
 
 impl Deadlines {
-    /// Whether a client may abort the transaction of `id` on a full disk. Otherwise the transaction
-    /// ends at its deadline, where many share an entry.
+    /// Whether a client may abort the transaction of `id` on a full disk. If not, the transaction
+    /// is aborted at its deadline, when many aborts can share one entry.
     pub(super) fn may_use_reserve(&self, ctx: &Context, id: &str) -> bool {
         self.spent + id.len() as u64 <= ctx.config.checkpoint_bytes / RESERVE_PARTS
     }
@@ -41,8 +43,9 @@ impl Deadlines {
         }
     }
 
-    /// The time for deadlines on a full disk, during an outage that began at `since_ms`. It counts
-    /// the time under this leader, because only an abort may be able to free space.
+    /// The clock for transaction deadlines while the disk is full since `since_ms`. Unlike in other
+    /// outages, time under this leader still counts, because an abort may be the only way to free
+    /// space.
     fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
         self.unlogged.take_if(|(of_term, of_outage, _)| (*of_term, *of_outage) != (term, since_ms));
         let (.., seen_ms) = *self.unlogged.get_or_insert((term, since_ms, time_ms));
@@ -74,7 +77,8 @@ impl Replica {
             (Some(Rejection::DiskFull), Some(since_ms)) => {
                 (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
-            // The last outage is not excluded yet, or the leader is about to change.
+            // Abort nothing while the last outage is not yet excluded from the deadlines, or the
+            // leader is about to change.
             _ => return None,
         };
         let due = tables.transactional_ids.latest().due(due_ms);

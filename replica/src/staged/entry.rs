@@ -21,15 +21,17 @@ const DECODED_BYTES_MAX: usize = 32 << 20;
 /// Changes of transactional ids, in a `Cursor` or `Trim` entry or in a command section.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Changes {
-    /// A time that a majority of the clocks has reached, in milliseconds since 1970.
+    /// The cluster time: a time that a majority of the nodes' clocks has reached, in milliseconds
+    /// since 1970.
     pub(crate) time_ms: u64,
     pub(crate) changes: Vec<(String, Change)>,
 }
 
-/// A change of one id. Part of the log's format: new variants go last.
+/// A change of one transactional id. Part of the log's format: new variants go last.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// Starts an epoch, which aborts the open transaction. `creator` counts only for a new id.
+    /// Starts a new producer epoch, which aborts the open transaction. `creator` is ignored unless
+    /// the id is new.
     Init {
         creator: Creator,
         producer: ProducerEpoch,
@@ -41,8 +43,8 @@ pub(crate) enum Change {
         group: String,
         offsets: Vec<(u64, Committed)>,
     },
-    /// The staged entries up to the index `through` are copied; they had `bytes` since the last
-    /// such change.
+    /// The staged entries up to index `through` are copied to their streams. `bytes` is the size of
+    /// those copied since the previous `Copied`.
     Copied {
         through: u64,
         bytes: u64,
@@ -82,7 +84,7 @@ pub(super) struct Staged {
     pub(super) id: String,
     /// Index of the transaction's previous staged entry; 0 if there is none.
     pub(super) previous: u64,
-    /// Each batch, with the stream offset that its producer was told.
+    /// Each batch, with the stream offset that was reported to its producer.
     pub(super) batches: Vec<(u64, Group)>,
 }
 

@@ -1,7 +1,7 @@
 //! The leader's checks of requests about a transactional id.
 //!
-//! A request waits in the fair queue of appends, and gets an entry of its own. So it is judged
-//! against the tables with all earlier requests applied.
+//! A request waits in the fair queue of appends, and gets an entry of its own. It is therefore
+//! validated against tables that include all earlier requests.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ use crate::topics::producers::{self, Batch, judge_sequence};
 use crate::trims::retention::{cluster_time, timestamp};
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
-/// Maximum [`Open::offsets_cost`]. The offsets share an entry with the last part of the copy.
+/// Limit on a transaction's [`Open::offsets_cost`]. Its offsets must fit into one entry with the
+/// last part of its records.
 const OFFSETS_BYTES_MAX: usize = 2 << 20;
 
 /// A request in the leader's queue.
@@ -34,11 +35,12 @@ const OFFSETS_BYTES_MAX: usize = 2 << 20;
 pub(crate) struct Queued {
     claim: Claim,
     action: Action,
-    /// For offsets: [`members_crc`] of their group when the request arrived.
+    /// For a request that stages offsets: the [`members_crc`] of the group when the request
+    /// arrived.
     members: u32,
 }
 
-/// The entry that a request needs.
+/// What a request writes to the log.
 enum Logged {
     Nothing,
     Change(Change),
@@ -46,7 +48,7 @@ enum Logged {
 }
 
 impl Queued {
-    /// About the size of the request's entry.
+    /// The approximate size of the request's log entry.
     pub(crate) fn len_bytes(&self) -> usize {
         match &self.action {
             Action::Stage(groups) => groups.iter().map(|group| group.body().len()).sum(),
@@ -56,7 +58,7 @@ impl Queued {
     }
 }
 
-/// The lane of the fair queue for a client's requests, which keeps their order.
+/// The fair queue's lane for a client. All its requests use one lane, which keeps them in order.
 pub(super) fn lane(by: &Submitter) -> u64 {
     1 << 63 | u64::from(crc32fast::hash(by.name.as_bytes()))
 }
@@ -65,8 +67,9 @@ impl Replica {
     /// Submits a request about a transactional id. Answered when it is committed. The caller bounds
     /// the total size of queued requests.
     ///
-    /// Offsets are refused if the members of their group change in the log before them. So a caller
-    /// that has just checked the member's generation knows that later members find them.
+    /// Staged offsets are refused if their group's members change before the offsets reach the log.
+    /// A caller that has just checked the member's generation can thus rely on later members seeing
+    /// the offsets.
     pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = Queued { claim, action, members };
@@ -79,8 +82,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Lets a request that aborts a transaction use the reserve of a full disk, because the
-    /// transaction keeps the log from being released.
+    /// Handles a request on a full disk. An abort may use the reserved space, because an open
+    /// transaction keeps the log from being deleted.
     fn stage_without_room(&mut self, now: Now, request: RequestId, queued: Queued) {
         let is_open = self.tables.transactional_ids.latest().get(&queued.claim.id).and_then(Row::open).is_some();
         let aborts = match queued.action {
@@ -98,7 +101,8 @@ impl Replica {
         }
     }
 
-    /// Proposes the entry of a request, or answers it without one. Returns the entry's size.
+    /// Proposes the entry of a request, or answers the request directly if it needs no entry.
+    /// Returns the entry's size.
     pub(crate) fn propose_staged(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
         let (last, timestamp_ms) = (self.ctx.log.last(), timestamp(&self.ctx, &self.reports, now));
         let Queued { claim, action, members } = queued;
@@ -130,7 +134,7 @@ impl Replica {
     }
 
     /// Reports the free bytes of the log's file system. While transactions have staged batches, the
-    /// leader keeps as many bytes free for their commits.
+    /// leader reserves the same number of bytes for their commits.
     pub fn note_free_bytes(&mut self, bytes: u64) {
         self.ctx.disk.set_free_bytes(bytes);
     }
@@ -142,7 +146,7 @@ impl Replica {
     }
 }
 
-/// Validates a request, as far as that needs no table.
+/// Runs the checks of a request that need no table.
 fn validate(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
     let (code, why) = match action {
         _ if !(1..=ID_BYTES_MAX).contains(&claim.id.len()) => {
@@ -166,8 +170,8 @@ fn members_crc(tables: &Tables, group: &str) -> u32 {
     tables.stream_cursors.latest().groups().get(group).map_or(0, |group| crc32fast::hash(&group.members))
 }
 
-/// The row whose transaction `producer` may end. For an id that was forgotten, the outcome of its
-/// transaction is unknown, which clients handle better than an unknown producer.
+/// Looks up the row for a request by `producer` to end its transaction. An unknown producer, as for
+/// an expired id, is reported as a wrong state, which clients handle better.
 pub(super) fn row_to_end<'a>(
     ids: &'a TransactionalIds,
     claim: &Claim,
@@ -272,7 +276,8 @@ impl Judge<'_> {
         self.grow(row, growth)
     }
 
-    /// Fails unless open transactions may take `bytes` more of the table, for the owner of `row`.
+    /// Fails if `bytes` more would exceed the table's limit for open transactions, or the quota of
+    /// the owner of `row`.
     fn grow(&self, row: &Row, bytes: usize) -> Result<(), Rejection> {
         let (ids, used) = (self.ids(), self.ids().open_bytes + bytes);
         if used > CAPACITY.limit {
@@ -295,7 +300,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Adds a batch to `accepted`, unless it is a repetition. Returns the offset for its producer.
+    /// Adds a batch to `accepted`, unless it is a duplicate. Returns the offset to report to its
+    /// producer.
     fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<u64, Rejection> {
         let batch = Batch::of_group(&group).ok_or(Rejection::Malformed)?;
         let row = row_of(self.ids(), self.claim, batch.producer().ok_or(Rejection::Malformed)?)?;
@@ -321,7 +327,7 @@ impl Judge<'_> {
         if growth > 0 {
             self.grow(row, accepted.growth + growth)?;
         }
-        // The batches need their space again at the commit.
+        // Reserve space for the staged batches a second time, because the commit copies them.
         let room = self.ctx.disk.room_beside(self.ids().staged_bytes() + bytes as u64);
         if !room.admits(HEADER_BYTES + ID_BYTES_MAX + bytes) {
             return Err(Rejection::DiskFull);
@@ -341,7 +347,7 @@ impl Judge<'_> {
         let append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
         let stream = self.tables.streams.latest(append.id).filter(|it| !it.info.is_dropped);
         let (info, head) = (&stream.ok_or(Rejection::StreamGone)?.info, append.head);
-        // The commit cannot be refused, so the batch must have no condition.
+        // A commit must not fail, so a staged batch may not carry any precondition.
         let has_option = group.header().session.is_some() || group.header().expected_offset.is_some();
         if has_option || head.name != info.name || head.closes || head.lock > 0 || !head.order.is_empty() {
             return Err(Rejection::Malformed);

@@ -34,8 +34,8 @@ use crate::shares::Submitter;
 
 /// Maximum length of a transactional id.
 pub const ID_BYTES_MAX: usize = 1024;
-/// Maximum size of the batches in one [`Action::Stage`], with 8 bytes more for each. The rest of an
-/// entry is for the id.
+/// Maximum size of the batches in one [`Action::Stage`], counting 8 bytes of overhead per batch. It
+/// leaves room in the entry for the transactional id.
 pub const STAGE_BYTES_MAX: usize = MAX_BODY_BYTES - 4 * ID_BYTES_MAX;
 
 /// A producer id and an epoch, which together identify one instance of a producer.
@@ -63,14 +63,16 @@ pub enum Action {
     /// Aborts the id's transaction and starts a new epoch. The answer is a [`ProducerEpoch`].
     Init {
         timeout_ms: u32,
-        /// The producer that asks for its next epoch; `None` for a new instance.
+        /// The producer's current id and epoch, if it asks for its next epoch; `None` for a new
+        /// instance.
         current: Option<ProducerEpoch>,
         /// A random number, which becomes the producer id if a new one is needed.
         fresh_id: u64,
     },
     /// Opens a transaction, unless one is open.
     Begin(ProducerEpoch),
-    /// Stages appends whose heads name a Kafka producer. The answer is a [`StagedBatches`].
+    /// Stages batches, whose stream headers must name a Kafka producer. The answer is a
+    /// [`StagedBatches`].
     Stage(Vec<Group>),
     /// Stages offsets of a consumer group, by the id of their stream.
     Offsets {
@@ -79,16 +81,16 @@ pub enum Action {
         offsets: Vec<(u64, Committed)>,
     },
     Abort(ProducerEpoch),
-    /// Ends the copy of the transaction that was opened in this entry, because its staged entries
-    /// are lost; see [`copy::CopyError::Lost`].
+    /// Gives up copying the transaction that was opened at this log index, because its staged
+    /// entries are lost; see [`copy::CopyError::Lost`].
     Abandon(u64),
 }
 
 /// The answer to [`Action::Stage`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StagedBatches {
-    /// For each batch, the end of its stream plus the records that the transaction has staged there
-    /// before. The batch gets this offset or a higher one.
+    /// A provisional offset for each batch: its stream's end, plus the records that the transaction
+    /// has already staged there. The final offset may be higher.
     pub offsets: Vec<Result<u64, Rejection>>,
     /// The leader's time, in milliseconds since 1970.
     pub timestamp_ms: u64,
@@ -144,7 +146,8 @@ impl From<Refusal> for Rejection {
     }
 }
 
-/// The refusal to close a stream with staged batches, whose commit could not be refused any more.
+/// The error for closing a stream that has staged batches. The stream must stay open, because their
+/// commit must not fail.
 pub(crate) fn keeps_open() -> Rejection {
     let message = "a Kafka transaction has records for the stream; close it when its producers have stopped";
     Rejection::refused(ErrorCode::Conflict, message)

@@ -10,15 +10,16 @@ use crate::shares::Owner;
 use crate::topics::producers;
 use crate::work::table::CURSOR_BYTES;
 
-/// An epoch that no producer is given, as in Kafka. The next one gets a new producer id.
+/// The epoch at which a producer id is used up, as in Kafka. It is never assigned; the producer
+/// gets a new id instead.
 pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
-/// Upper bound of the numbers and lengths of a row in a checkpoint.
+/// Upper bound of the checkpoint bytes for a row's integer fields and length prefixes.
 const ROW_BYTES: usize = 192;
 /// Upper bound of the checkpoint size of one stream's entries in [`Row::sequences`] and
 /// [`Open::counts`].
 pub(super) const STREAM_BYTES: usize = 144;
 
-/// The client that has created an id.
+/// The client that has created a transactional id.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Creator {
     pub(super) owner: Owner,
@@ -30,19 +31,19 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The producer that may still ask for the current epoch.
+    /// The producer that requested the current epoch, kept to recognise a retry of that request.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
-    /// When the state began, by the table's clock.
+    /// When the current state began, by the table's clock, which excludes outages.
     pub(super) since_ms: i64,
     pub(super) state: State,
-    /// The last batches of the epoch, by the id of their stream.
+    /// The producer's last batches in this epoch, by stream id, for detecting duplicates.
     pub(super) sequences: BTreeMap<u64, producers::Row>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) enum State {
-    /// The epoch has had no transaction.
+    /// No transaction has begun in this epoch.
     #[default]
     Empty,
     Open(Box<Open>),
@@ -53,7 +54,7 @@ pub(crate) enum State {
 /// An unfinished transaction.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Open {
-    /// Index of the entry that opened it.
+    /// Index of the log entry that opened the transaction.
     pub(super) begun: u64,
     /// Index of the first staged entry, and the log's next offset there.
     pub(super) first: Option<(u64, u64)>,
@@ -74,7 +75,8 @@ impl Creator {
         Creator { owner: claim.by.owner, restricted: claim.is_restricted.then(|| claim.by.name.to_string()) }
     }
 
-    /// Whether the restricted client with this name, or else an unrestricted one, may use the id.
+    /// Whether a client may use this transactional id. `restricted` is the client's name; `None`
+    /// for an unrestricted client.
     pub(super) fn admits(&self, restricted: Option<&str>) -> bool {
         restricted.is_none() || self.restricted.as_deref() == restricted
     }
@@ -108,7 +110,7 @@ impl Row {
         }
     }
 
-    /// Upper bound of the size in a checkpoint of the row `id`.
+    /// Upper bound of this row's size in a checkpoint, including its `id`.
     pub(super) fn cost(&self, id: &str) -> usize {
         let own = id.len() + self.creator.restricted.as_ref().map_or(0, String::len);
         ROW_BYTES + own + self.sequences.len() * STREAM_BYTES + self.open().map_or(0, Open::offsets_cost)
@@ -116,7 +118,8 @@ impl Row {
 }
 
 impl Open {
-    /// Upper bound of the size of the staged offsets, here and among the cursors after the commit.
+    /// Upper bound of the size of the staged offsets, both in this row and in the cursor table
+    /// after the commit.
     pub(super) fn offsets_cost(&self) -> usize {
         self.offsets.iter().map(|(group, offsets)| offsets_cost(group, &mut offsets.values())).sum()
     }

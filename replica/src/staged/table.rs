@@ -1,7 +1,7 @@
 //! The table of transactional ids.
 //!
-//! Its clock stands still during outages ([`crate::idle_time`]), so that these count neither
-//! against a deadline nor against an unused id.
+//! Its clock stands still during outages ([`crate::idle_time`]), so that an outage neither times
+//! out a transaction nor expires an unused id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::topics::producers::Batch;
 use crate::work::table::outage_ms;
 
 /// Maximum size of the table in a checkpoint. Beyond it, ids without an open transaction are
-/// evicted: the oldest ones of the client that has the most.
+/// evicted: first the oldest ids of the client that uses the most space.
 pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
 /// Limit on the table bytes used by ids with an open transaction.
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
@@ -29,17 +29,18 @@ const IDLE_MS_MAX: i64 = 7 * 86_400_000;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * IDS_BYTES_MAX;
 
-/// Ids, each with a time by the table's clock, the earliest first.
+/// Transactional ids ordered by a time on the table's clock, earliest first.
 type Schedule = BTreeSet<(i64, Arc<str>)>;
 
 /// All transactional ids, as of one log entry. Only `rows` and `outages_ms` are stored.
 #[derive(Debug, Clone, Default)]
 pub struct TransactionalIds {
     rows: BTreeMap<Arc<str>, Row>,
-    /// The length of all outages since the table was last empty.
+    /// The total duration of all outages since the table was last empty.
     outages_ms: u64,
     bytes: usize,
-    /// When each id is due: an undecided transaction for its abort, an idle id for its removal.
+    /// The deadline of each id: for aborting its open transaction, or for removing the id if it is
+    /// idle.
     due: Schedule,
     /// The ids with an unfinished transaction.
     open: BTreeSet<Arc<str>>,
@@ -58,7 +59,7 @@ pub struct TransactionalIds {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct OpenTransactions {
     pub count: u64,
-    /// The age of the oldest one, without outages.
+    /// The age of the oldest unfinished transaction, not counting outages.
     pub oldest_ms: u64,
     /// Size of the staged batches that are not copied yet.
     pub staged_bytes: u64,
@@ -114,9 +115,10 @@ impl TransactionalIds {
         self.unfinished().any(|(.., open)| open.counts.contains_key(&stream))
     }
 
-    /// Whether a decided transaction still needs a staged entry up to `index`.
+    /// Whether a transaction that is being copied may still need a staged entry at or before
+    /// `index`.
     pub(crate) fn copies_from(&self, index: u64) -> bool {
-        // The entry after `copied` is not known, and may follow it at once.
+        // The index of the next uncopied entry is unknown, so assume that it is `copied + 1`.
         self.unfinished().any(|(.., open)| (1..index).contains(&open.copied) && open.copied < open.last)
     }
 
@@ -126,9 +128,9 @@ impl TransactionalIds {
         self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// The unfinished transactions that a reader of the ends of `streams` must wait for, each as
-    /// the stream and the entry that opened the transaction. A stream marked `false` waits only for
-    /// those that are decided or have offsets.
+    /// The unfinished transactions to wait for before reporting the end offsets of `streams`, as
+    /// (stream id, index of the opening entry). For a stream marked `false`, only transactions that
+    /// are being copied or have staged offsets count.
     #[must_use]
     pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, u64)> {
         let mut awaited = BTreeSet::new();
@@ -140,8 +142,8 @@ impl TransactionalIds {
         awaited
     }
 
-    /// Whether the transaction of `id` that the entry `begun` has opened is over. That entry must
-    /// be applied to this table.
+    /// Whether the transaction that `id` opened at the log index `begun` has finished. This table
+    /// must already include that entry.
     #[must_use]
     pub fn has_finished(&self, id: &str, begun: u64) -> bool {
         self.get(id).and_then(Row::open).is_none_or(|open| open.begun != begun)
@@ -158,7 +160,7 @@ impl TransactionalIds {
         }
     }
 
-    /// The ids that the restricted client with this name may use, or else all.
+    /// The transactional ids that the restricted client with this name may use; all ids for `None`.
     #[must_use]
     pub fn list(&self, restricted: Option<&str>, time_ms: u64) -> Vec<Listed> {
         let listed = |(id, row): (&Arc<str>, &Row)| Listed {
@@ -186,7 +188,7 @@ impl TransactionalIds {
         self.due.first().map(|(due_ms, _)| self.outages_ms.saturating_add_signed(*due_ms))
     }
 
-    /// The ids that are due at `time_ms`, each with its change.
+    /// The ids whose deadline has passed at `time_ms`, each with its abort or removal.
     pub(super) fn due(&self, time_ms: u64) -> impl Iterator<Item = (&str, Change)> {
         let now_ms = self.clock(time_ms);
         let due = self.due.iter().take_while(move |(due_ms, _)| *due_ms <= now_ms);
@@ -318,14 +320,14 @@ impl TransactionalIds {
     }
 }
 
-/// When a row is due, by the table's clock; never while it is copied.
+/// A row's deadline by the table's clock; `None` while its transaction is being copied.
 fn due_ms(row: &Row) -> Option<i64> {
     let wait_ms = if row.open().is_some() { row.timeout_ms.into() } else { IDLE_MS_MAX };
     (!row.is_copying()).then(|| row.since_ms.saturating_add(wait_ms))
 }
 
 /// Aborts an undecided transaction, and fences every producer that the id may have had. A restore
-/// or a recovery may have lost the entries that gave out later epochs.
+/// or a recovery may have lost the entries that assigned later epochs.
 fn void(row: &mut Row) {
     (row.producer.epoch, row.previous) = (EXHAUSTED_EPOCH, None);
     if row.open().is_some() && !row.is_copying() {

@@ -274,7 +274,7 @@ fn a_delayed_commit_does_not_end_a_transaction_that_has_changed() {
 fn offsets_are_refused_if_a_rebalance_overtakes_them() {
     let mut shop = Shop::begun();
     let (now, offsets) = (shop.node.now, shop.offsets(5));
-    // Both requests wait for the write of this append, and commands go first.
+    // Both requests queue behind this append's write, and table commands are then proposed first.
     shop.node.replica.append(REQUEST, batch(StreamHead::default(), 1, 300 << 10));
     shop.node.replica.flush(now);
     shop.node.replica.stage(now, REQUEST, claim(), offsets);

@@ -65,7 +65,8 @@ pub(crate) fn change(streams: &Streams, first: &Stream, change: ChangeTopic) -> 
     Ok(commands)
 }
 
-/// The commands that add the partitions from `from` on, each like `first`, and store `topic`.
+/// The commands that add the partitions numbered `from` and up, each configured like `first`, and
+/// store the topic's new description `topic`.
 fn grow(streams: &Streams, first: &NewStream, from: u32, topic: Topic) -> Result<Vec<StreamCommand>, Rejection> {
     let last = partition_name(&first.name, topic.partitions.saturating_sub(1));
     if !(1..=PARTITIONS_MAX).contains(&topic.partitions) || !is_stream_name(&last) {
@@ -90,7 +91,7 @@ fn grow(streams: &Streams, first: &NewStream, from: u32, topic: Topic) -> Result
     Ok(commands)
 }
 
-/// Fails if `stream` is one of the partitions 1 and up of a topic.
+/// Fails if `stream` is a topic's partition other than partition 0.
 pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
     let (name, partition) = split_partition(&stream.info.name);
     let topic = streams.latest_named(name).filter(|topic| !topic.info.is_dropped);
@@ -102,7 +103,8 @@ pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Reje
     Ok(())
 }
 
-/// Fails if `stream` is one of several partitions. An append can close only its own stream.
+/// Fails if `stream` belongs to a topic with several partitions, because an append can close only
+/// its own stream.
 pub(crate) fn check_single(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
     if stream.partitions() > 1 {
         let message = "an append cannot close a stream with several partitions; close it with a request of its own";
@@ -131,8 +133,8 @@ pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<
     }
 }
 
-/// The command for a stream whose time is over. A topic's time to live starts anew if another
-/// partition was used after partition 0, or if scheduled records wait for it.
+/// The command for a stream whose time to live has expired. For a topic, the timer restarts instead
+/// if another partition was used after partition 0, or if scheduled records wait for the topic.
 pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
     let is_used = streams.latest(id).is_some_and(|first| {
         let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);

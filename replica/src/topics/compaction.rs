@@ -1,7 +1,7 @@
 //! Turns the compaction of a topic's partitions on and off.
 //!
-//! Compaction follows a change of the setting `cleanup.policy`, and not its value: earlier versions
-//! stored `compact` and promised to keep all records.
+//! Only a change of the setting `cleanup.policy` enables compaction, not a stored value. Earlier
+//! versions stored `compact` but promised to keep all records.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::archive::{CLEANUP_POLICY, asks_for_compaction, cleanup_policy};
@@ -11,7 +11,7 @@ use crate::effect::Rejection;
 use crate::streams::table::{Stream, StreamCommand, Streams};
 use crate::work::table::StreamCursors;
 
-/// The change that makes the settings of the topic `first` say whether it is compacted.
+/// The change that sets the `cleanup.policy` of the topic `first` according to `is_on`.
 pub(crate) fn change_of(first: &Stream, is_on: bool) -> ChangeTopic {
     let mut settings = first.settings().clone();
     if !is_on {
@@ -22,8 +22,8 @@ pub(crate) fn change_of(first: &Stream, is_on: bool) -> ChangeTopic {
     ChangeTopic { id: first.info.id, settings: Some(settings), ..ChangeTopic::default() }
 }
 
-/// The commands that must follow those that create or change a topic. `asked` overrides its
-/// settings.
+/// The compaction commands to log after the commands that create or change a topic. `asked`, if
+/// set, overrides the topic's settings.
 pub(crate) fn commands_after(
     commands: &[StreamCommand],
     (streams, cursors): (&Streams, &StreamCursors),
@@ -46,7 +46,8 @@ pub(crate) fn commands_after(
     Ok(added)
 }
 
-/// A fork would lose values, and a work queue would hand out each missing offset.
+/// Refuses to compact a fork or its parent, because the fork would lose values, or a stream with a
+/// work queue, which would hand out the missing offsets.
 fn check(stream: &Stream, cursors: &StreamCursors) -> Result<(), Rejection> {
     let queue = cursors.of_stream(stream.info.id, "").find(|(_, cursor)| cursor.has_workers);
     let why = match queue {

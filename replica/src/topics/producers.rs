@@ -20,7 +20,7 @@ use crate::tables::table::Table;
 
 /// Maximum number of pairs of a producer and a stream. The least recently used one is evicted.
 pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
-/// Upper bound of the table's size in a checkpoint. A number has at most 9 bytes.
+/// Upper bound of the table's size in a checkpoint. An encoded integer takes at most 9 bytes.
 pub(crate) const PRODUCERS_BYTES_MAX: usize =
     KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 18;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
@@ -29,8 +29,9 @@ const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
 const RECENT: usize = 5;
 /// Sequence numbers wrap to 0 at this value.
 const SEQUENCES: u32 = 1 << 31;
-/// Added to a sequence number if the producer has no earlier batch outstanding. A stream that does
-/// not know the producer then accepts the batch as its first. Only admission reads this bit.
+/// A flag in a batch's sequence number: the producer has no earlier batch outstanding. A stream
+/// that does not know the producer then accepts the batch as its first. Only the leader's
+/// validation reads this bit.
 pub const OLDEST_BIT: u64 = SEQUENCES as u64;
 
 /// The ids of a stream and of a producer.
@@ -46,7 +47,8 @@ pub(crate) struct Batch {
     is_oldest: bool,
 }
 
-/// The records of a batch: the first one's sequence number and stream offset, and their number.
+/// The range of a batch's records: the first sequence number, the first stream offset, and the
+/// record count.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Span {
     sequence: u32,
@@ -139,7 +141,7 @@ impl Batch {
         self.span.count
     }
 
-    /// `None` if Kafka's protocol cannot express the epoch.
+    /// The batch's producer id and epoch; `None` if the epoch does not fit Kafka's protocol.
     pub(crate) fn producer(&self) -> Option<ProducerEpoch> {
         Some(ProducerEpoch { id: self.key.1, epoch: self.epoch.try_into().ok()? })
     }
@@ -162,10 +164,11 @@ impl Row {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Producers {
     rows: HashMap<Key, Row>,
-    /// Candidates for eviction with their [`Row::used_at`], the oldest last. Built lazily, so that
-    /// a batch need not update an order. A row that was used since is younger than all candidates.
+    /// Eviction candidates with their [`Row::used_at`], oldest last. Built lazily, so that appends
+    /// need not maintain an LRU order. A row that was used after the list was built is newer than
+    /// all candidates.
     oldest: Vec<(u64, Key)>,
-    /// The ids of the streams that have lost a producer by eviction.
+    /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
 }
 
@@ -226,7 +229,7 @@ impl ProducerJudge<'_> {
         judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.0))
     }
 
-    /// Notes that `batch` has joined the entry, at the stream offset `offset`.
+    /// Records that `batch` was added to the log entry, at the stream offset `offset`.
     pub(crate) fn accept(&mut self, mut batch: Batch, offset: u64) {
         batch.span.offset = offset;
         let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
@@ -234,9 +237,9 @@ impl ProducerJudge<'_> {
     }
 }
 
-/// Returns `None` if the batch is its producer's next one, or its stream offset if it is stored
-/// already. `known` is the producer's state in the stream, and `has_evicted` tells whether the
-/// stream has lost any producer.
+/// Checks a batch's sequence number. Returns `None` for the producer's next batch, or the stream
+/// offset of a duplicate. `known` is the producer's state in the stream, and `has_evicted` tells
+/// whether any producer was evicted from that stream.
 ///
 /// # Errors
 /// An append's answer has only a code and three numbers, so these tell the cases apart:
@@ -264,15 +267,15 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
         return Ok(None);
     }
     if known.is_none() {
-        // The stream may be younger than the producer, or may have evicted it.
+        // The producer is unknown: the stream was created after it began, or its state was evicted.
         let knows = if has_evicted { "no longer knows" } else { "does not know" };
         let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
         return if batch.is_oldest { Ok(None) } else { Err(unknown) };
     }
     let behind = expected.wrapping_sub(sequence) % SEQUENCES;
     let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
-    // A producer cannot have stored more records than its stream has, or than a row has that is
-    // not full yet.
+    // Upper bound of the records that this producer has stored: the sum of its recent batches if
+    // none was dropped yet, otherwise the stream's length.
     let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
         return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
@@ -371,7 +374,8 @@ mod tests {
         Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
     }
 
-    /// The offset of a repeated batch, or the code and the name of the detail of a refusal.
+    /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
+    /// refusal.
     fn verdict(table: &Producers, batch: Batch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
         ProducerJudge::new(table).judge(&batch).map_err(|failure| {
             let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());

@@ -19,19 +19,20 @@ const STAMP_VERSION: u32 = 256;
 pub struct Attempt {
     /// A session, or the digest of an idempotency key.
     pub session: u64,
-    /// The number within the session, or the digest of the transaction.
+    /// The sequence number within the session, or the digest of the transaction's content.
     pub sequence: u64,
 }
 
 impl Attempt {
-    /// The header of an append that the session table treats like this attempt.
+    /// An append header with this attempt's session and sequence number, for use with the session
+    /// table.
     pub(crate) fn as_group(self) -> GroupHeader {
         let (session, sequence) = (Some(self.session), Some(self.sequence));
         GroupHeader { len: 0, count: 0, session, sequence, expected_offset: None, fence: None }
     }
 }
 
-/// The data that recognises and answers a retry.
+/// The data in a transaction's log entry by which the leader recognises and answers a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Stamp {
@@ -61,7 +62,8 @@ impl Stamp {
         [[STAMP_VERSION, self.steps].map(u32::to_le_bytes).concat(), numbers.map(u64::to_le_bytes).concat()].concat()
     }
 
-    /// The result that the session table keeps for the stamp's entry. Its count is that of steps.
+    /// The result that the session table stores for this transaction. Its record count holds the
+    /// number of steps.
     pub(crate) fn placed(self, entry: &Header) -> Placed {
         let Header { index, term, timestamp_ms, base_offset, .. } = *entry;
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }

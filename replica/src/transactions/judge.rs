@@ -34,7 +34,7 @@ pub(crate) struct Queued {
     pub(crate) transaction: Transaction,
 }
 
-/// A transaction whose conditions hold. Its appends are not admitted yet.
+/// A transaction whose conditions hold. Its appends are not validated yet.
 struct Judged {
     appends: Vec<(u32, Group)>,
     commands: Vec<Vec<u8>>,
@@ -98,8 +98,8 @@ impl Replica {
         header.frame_len()
     }
 
-    /// Judges a transaction. Returns its entry, if it needs one, and its answer. The appends are
-    /// applied to the streams, also if it fails.
+    /// Validates a transaction. Returns its entry, if it needs one, and its answer. Its appends are
+    /// applied to the stream table even if the transaction then fails.
     fn draft_transaction(
         &mut self,
         now: Now,
@@ -113,7 +113,7 @@ impl Replica {
         {
             return Ok((None, answer));
         }
-        // The copy of staged batches takes the space that was kept for it.
+        // Copying staged batches may use the disk space that was reserved for it.
         let is_copy = transaction.extension.as_ref().is_some_and(|extension| extension.copies_staged());
         let promised = if is_copy { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;
@@ -174,7 +174,7 @@ fn repeated(answer: Answer) -> Answer {
     }
 }
 
-/// Validates the steps, as far as that needs no table.
+/// Runs the checks of the steps that need no table.
 fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
     let (mut named_keys, mut named_cursors) = (HashSet::new(), HashSet::new());
     let mut schedules = false;
@@ -262,8 +262,8 @@ fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(
     }
 }
 
-/// Admits an append to the entry that has `spec` so far, and applies it to its stream. Returns the
-/// group to log.
+/// Validates one append of the transaction, and applies it to its stream. `spec` describes the
+/// entry so far. Returns the group to log.
 fn append(
     tables: &mut Tables,
     group: &Group,

@@ -48,7 +48,7 @@ pub enum Step {
     Revision { key: String, revision: u64 },
     /// Moves a cursor forward. A missing cursor counts as being at offset 0, and is created.
     Advance { cursor: CursorKey, offset: u64, expected: Option<u64>, by_admin: bool },
-    /// Acknowledges records, each of which must be unfinished under this hold.
+    /// Acknowledges records, each of which must be unfinished under the lease `hold`.
     Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
     /// The lock with this fencing token is held.
     Lock(u64),
@@ -58,7 +58,8 @@ pub enum Step {
     Refuse(Failure),
 }
 
-/// The part of a transaction that belongs to a further table: a condition, and commands.
+/// An additional part of a transaction, for a table that has no `Step` of its own: a condition, and
+/// commands.
 pub(crate) trait Extension: Debug + Send {
     /// Checks the condition before any step is judged; may add or remove steps. Returns commands
     /// for the entry, each the body of a `Cursor` entry.
@@ -77,7 +78,7 @@ pub enum Transacted {
     Committed(Effects),
     /// An earlier attempt has committed it in the entry with this index; see [`entry::effects_of`].
     Repeated(u64),
-    /// An earlier transaction without steps has used up the sequence number.
+    /// The sequence number was used up by an earlier, empty transaction, which cancels this one.
     Cancelled,
 }
 

@@ -45,7 +45,7 @@ fn transact<const N: usize>(
     node.answers.pop().expect("answered").map(|answer| answer.typed().expect("the answer to a transaction"))
 }
 
-/// The line of a conflict, and its detail `name`.
+/// The number of the conflicting step, and the value of the failure's detail `name`.
 fn conflict(answer: Result<Transacted, Rejection>, name: &str) -> (u32, Detail) {
     let Err(Rejection::Line(line, cause)) = answer else { panic!("{answer:?}") };
     let Rejection::Failed(failure) = *cause else { panic!("{cause:?}") };

@@ -79,7 +79,8 @@ pub(crate) struct RetentionMarks {
     looked: Option<Tick>,
     /// No trims by age before this time.
     paused_until: Option<Tick>,
-    /// The offset up to which the last check would have trimmed, if nothing had needed the records.
+    /// The offset up to which the last check wanted to trim, ignoring anything that still needs the
+    /// records.
     wanted: u64,
 }
 
@@ -181,8 +182,8 @@ impl RetentionMarks {
         place.map(|place| place.next_offset)
     }
 
-    /// The highest offset up to which the log can be trimmed while keeping the configured size.
-    /// Before the archive's front only its files count, because the dead records there are deleted.
+    /// The highest offset up to which the log can be trimmed while keeping the configured size. For
+    /// the archived part, the size of the archive files counts, not that of the original log.
     fn too_much(&self, archive: &FileList) -> Option<u64> {
         let keep = self.retention.bytes?;
         let most = self.end.bytes.checked_sub(keep);
@@ -201,8 +202,8 @@ impl RetentionMarks {
         None
     }
 
-    /// The offset up to which all records are too old at `time_ms`. After a restart, the waypoints
-    /// begin after the archive's files.
+    /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
+    /// because after a restart no waypoints cover them.
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
@@ -266,8 +267,8 @@ impl RetentionMarks {
         Some(ControlEntry::new(Kind::Trim, encode_trim(before)))
     }
 
-    /// About the size of the log from the record at `offset` on, if retention wants to trim that
-    /// record; else 0.
+    /// The approximate size of the log from `offset` on, if retention wants to trim the record at
+    /// `offset`; otherwise 0.
     pub(crate) fn held_back_from(&self, offset: u64) -> u64 {
         let place = self.places.get(self.places.partition_point(|place| place.next_offset <= offset));
         place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)

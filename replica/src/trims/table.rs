@@ -15,7 +15,7 @@ use crate::streams::entry::changes_streams;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
-/// The version with which the entries of the [archive](crate::archive::table) begin.
+/// The version field that marks a `Trim` entry as one of the [archive](crate::archive::table).
 pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
 /// The offset of the oldest record that is not trimmed. A checkpoint stores it in its header, not

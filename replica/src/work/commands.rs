@@ -25,8 +25,8 @@ use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
-/// An entry takes no further request once it has this many commands. That keeps it under about
-/// 3 MB, even if the last request has some commands for each partition of a topic.
+/// An entry accepts no further request once it has this many commands. That keeps it under about 3
+/// MB, even if the last request has several commands for each partition of a topic.
 const COMMANDS_MAX: usize = 256;
 /// Maximum number of cursors that new partitions inherit at once, which adds up to 1.5 MB to an
 /// entry.
@@ -36,7 +36,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// Commands for the cursors of streams that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamCursorQueue {
-    /// The requests, each with the order that it asks for if it is a take.
+    /// The queued requests. A take also carries the delivery order that it asks for.
     waiting: Waiting<(Submitter, Queued, Order)>,
     rotation: Rotation,
     /// The highest stream id that this leader has checked for [`inherited_cursors`].
@@ -61,9 +61,10 @@ impl Command for CursorCommand {
     }
 }
 
-/// Validates a change of the cursor `name`, as far as that needs no table.
+/// Runs the checks that need no table on a change of the cursor `name`.
 fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
-    // A consumer group's cursors have its name. `Judge` refuses to create such a cursor.
+    // Accept group names too, because a consumer group's cursors have the group's name. `Judge`
+    // refuses to create a cursor with such a name.
     if !(matches!(change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(name)) {
         check_name(name)?;
     }
@@ -123,8 +124,8 @@ impl StreamCursorQueue {
         self.waiting.push(request, (by, queued, order), "cursors")
     }
 
-    /// The commands that create the cursors of partitions added since the last call, as far as
-    /// there is room. The partitions' entry shares a disk write with them.
+    /// The commands that create the inherited cursors of partitions added since the last call, as
+    /// many as fit. They share a disk write with the entry that adds the partitions.
     fn inherit(&mut self, judge: &mut Judge<'_>) -> Vec<CursorCommand> {
         let (streams, latest) = (&judge.tables.streams, judge.tables.stream_cursors.latest());
         let known_id = std::mem::replace(&mut self.known_id, streams.last_id());
@@ -152,7 +153,7 @@ impl Queue for StreamCursorQueue {
     }
 
     fn deposed(&mut self) -> Vec<RequestId> {
-        // The ids of uncommitted streams may be given out again.
+        // Check all streams again: the ids of uncommitted streams may be reassigned.
         self.known_id = 0;
         Vec::new()
     }
@@ -188,7 +189,7 @@ impl Queue for StreamCursorQueue {
     }
 }
 
-/// The commands of one entry, run on copies of their cursors.
+/// A trial run of one log entry's commands, on copies of their cursors.
 pub(super) struct Trial<'a> {
     pub(super) judge: Judge<'a>,
     pub(super) time_ms: u64,
@@ -214,12 +215,12 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// A cursor after the commands so far.
+    /// The state of a cursor after the commands that have run so far.
     pub(super) fn row(&self, key: &CursorKey) -> Option<&WorkQueue> {
         self.touched.get(key).map_or_else(|| self.judge.room.latest.get(key), Option::as_ref)
     }
 
-    /// Validates a command against its cursor after the commands so far; see [`Judge::admit`].
+    /// Validates a command against its cursor's state in this trial; see [`Judge::admit`].
     pub(super) fn admit(&mut self, by: &Submitter, command: &mut CursorCommand) -> Result<(), Rejection> {
         let latest = self.judge.room.latest;
         let row = self.touched.get(&command.key).map_or_else(|| latest.get(&command.key), Option::as_ref);
@@ -304,7 +305,7 @@ impl Judge<'_> {
         }
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
-                // Not `conflict`, after which a worker tries again.
+                // Avoid the code `conflict`, which would make the worker retry.
                 let message = "a compacted stream cannot be a work queue; drop this cursor, or tombstones wait for it";
                 return Err(Rejection::refused(ErrorCode::Usage, message));
             }

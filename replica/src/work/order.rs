@@ -2,8 +2,8 @@
 //!
 //! Invariants of an ordered [`WorkQueue`]:
 //!
-//! - A take leases the first unfinished records, and only if no lease is running. It voids all
-//!   earlier holds, so at most one hold is valid.
+//! - A take leases the first unfinished records, and only if no lease is running. It invalidates
+//!   all earlier lease ids (holds), so at most one is valid.
 //! - A record is acknowledged only with or after all earlier ones, except those that have failed
 //!   for good.
 //! - A record that has failed for good holds up later takes until it is in `STREAM/failed`.
@@ -26,7 +26,8 @@ use crate::commands::queue::Command;
 use crate::effect::{Rejection, RequestId};
 use crate::shares::Submitter;
 
-/// The kind of a queue, or of a take. Part of the formats of log and checkpoint.
+/// The delivery order of a work queue, or the order that a take asks for. Part of the formats of
+/// log and checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// An unfinished record does not hold up later ones.
@@ -109,7 +110,8 @@ impl Trial<'_> {
 }
 
 impl WorkQueue {
-    /// `None` before the first take. Takes below [`ORDERED_LEVEL`] have logged no decision.
+    /// The queue's delivery order; `None` before the first take. Takes below [`ORDERED_LEVEL`] did
+    /// not log an order.
     pub(super) fn order(&self) -> Option<Order> {
         self.decided.or(self.has_workers.then_some(Order::Any))
     }
@@ -126,8 +128,8 @@ impl WorkQueue {
         self.is_ordered() && self.blocking().next().is_some_and(|(_, it)| it.is_failed())
     }
 
-    /// The records that hold up later ones. Trimmed ones do not: retention could trim more during
-    /// each move of a dead letter, and the queue would never deliver again.
+    /// The records that block later ones. Trimmed records are excluded: retention could trim more
+    /// during each move of a dead letter, so that the queue would never deliver again.
     fn blocking(&self) -> impl Iterator<Item = (&u64, &Delivery)> {
         self.unfinished.iter().filter(|(_, it)| !(it.is_failed() && it.error == TRIMMED))
     }
@@ -141,13 +143,13 @@ impl WorkQueue {
             && self.unfinished.values().all(|it| it.state != State::Held || it.has_expired(now_ms))
     }
 
-    /// Whether the order allows a take of a new record. `end` is the stream's next offset.
+    /// Whether an ordered queue may give out a new record now. `end` is the stream's next offset.
     pub(super) fn has_new(&self, end: u64) -> bool {
         self.next < end && (!self.is_ordered() || self.blocking().next().is_none())
     }
 
-    /// Picks the offsets for a take: the first record if it is a suspect, or else up to `max`
-    /// without passing one that must wait.
+    /// Picks the offsets for a take. A first record that has failed before is taken alone;
+    /// otherwise up to `max` are taken, stopping at the first that is not due.
     pub(super) fn choose_in_order(&mut self, max: usize, end: u64, clock: &mut Clock<'_>) -> Vec<u64> {
         let (now_ms, blocking) = (clock.now_ms, self.blocking().count());
         if blocking > 0 && !self.has_due(now_ms) {
@@ -162,7 +164,8 @@ impl WorkQueue {
         if offsets.is_empty() {
             offsets.extend(self.blocking().next().map(|(offset, _)| *offset));
         }
-        // The other records get a hold that no worker has, so that a late one cannot finish them.
+        // Give all unfinished records an unused lease id, so that a previous worker cannot finish
+        // them late.
         let void = clock.number();
         for delivery in self.unfinished.values_mut() {
             delivery.hold = void;
@@ -170,7 +173,8 @@ impl WorkQueue {
         offsets
     }
 
-    /// The offset after which an acknowledgement of `offsets` would pass an unfinished record.
+    /// The first unfinished offset that is neither failed nor in `offsets`. An ordered queue
+    /// accepts no acknowledgement beyond it.
     pub(super) fn ack_limit(&self, offsets: &[u64]) -> u64 {
         if !self.is_ordered() {
             return u64::MAX;
@@ -180,7 +184,8 @@ impl WorkQueue {
         passed.map_or(u64::MAX, |(offset, _)| *offset)
     }
 
-    /// Releases the held records after a waiting one, which their worker can no longer finish.
+    /// Releases the leased records that follow a record awaiting redelivery, because their worker
+    /// can no longer finish them in order.
     pub(super) fn release_later(&mut self, now_ms: u64) {
         let later = self.unfinished.values_mut().skip_while(|it| it.state != State::Waiting);
         for delivery in later.filter(|it| it.state == State::Held) {

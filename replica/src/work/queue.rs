@@ -6,8 +6,9 @@
 //! same state, and a change of leader affects no lease.
 //!
 //! A record that kills its worker also ends the leases of the worker's other records, and the queue
-//! cannot tell which holds share a process. So a last attempt that ends this way beside other holds
-//! is *excused*: it does not count, and is repeated while the queue gives out nothing else.
+//! cannot tell which leases belong to one process. So if the lease of a record's last attempt
+//! expires while it overlaps other leases, the attempt is *excused*: it does not count, and is
+//! repeated while the queue gives out nothing else.
 
 use std::collections::BTreeMap;
 
@@ -28,12 +29,13 @@ pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
 pub const TRIMMED: &str = "trimmed before it was handled";
 /// The error text for a record whose worker neither reported on it nor extended its lease.
 const LEASE_ENDED: &str = "the lease ended";
-/// The error text that marks a waiting record whose last attempt was excused.
+/// The error text that marks a waiting record whose last attempt did not count, and must be
+/// repeated in isolation.
 const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
-/// The error text that marks a held record whose last attempt is being repeated.
+/// The error text that marks a leased record whose last attempt is being repeated in isolation.
 const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
-/// The longest wait for other holds to end before a record runs alone, and the longest time for
-/// which it then runs alone. One slow job must not stop a queue for hours.
+/// Limits both the wait for other leases to end before a record is retried in isolation, and the
+/// isolation itself. One slow job must not stop a queue for hours.
 const PAUSE_MS_MAX: u64 = 600_000;
 
 /// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
@@ -50,7 +52,8 @@ pub struct WorkQueue {
     pub has_workers: bool,
     /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
     pub moved_ms: u64,
-    /// The order that the first take has decided. A checkpoint has it in a list after the cursors.
+    /// The delivery order, set by the first take. Checkpoints store it in a separate list after the
+    /// cursors.
     #[serde(skip)]
     pub(super) decided: Option<Order>,
 }
@@ -101,16 +104,17 @@ pub enum State {
     },
 }
 
-/// How a take treats a last attempt whose lease has ended beside other holds.
+/// What happens if the lease of a record's last attempt expires while it overlaps other leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blame {
     /// The record becomes a dead letter. Only below feature level 9.
     Shared,
-    /// The attempt is repeated alone.
+    /// The attempt is repeated while the queue gives out nothing else.
     Isolated,
 }
 
-/// Which records a queue may give out. `K` locates a record.
+/// Which records a queue may give out, given that one may have to run in isolation. `K` identifies
+/// a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn<K> {
     Any,
@@ -119,7 +123,8 @@ pub(super) enum Turn<K> {
 }
 
 impl<K> Turn<K> {
-    /// The turn among the unfinished records of one queue, or of all partitions of a topic.
+    /// Determines the `Turn` from the unfinished records of one queue, or of all partitions of a
+    /// topic.
     pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
         let mut leased = records.clone().map(|(_, it)| it).filter(|it| it.state == State::Held && it.until_ms > now_ms);
         let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
@@ -134,8 +139,8 @@ impl<K> Turn<K> {
     }
 }
 
-/// The time that the expired leases among `records` cover, if several leases overlap it. Those may
-/// have lost the same worker, even if they expire later.
+/// The time span covered by the expired leases among `records`; `None` unless several leases
+/// overlap it. Overlapping leases may belong to the same dead worker, even if they expire later.
 pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<(u64, u64)> {
     let expired = records.clone().filter(|it| it.has_expired(now_ms));
     let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
@@ -178,12 +183,12 @@ impl Delivery {
         self.state == State::Held && self.is_due(now_ms)
     }
 
-    /// Whether the record is leased for a part of this time.
+    /// Whether the record's lease overlaps this time span.
     pub(super) fn overlaps(&self, (since_ms, until_ms): (u64, u64)) -> bool {
         self.state == State::Held && self.since_ms < until_ms && self.until_ms > since_ms
     }
 
-    /// Whether an earlier attempt of the numbered take `terms` has leased the record.
+    /// Whether the record was leased by an earlier attempt of the take request `terms`.
     pub(super) fn is_taken_by(&self, terms: &Terms) -> bool {
         terms.take > 0 && self.state == State::Held && (self.take, &self.holder) == (terms.take, &terms.worker)
     }
@@ -206,7 +211,7 @@ impl Delivery {
         }
     }
 
-    /// Handles the end of the lease: a failure, unless it is excused.
+    /// Handles the expiry of the lease, which counts as a failure unless it is excused.
     fn end_lease(&mut self, clock: &mut Clock<'_>) {
         if self.is_excused() {
             let error = if self.is_last_attempt() { WAITS_TO_RUN_ALONE } else { LEASE_ENDED };
@@ -216,15 +221,17 @@ impl Delivery {
         }
     }
 
-    /// Keeps the end of the present lease from counting as a failure. That of a batch never counts.
+    /// Keeps the expiry of the current lease from counting as a failure. A batch's lease never
+    /// counts anyway.
     fn excuse(&mut self) {
         if !self.is_in_batch {
             (self.is_in_batch, self.is_suspect) = (true, true);
         }
     }
 
-    /// Whether the end of the present lease counts no attempt. The checkpoint format has no flag
-    /// for this. No take puts a suspect into a batch, so those two flags together stand for it.
+    /// Whether an expiry of the current lease does not count as an attempt. The checkpoint format
+    /// has no flag for this, so it is encoded as `is_suspect` together with `is_in_batch`, which
+    /// cannot otherwise occur.
     fn is_excused(&self) -> bool {
         self.is_in_batch && self.is_suspect
     }
@@ -261,7 +268,8 @@ impl WorkQueue {
         Turn::among(self.unfinished.iter().map(|(offset, it)| (*offset, it)), now_ms)
     }
 
-    /// Excuses the leases that were running at `since_ms`, when an outage of the cluster began.
+    /// Keeps the leases that were running at `since_ms`, when a cluster outage began, from counting
+    /// as failures.
     pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
         for delivery in self.unfinished.values_mut().filter(|it| it.state == State::Held && it.until_ms > since_ms) {
             delivery.excuse();
@@ -329,7 +337,8 @@ impl WorkQueue {
             if turn != Turn::Any {
                 RUNS_ALONE.clone_into(&mut it.error);
             } else if blame == Blame::Isolated && it.error == RUNS_ALONE {
-                // The worker has released the record, so that it has lost its turn.
+                // The worker released the record during its isolated attempt, so clear the
+                // isolation mark.
                 LEASE_ENDED.clone_into(&mut it.error);
             }
             (offset, it.failures + 1)
@@ -337,7 +346,8 @@ impl WorkQueue {
         (hold, offsets.into_iter().map(give).collect())
     }
 
-    /// Picks the offsets for a take: one suspect, or up to `max` records, due ones before new ones.
+    /// Picks the offsets for a take: a single record that has failed before, or else up to `max`
+    /// records, redeliveries before new ones.
     fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
         let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
         if let Some((offset, _)) = due.next_if(|(_, it)| it.is_suspect) {
@@ -355,7 +365,8 @@ impl WorkQueue {
         offsets.extend(std::mem::replace(&mut self.next, next)..next);
     }
 
-    /// Excuses the last attempts whose leases overlap a [`shared_span`].
+    /// Excuses the records on their last attempt whose leases overlap a [`shared_span`]: an expiry
+    /// then counts as no failure.
     fn excuse_last_attempts(&mut self, span: (u64, u64)) {
         for delivery in self.unfinished.values_mut().filter(|it| it.overlaps(span)) {
             if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
@@ -364,8 +375,8 @@ impl WorkQueue {
         }
     }
 
-    /// Ends the expired leases like a take. `span` is the [`shared_span`] of all partitions of a
-    /// topic, or empty.
+    /// Ends the expired leases, as a take would. `span` is the [`shared_span`] of all partitions of
+    /// a topic, or empty.
     pub(crate) fn end_leases(&mut self, span: (u64, u64), clock: &mut Clock<'_>) {
         self.excuse_last_attempts(span);
         self.notice_losses(0, clock);
@@ -515,7 +526,7 @@ mod tests {
         assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
     }
 
-    /// Runs a worker that holds up to four takes at once, and that dies of every seventh record.
+    /// Runs a worker that has up to four leases at once, and that crashes on every seventh record.
     /// Returns the dead letters.
     fn dead_letters_of_poison(terms: &Terms, blame: Blame) -> Vec<u64> {
         let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());

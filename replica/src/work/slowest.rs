@@ -59,10 +59,12 @@ impl<'a> Slowest<'a> {
         by_topic
     }
 
-    /// Whether `letters` holds the dead letters of several queues, of which only some have begun to
-    /// handle theirs. The cursor of such a run passes the letters of the other queues too.
+    /// Whether the dead-letter stream `letters` is shared by several queues, of which only some
+    /// have a cursor on it yet. Those cursors also advance past the other queues' dead letters,
+    /// which must be kept.
     fn awaits_redrive(&self, letters: &Stream) -> bool {
-        // A queue's letters have the producer `cursor NAME`, or a spare one, `cursor NAME N`.
+        // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
+        // N`.
         let queues = || letters.producer_ids().filter_map(|id| id.strip_prefix("cursor ")?.split(' ').next());
         letters.info.name.ends_with("/failed")
             && queues().any(|name| self.has_cursor(letters, name))
@@ -81,8 +83,8 @@ pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
 }
 
 /// The commands that create cursors in the new partitions of topics that keep records until they
-/// are read: one for each name that has a cursor in all older partitions and belongs to no group.
-/// New are the uncommitted streams with ids above `known_id`.
+/// are read: one for each name that has a cursor in all older partitions and belongs to no group. A
+/// partition is new if it is uncommitted and its id is above `known_id`.
 pub(super) fn inherited_cursors<'a>(
     streams: &'a Streams,
     cursors: &'a StreamCursors,

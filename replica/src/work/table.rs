@@ -72,22 +72,22 @@ pub enum CursorChange {
     },
     Retry(Vec<u64>),
     Moved(u64),
-    /// Like `Take`, but a record that may have lost its worker through another record's fault runs
-    /// alone before it becomes a dead letter. The leader logs it in place of `Take`.
+    /// Like `Take`, but a record whose worker may have crashed on another record is retried in
+    /// isolation before it becomes a dead letter. The leader logs this in place of `Take`.
     TakeIsolating {
         terms: Terms,
         first: u64,
         end: u64,
     },
-    /// Takes the cursor over from the consumer group of its name, until the group's next commit.
-    /// Only leaders propose it.
+    /// Takes the cursor over from the consumer group with the same name, until the group's next
+    /// commit. Only leaders propose it.
     Claim,
     /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. Concerns no
     /// single cursor. Only leaders propose it.
     Outage(u64),
-    /// Ends the expired leases. First excuses the last attempts whose leases overlap the time from
-    /// `since_ms` to `until_ms`, which they share with leases in other partitions of the topic.
-    /// Only leaders propose it.
+    /// Ends the expired leases. A last attempt does not count if its lease overlaps
+    /// `since_ms..until_ms`, the span shared with leases in the topic's other partitions. Only
+    /// leaders propose it.
     EndLeases {
         since_ms: u64,
         until_ms: u64,
@@ -277,8 +277,8 @@ impl StreamCursors {
         &self.groups
     }
 
-    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Those of
-    /// consumer groups without members do not count. Retention uses [`super::slowest::Slowest`].
+    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Cursors of
+    /// consumer groups without members are ignored. Retention uses [`super::slowest::Slowest`].
     pub(super) fn slowest(&self, stream: u64) -> u64 {
         let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| !group.members.is_empty());
         self.of_stream(stream, "")
@@ -296,7 +296,7 @@ impl StreamCursors {
         (group.offsets.get(&stream)?.cursor == row.offset() && !row.has_workers).then_some(group)
     }
 
-    /// Whether an outage could count against a group or a lease.
+    /// Whether any group or lease has a timeout that an outage could affect.
     pub(crate) fn has_timeouts(&self) -> bool {
         self.groups.next_end().is_some() || self.rows.values().any(|row| !row.unfinished.is_empty())
     }
@@ -331,7 +331,7 @@ impl StreamCursors {
             GroupChange::Delete => forgotten.extend(group.offsets.keys()),
         }
         for stream in forgotten {
-            // A cursor that a work queue or another consumer has taken over stays.
+            // Keep a cursor that a work queue or another consumer has taken over from the group.
             let key = (stream, name.clone());
             let is_own = group.offsets.remove(&stream).is_some_and(|committed| committed.cursor != CLAIMED);
             if is_own && self.get(&key).is_some_and(|row| !row.has_workers) {
@@ -343,8 +343,8 @@ impl StreamCursors {
         }
     }
 
-    /// Counts the use of a group's cursor over another protocol as a use of the group, whose expiry
-    /// would delete the cursor.
+    /// Restarts a group's idle time when another protocol uses the group's cursor, because the
+    /// group's expiry would delete that cursor.
     fn keep_group(&mut self, (stream, name): &CursorKey, time_ms: u64) {
         if self.groups.get(name).is_some_and(|group| group.offsets.contains_key(stream))
             && let Some(group) = self.remove_group(name)
@@ -353,7 +353,7 @@ impl StreamCursors {
         }
     }
 
-    /// Deletes what a group has committed with a cursor that is gone.
+    /// Deletes a group's committed offset after its cursor was dropped.
     fn forget_commit(&mut self, (stream, name): &CursorKey) {
         if let Some(mut group) = self.remove_group(name) {
             group.offsets.remove(stream);

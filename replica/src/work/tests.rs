@@ -201,7 +201,7 @@ fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
 #[test]
 fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
     let mut cluster = Cluster::new(Keep::Forever);
-    // The source of these letters does not exist any more.
+    // The source stream of these dead letters no longer exists.
     cluster.create("jobs/failed", Keep::UntilRead);
     for id in ["cursor billing", "cursor shipping 1"] {
         let producer = Some(Producer { id: id.to_owned(), epoch: 1, sequence: 0 });

@@ -7,8 +7,8 @@
 //!   a worker joins or takes, so that no record of a later partition is skipped.
 //! - A take leases records of one partition. The partitions with available records take turns.
 //! - [`UNFINISHED_MAX`], and a last attempt that [runs alone](super::queue), hold for the topic.
-//!   Beyond that limit, an [ordered](super::order) queue still gives out single records, so that a
-//!   few failed batches do not hold up all partitions.
+//!   Beyond `UNFINISHED_MAX`, an [ordered](super::order) queue still gives out single records, so
+//!   that a few failed batches do not hold up all partitions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;
 use crate::streams::table::{Stream, Streams};
 
-/// Maximum number of queues for which the leader remembers whose turn it is.
+/// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;
 
 /// A request for a cursor in all partitions; see [`Replica::submit`](crate::Replica::submit). The
@@ -42,7 +42,8 @@ pub struct TopicCursorCommand {
     pub change: TopicChange,
 }
 
-/// A change of a topic's cursor. Lists of offsets are by partition; later partitions get 0.
+/// A change of a topic's cursor. Offset lists are indexed by partition; partitions beyond the list
+/// get 0.
 #[derive(Debug, Clone)]
 pub enum TopicChange {
     /// Creates the cursor in the partitions that lack it. Fails if none has it.
@@ -55,12 +56,12 @@ pub enum TopicChange {
     Drop,
     /// Ends the delay of all records that wait for redelivery.
     Retry,
-    /// Joins, and leases records of one partition.
+    /// Like `Join`, then leases records of one partition.
     Take {
-        /// The worker's terms.
+        /// The worker's name, lease duration and other parameters of the take.
         terms: Terms,
         /// A partition and its real first offset, if an earlier take got only records that a trim
-        /// of the log had removed. That partition goes first.
+        /// of the log had removed. That partition is tried first.
         trimmed: Option<(u32, u64)>,
     },
 }
@@ -148,8 +149,8 @@ impl TopicCursorCommand {
     }
 }
 
-/// The surveys that the takes of one entry share. Takes and reports leave them valid, because they
-/// give an idle partition no work.
+/// Cached lists of busy partitions, shared by the takes of one log entry. Takes and reports do not
+/// invalidate them, because they never give an idle partition work.
 pub(super) type Surveys = HashMap<CursorKey, Survey>;
 
 /// The partitions that a take must look at.
@@ -172,7 +173,7 @@ struct Busy {
     readable: u64,
 }
 
-/// One request in a trial.
+/// One topic request while it runs in a `Trial`.
 struct Request<'a, 'b> {
     trial: &'a mut Trial<'b>,
     by: &'a Submitter,
@@ -224,8 +225,9 @@ impl Request<'_, '_> {
         Ok(Offsets { by_partition, is_new })
     }
 
-    /// Creates the cursors that `offsets` lacks. Also claims those of a consumer group, which would
-    /// otherwise expire with it while their partitions are idle.
+    /// Creates the cursor in the partitions that have none in `offsets`. Also takes over cursors of
+    /// a consumer group, which would otherwise expire with the group while their partitions are
+    /// idle.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
         let groups = self.trial.judge.tables.stream_cursors.latest().groups();
         let group = groups.get(self.name).filter(|_| self.trial.judge.isolates);
@@ -241,7 +243,8 @@ impl Request<'_, '_> {
             return Err(missing(self.name));
         }
         order.check(self.name, orders.iter().copied())?;
-        // Without room for new cursors the old ones go on, because finishing records frees space.
+        // If the table has no room for new cursors, continue with the existing ones: finishing
+        // records frees space.
         let incomplete = self.join(partitions, &offsets).err();
         for (stream, _) in partitions.iter().zip(orders).filter(|(_, order)| order.is_none()) {
             let key = (stream.info.id, self.name.to_owned());
@@ -279,14 +282,15 @@ impl Request<'_, '_> {
             }
             let mut command = self.command(&busy.stream, change.in_partition(busy.number));
             if let Err(rejection) = self.trial.admit(self.by, &mut command) {
-                // A worker whose records use the room sees a full queue, not an error.
+                // If this queue has unfinished records, report it as full instead of returning the
+                // error.
                 (is_full, refusal) = (true, refusal.or((unfinished == 0).then_some(rejection)));
                 continue;
             }
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
                 &mut command.change
             {
-                // The judge admits no new records if the table is full.
+                // The validation lowers `end` if the cursor table is too full for new records.
                 is_full |= *end < busy.readable;
                 if is_full {
                     (*first, *end) = (0, 0);
@@ -311,8 +315,8 @@ impl Request<'_, '_> {
         survey.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
-    /// Ends the expired leases of all partitions before one is chosen, so that a record that kills
-    /// its worker makes no dead letter in another partition.
+    /// Ends the expired leases of all partitions before one is chosen, so that a record that
+    /// crashes its worker does not turn another partition's record into a dead letter.
     fn end_leases(&mut self, survey: &Survey) -> Result<(), Rejection> {
         if !self.trial.judge.isolates {
             return Ok(());
@@ -356,7 +360,8 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
     next: HashMap<CursorKey, u32>,
-    /// How often `next` was cleared. Forgotten queues start there, so that no partition starves.
+    /// How often `next` was cleared. Queues without an entry start at this partition number, so
+    /// that no partition starves.
     clears: u32,
 }
 
@@ -409,9 +414,9 @@ impl StreamCursors {
         streams.iter().map(queue).collect()
     }
 
-    /// About how many records takes would get from the cursor `name` of these partitions at
-    /// `now_ms`; for an ordered cursor, how many takes would get any. `None` if no partition has
-    /// the cursor.
+    /// Estimates how many records the cursor `name` of these partitions can give out at `now_ms`.
+    /// For an ordered cursor, the number of takes that would get records. `None` if no partition
+    /// has the cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);

@@ -1,7 +1,8 @@
 //! The steps of a [transaction](crate::transactions) that change cursors.
 //!
-//! Single requests may be repeated, so they succeed without effect if the cursor has moved on. In a
-//! transaction that would store a late worker's output twice, so these steps fail instead.
+//! Outside a transaction, a cursor request succeeds without effect if the cursor has already moved
+//! on, so that retries are safe. In a transaction these steps fail instead; otherwise a late
+//! worker's output would be stored twice.
 
 use graven_protocol::work::{Report, TAKE_MAX};
 use graven_protocol::{ErrorCode, Failure};
@@ -45,7 +46,8 @@ impl<'a> CursorSteps<'a> {
         Err(failure.with("offset", at).with("next_offset", at).into())
     }
 
-    /// Acknowledges records, unless one is finished, has another hold, or is out of order.
+    /// Acknowledges records. Fails if any is already finished, belongs to another lease, or is out
+    /// of order.
     pub(crate) fn ack(
         &mut self,
         by: &Submitter,
@@ -80,7 +82,7 @@ impl<'a> CursorSteps<'a> {
     }
 }
 
-/// Validates an acknowledgement, as far as that needs no table.
+/// Runs the checks of an acknowledgement that need no table.
 pub(crate) fn validate_ack(cursor: &str, offsets: &[u64]) -> Result<(), Rejection> {
     if !(1..=TAKE_MAX).contains(&offsets.len()) {
         return Err(Rejection::refused(ErrorCode::Usage, format!("an acknowledgement has 1 to {TAKE_MAX} offsets")));
