@@ -74,8 +74,8 @@ impl Statement {
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
     }
 
-    /// The [`Statement`] of `frame` about the records of a receipt; see [`LogCopy::compare`].
-    /// `None` if compaction has removed some of them.
+    /// The `Statement` of `frame` about the records of a receipt; see [`LogCopy::compare`]. `None`
+    /// if compaction has removed some of them.
     pub fn about(frame: &Frame, log_offset: u64, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)

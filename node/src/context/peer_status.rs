@@ -18,8 +18,8 @@ pub struct Peers {
     pub followers: Vec<(u64, FollowerLag)>,
     /// Why peers reject this node, in one sentence.
     pub(crate) trouble: Option<String>,
-    /// By member id: why the last handshake was refused, by either side. Cleared when the member
-    /// connects.
+    /// By member id: why the member refused this node, or a certificate was rejected. Cleared when
+    /// the member connects.
     pub(crate) refusals: BTreeMap<u64, String>,
     /// Unreachable members by node id, each with its name, address and the error.
     pub(crate) unreachable: BTreeMap<u64, String>,

@@ -37,7 +37,7 @@ pub(crate) struct Change {
 #[derive(Debug, Clone)]
 pub(crate) struct Changed {
     pub(crate) name: Arc<str>,
-    /// The place of the newest append.
+    /// Log position (offset plus one) of the stream's newest append.
     pub(crate) newest: u64,
     pub(crate) next_offset: u64,
 }

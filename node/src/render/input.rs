@@ -71,7 +71,7 @@ struct Line {
     kafka: Option<Kafka>,
     trimmed: Option<IgnoredAny>,
     cut: bool,
-    // Fields of `read` output that describe a record's position; ignored on input.
+    // Fields of `read` output that are ignored on input, such as the record's position.
     offset: IgnoredAny,
     id: IgnoredAny,
     timestamp: IgnoredAny,
