@@ -29,9 +29,9 @@ pub fn cleanup_policy(retention: StreamRetention) -> &'static str {
 /// them, or `None`. The caller verifies them by the checksums in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRange {
-    /// The first number in the file's name.
+    /// The file's serial number, which is the first part of its name.
     pub serial: u64,
-    /// The second number in the file's name.
+    /// The file's checksum, which is the second part of its name.
     pub crc: u32,
     /// Position of the first byte.
     pub from: u64,
@@ -46,17 +46,18 @@ impl Operation for ArchiveRange {
     type Reply = Option<Vec<u8>>;
 }
 
-/// Asks the leader to archive and compact all records before a goal; `None` sets a new goal. The
-/// leader answers within a second, and gives up soon unless the caller asks again.
+/// Asks the leader to archive and compact the log up to an [`ArchiveGoal`]. The first request sends
+/// `None`, and the leader picks the goal. The leader replies within a second, and soon stops
+/// working towards the goal unless the caller keeps polling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveNow(pub Option<ArchiveGoal>);
 
-/// What one `graven archive now` waits for.
+/// The point up to which one run of `graven archive now` archives the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveGoal {
     /// The end of the log when the command began.
     pub until: u64,
-    /// The leader's clock then, in milliseconds since 1970.
+    /// The leader's clock when the command began, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
@@ -68,14 +69,14 @@ pub struct ArchiveProgress {
     pub is_done: bool,
     /// The offset before which all records are archived or trimmed.
     pub front: u64,
-    /// Number of the step that wrote the newest file.
+    /// Sequence number of the archiving step that wrote the newest file.
     pub step: u64,
     /// A counter that grows while the leader works on the archive.
     pub work: u64,
     /// The size of the archive's files, and that of their records without compression.
     pub bytes: u64,
     pub raw_bytes: u64,
-    /// What keeps the leader from going on, as a noun phrase.
+    /// What the leader is waiting for before it can continue archiving, as a noun phrase.
     pub waits_for: Option<String>,
 }
 
@@ -86,8 +87,8 @@ impl Operation for ArchiveNow {
     type Reply = ArchiveProgress;
 }
 
-/// [`CreateTopic`] for a compacted topic. Unlike a setting, it is refused if the cluster cannot
-/// compact.
+/// Creates a compacted topic. Refused if the cluster does not support compaction, whereas
+/// [`CreateTopic`] with a `cleanup.policy` setting would succeed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateCompacted(pub CreateTopic);
 
@@ -124,8 +125,9 @@ impl Operation for IsCompacted {
     type Reply = Option<bool>;
 }
 
-/// Asks for the topics whose settings say `compact`, but which are older than compaction. The reply
-/// has their number, and the names of the first few.
+/// Lists the topics that are configured as `compact` but are not compacted, because they were
+/// created before the cluster supported compaction. The reply has their count and the first few
+/// names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListUncompacted;
 

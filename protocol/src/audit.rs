@@ -8,12 +8,12 @@ use crate::access::Role;
 /// The lowest feature level at which a cluster has an audit log and gives receipts.
 pub const AUDIT_LEVEL: u32 = 8;
 
-/// One change. Part of the formats of log and checkpoint.
+/// One entry of the audit log. Its encoding is part of the log and checkpoint formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEvent {
     /// When the leader began the change, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The log entry that holds this event. The change itself is in an earlier one.
+    /// Index of the log entry that holds this event. The audited change is in an earlier entry.
     pub index: u64,
     /// The kind of change: `trim`, `drop`, `retention`, `token`, `revoke`, `fence`, `members` or
     /// `authority`.
@@ -32,23 +32,23 @@ pub struct AuditEvent {
     pub removed: Option<Removed>,
 }
 
-/// The records before an offset, of the log or of one stream.
+/// A range of deleted records: all records before an offset, in the log or in one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
     /// The CRC-32 of the stream's name; `None` for the log.
     pub stream: Option<u32>,
-    /// The first offset that is left.
+    /// The offset of the first record that was kept.
     pub before: u64,
 }
 
 impl Removed {
-    /// The records of `stream`, or else of the log, before the offset `before`.
+    /// The range of records before the offset `before`, in `stream` or, for `None`, in the log.
     #[must_use]
     pub fn new(stream: Option<&str>, before: u64) -> Removed {
         Removed { stream: stream.map(|name| crc32fast::hash(name.as_bytes())), before }
     }
 
-    /// Whether these include the record at `offset` of `stream`, or else of the log.
+    /// Whether the deleted range includes `offset` of `stream` or, for `None`, of the log.
     #[must_use]
     pub fn covers(self, stream: Option<&str>, offset: u64) -> bool {
         self.stream == Removed::new(stream, 0).stream && offset < self.before
@@ -66,7 +66,7 @@ impl Operation for ReadAudit {
     type Reply = Vec<AuditEvent>;
 }
 
-/// Adds an event. Only nodes may send it, for a change that they made while they led.
+/// Appends an event to the audit log. Only a node may send it, for a change that it made as leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordEvent(pub AuditEvent);
 

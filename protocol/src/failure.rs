@@ -222,7 +222,8 @@ impl Failure {
         self.with("line", u64::from(line))
     }
 
-    /// Undoes [`Failure::at_line`], for a caller that has not written the lines itself.
+    /// Removes the line number that [`Failure::at_line`] added. Used when the library, not the
+    /// user, built the transaction.
     #[must_use]
     pub fn without_line(mut self) -> Failure {
         if let Some(line) = self.number("line") {
@@ -232,7 +233,7 @@ impl Failure {
         self
     }
 
-    /// Adds the detail `offsets`, as numbers between commas.
+    /// Adds the detail `offsets`, as a comma-separated list.
     #[must_use]
     pub fn with_offsets(self, offsets: &[u64]) -> Failure {
         self.with("offsets", offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(","))

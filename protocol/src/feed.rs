@@ -87,8 +87,8 @@ pub enum ItemHead {
         /// Offset of the oldest record that the log still has.
         to: u64,
     },
-    /// Streams have trimmed the records `from..to` in the middle of the log. Clients of earlier
-    /// versions read this as [`ItemHead::Trimmed`].
+    /// The records `from..to` in the middle of the log were deleted when their streams were
+    /// trimmed. Older clients read this as [`ItemHead::Trimmed`].
     Gap { from: u64, to: u64 },
     /// A heartbeat: all records before this offset were sent.
     Progress { next_offset: u64 },
@@ -99,8 +99,8 @@ pub enum ItemHead {
     /// The subscription has failed. An encoded [`Failure`](super::Failure) of `len` bytes follows,
     /// and ends the stream.
     Failed { len: usize },
-    /// One stream of a set has lost unread records before its offset `to`. Its name follows, in
-    /// `len` bytes.
+    /// In a subscription to several streams: one stream was trimmed up to its offset `to`, past
+    /// unread records. The stream's name follows, in `len` bytes.
     StreamTrimmed { len: usize, to: u64 },
 }
 

@@ -63,8 +63,8 @@ pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
-/// The newest supported protocol version. A client of version 2 reads metadata above 64 KiB, one
-/// of version 3 also backs up the entries of transactions, and one of version 4 those of Kafka's.
+/// The newest supported protocol version. Version 2 adds metadata above 64 KiB, version 3 backups
+/// of transaction entries, and version 4 backups of Kafka transaction entries.
 pub const VERSION: u16 = 4;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
@@ -92,8 +92,9 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// has a few hundred bytes.
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
-/// Position of the tag in a session id. The bits below it are the index of the entry that opened
-/// the session. The tag identifies a restricted client, and is 0 for others.
+/// Bit position of the tag in a session id. The tag identifies a client with a restricted scope,
+/// and is 0 for other clients. The lower bits are the index of the log entry that opened the
+/// session.
 pub const SESSION_TAG_SHIFT: u32 = 44;
 
 /// Close code: a regular close, without an error.
@@ -444,7 +445,7 @@ pub fn is_newer_request(bytes: &[u8]) -> bool {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Response {
     SessionOpened {
-        /// The id for the append groups; see [`SESSION_TAG_SHIFT`].
+        /// The session id that the client puts into each append; see [`SESSION_TAG_SHIFT`].
         session: u64,
     },
     NodeStatus(Box<NodeReport>),

@@ -37,7 +37,7 @@ fn murmur2(bytes: &[u8]) -> u32 {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FindPartitions {
     pub topic: String,
-    /// The number of partitions whose ids the caller does not need.
+    /// The number of leading partitions whose stream ids are left out of the reply.
     pub skip: u32,
 }
 
@@ -52,7 +52,8 @@ impl Operation for FindPartitions {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FoundPartitions {
-    /// The id of partition 0, which tells the topic from earlier ones with its name.
+    /// The stream id of partition 0. It distinguishes the topic from deleted topics of the same
+    /// name.
     pub id: u64,
     pub content_type: String,
     pub count: u32,
@@ -60,7 +61,8 @@ pub struct FoundPartitions {
     pub ids: Vec<u64>,
 }
 
-/// The failure for a partition that does not exist. `count` is 0 if its topic does not either.
+/// The error for a partition that does not exist. `count` is the topic's number of partitions, or 0
+/// if the topic does not exist.
 #[must_use]
 pub fn missing_partition(topic: &str, partition: u32, count: usize) -> Failure {
     let message = match count {
@@ -91,7 +93,8 @@ mod tests {
         for (key, hash) in vectors {
             assert_eq!(murmur2(key).cast_signed(), hash, "{key:?}");
         }
-        // The sign bit is cleared. The absolute value would give 6, the unsigned one 5.
+        // Kafka clears the hash's sign bit. Taking the absolute value would give partition 6, and
+        // reading the hash as unsigned would give 5.
         assert_eq!(partition_for_key(b"21", 7), 3);
     }
 }

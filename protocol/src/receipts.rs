@@ -8,7 +8,7 @@ use super::audit::AuditEvent;
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
 
-/// Maximum number of records of an append with a receipt, which has a digest of each.
+/// Maximum number of records that one receipt covers. A receipt has a digest of each record.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;
 
 /// A node's statement that a majority has synced an append. Its JSON has these fields; bytes are in
@@ -27,7 +27,7 @@ pub struct Receipt {
     pub term: u64,
     /// The records' timestamp, in milliseconds since 1970.
     pub time: u64,
-    /// The running hash of the log up to and including that entry.
+    /// The running hash of the log up to and including the entry `index`.
     pub chain: String,
     /// The SHA-256 of each record's payload.
     pub records: Vec<String>,
@@ -58,7 +58,8 @@ impl Receipt {
         text + "signer " + signer + "\n"
     }
 
-    /// Whether no field has a line break, with which two receipts could have the same signed text.
+    /// Whether all fields are free of line breaks. A line break could give two different receipts
+    /// the same signed text.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let texts = [&self.cluster_id, &self.chain, &self.signer].into_iter().chain(&self.stream);
@@ -82,7 +83,7 @@ impl Operation for IssueReceipt {
     type Reply = Receipt;
 }
 
-/// Asks a node what it has in the place of a receipt's records. It does not check the signature.
+/// Asks a node to compare a receipt with its log. The node does not check the signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindEvidence(pub Receipt);
 
@@ -93,12 +94,12 @@ impl Operation for FindEvidence {
     type Reply = Evidence;
 }
 
-/// What a node or a backup says about a receipt.
+/// The result of checking a receipt against a node or a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Evidence {
     pub finding: Finding,
-    /// The certificates in DER of the authorities that the cluster has had, as far as it knows
+    /// The cluster's current and former CA certificates in DER, as far as the node or backup knows
     /// them.
     pub authorities: Vec<Vec<u8>>,
 }
@@ -106,18 +107,19 @@ pub struct Evidence {
 /// The result of comparing a receipt with a copy of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Finding {
-    /// The copy has the records.
+    /// The log contains the receipt's records.
     Confirmed,
-    /// The copy ends with this entry, before the records, and could still get them.
+    /// The log ends at this index, before the receipt's records. It may only be lagging.
     EndsBefore(u64),
-    /// The records were trimmed or dropped; by this event, if the audit log still has it.
+    /// The records were trimmed or dropped. Holds the audit event of the deletion, if it is still
+    /// known.
     Removed(Option<AuditEvent>),
-    /// The copy has something else in their place, as this sentence says.
+    /// The log has other data where the receipt's records should be. The text describes the
+    /// mismatch.
     Contradicted(String),
 }
 
-/// Makes the leader store the certificates of its authorities in the log, so that backups have
-/// them.
+/// Makes the leader store its CA certificates in the log, so that backups include them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreAuthorities;
 

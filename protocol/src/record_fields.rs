@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 use crate::record_meta::{Header, RecordMeta, put_bytes, put_varint, take_header, take_varint};
 use crate::work::WorkRecord;
 
-/// What a record has besides its payload. The default has nothing.
+/// A record's key, headers and null flag. The default has no key and no headers, and is not null.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct RecordFields<'a> {
@@ -78,7 +78,8 @@ impl<'a> RecordFields<'a> {
     }
 }
 
-/// The first bytes of a dead letter's metadata, whose first fields are in alphabetical order.
+/// The prefix that identifies a dead letter's JSON metadata, in which `attempts` is always the
+/// first key.
 const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
 
 /// A record's headers, in their order. A name may occur several times.
@@ -129,7 +130,8 @@ impl Headers<'_> {
 }
 
 impl PartialEq for Headers<'_> {
-    // A Kafka client may have encoded a length with more bytes than necessary.
+    // Compares the decoded headers: a Kafka client may have encoded a length with more bytes than
+    // necessary.
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -157,7 +159,7 @@ impl<'de> Deserialize<'de> for Headers<'_> {
     }
 }
 
-/// Bytes whose JSON is a string or `{"base64":..}`.
+/// Bytes that are written in JSON as a string or as `{"base64":..}`.
 #[derive(Debug)]
 pub struct JsonBytes(pub Vec<u8>);
 

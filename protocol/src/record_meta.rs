@@ -6,11 +6,12 @@ use crate::{ErrorCode, Failure};
 
 /// The lowest feature level at which a record's metadata may exceed [`MAX_META_BYTES`].
 pub const LARGE_META_LEVEL: u32 = 9;
-/// The lowest version of the client protocol whose clients read such records.
+/// The lowest client protocol version that can read records with more metadata than
+/// [`MAX_META_BYTES`].
 pub const LARGE_META_VERSION: u16 = 2;
 
 /// The size of a record that `max_record_bytes` limits: its payload, plus its metadata if that
-/// exceeds [`MAX_META_BYTES`]. A stream's head does not count as metadata.
+/// exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is not counted as metadata.
 #[inline]
 #[must_use]
 pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
@@ -53,7 +54,8 @@ pub struct RecordMeta<'a> {
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 impl<'a> RecordMeta<'a> {
-    /// The first bytes of the encoding. No text begins with them.
+    /// The magic bytes that start the encoding. They are not valid UTF-8, so no text begins with
+    /// them.
     pub const MAGIC: [u8; 4] = *b"\x89KF1";
 
     /// Appends the encoding to `out`.
@@ -83,7 +85,7 @@ impl<'a> RecordMeta<'a> {
     }
 }
 
-/// Whether `bytes` are a number of headers and exactly that many headers.
+/// Whether `bytes` are a header count followed by exactly that many headers.
 #[must_use]
 pub fn are_headers(mut bytes: &[u8]) -> bool {
     let Some(count @ 0..) = take_varint(&mut bytes) else { return false };

@@ -1,7 +1,7 @@
 //! Scheduled records: stored now, and appended to their stream when they are due.
 //!
-//! They are a [line](crate::transactions::Line::Schedule) of a transaction, which makes their
-//! retries safe.
+//! Scheduling is a [line](crate::transactions::Line::Schedule) of a transaction, which makes it
+//! safe to retry.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,15 +12,17 @@ use crate::operation::{Operation, Semantics};
 
 /// The lowest feature level at which a cluster has scheduled records.
 pub const SCHEDULED_LEVEL: u32 = 10;
-/// Maximum number of records that wait in a cluster. Each costs a node up to 24 bytes of memory.
+/// Maximum number of pending scheduled records in a cluster. Each costs a node up to 24 bytes of
+/// memory.
 pub const SCHEDULED_MAX: usize = 2_000_000;
-/// Begins the name of the hidden stream in which records wait. No client can create such a name.
+/// Name prefix of the hidden streams that hold scheduled records until they are due. Clients cannot
+/// create such a name.
 pub const HIDDEN_PREFIX: &str = "/scheduled/";
 
 /// When scheduled records are appended. Made from a [`SystemTime`] or a [`Duration`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
-    /// At this time, in milliseconds since 1970; at once if it is over.
+    /// At this time, in milliseconds since 1970; immediately if the time has passed.
     AtMs(u64),
     /// This many milliseconds after the leader has accepted the records.
     InMs(u64),
@@ -47,11 +49,11 @@ fn millis_rounded_up(duration: Duration) -> u64 {
 pub enum Placement {
     /// To the named stream.
     Stream,
-    /// To the partitions of the named topic that their keys have when they are due.
+    /// To the named topic. Each record's key selects the partition when the record is due.
     ByKey,
 }
 
-/// Counts the records that wait for a stream and its partitions. Linearizable.
+/// Counts the pending scheduled records of a stream and its partitions. Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeScheduled(pub String);
 
@@ -62,14 +64,14 @@ impl Operation for DescribeScheduled {
     type Reply = Scheduled;
 }
 
-/// The records that wait for a stream and its partitions.
+/// A summary of the pending scheduled records of a stream and its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Scheduled {
-    /// Their number.
+    /// The number of pending records.
     #[serde(rename = "scheduled")]
     pub records: u64,
-    /// When the first one is due, in milliseconds since 1970; `None` if none waits.
+    /// When the earliest record is due, in milliseconds since 1970; `None` if none is pending.
     pub next_due_ms: Option<u64>,
 }
 

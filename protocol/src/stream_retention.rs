@@ -15,10 +15,10 @@ pub const STREAM_RETENTION_LEVEL: u32 = 7;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Keep {
-    /// As long as the retention of the whole log does, unless the stream has a size limit.
+    /// The retention of the whole log applies, unless the stream has a size limit.
     #[default]
     AsLog,
-    /// Without a limit of age.
+    /// No age limit.
     Forever,
     /// At least this long. Rounded down to milliseconds.
     For(Duration),
@@ -30,26 +30,25 @@ pub enum Keep {
     AfterRead(Duration),
 }
 
-/// The limits beyond which the oldest records of a stream are trimmed. A record goes when it
-/// exceeds either one. With any other value than the default, the retention of the whole log spares
-/// the stream.
+/// A stream's retention: its oldest records are trimmed once they exceed the age limit or the size
+/// limit. A stream with a non-default retention is exempt from the retention of the whole log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamRetention {
-    /// The limit of age.
+    /// The age limit.
     pub keep: Keep,
-    /// The newest records that add up to at least this many bytes, with their metadata, are kept.
+    /// The size limit: at least this many bytes of the newest records are kept, metadata included.
     pub keep_bytes: Option<u64>,
 }
 
 /// Changes of a stream's settings; `None` leaves a setting as it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamChanges {
-    /// A new limit of age.
+    /// A new age limit.
     pub keep: Option<Keep>,
-    /// A new limit of size; `Some(None)` removes the limit.
+    /// A new size limit; `Some(None)` removes the limit.
     pub keep_bytes: Option<Option<u64>>,
-    /// A new time without use after which the stream is dropped; `Some(None)` for never. It
-    /// replaces a fixed time of expiry.
+    /// A new idle timeout, after which an unused stream is dropped; `Some(None)` for never. It
+    /// replaces a fixed expiry time.
     pub ttl_seconds: Option<Option<u32>>,
 }
 
@@ -111,7 +110,8 @@ impl Operation for SetStream {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TrimStream {
-    /// Not the name, so that a retry cannot reach a new stream with the same name.
+    /// The stream's id. Unlike a name, it keeps a retry from trimming a new stream with the same
+    /// name.
     pub id: u64,
     pub before: u64,
 }
@@ -146,8 +146,9 @@ impl Operation for DescribeLocalStream {
     type Reply = Option<StreamDetails>;
 }
 
-/// Asks the leader what keeps it from trimming the front of the log. The reply is `None` unless
-/// streams have been dropped or trimmed, and the first record that is still needed is known.
+/// Asks the leader for the oldest record that is still needed, which prevents trimming the log
+/// further. The reply is `None` if that record is not known, or if no stream has been dropped or
+/// trimmed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeFront;
 
@@ -161,11 +162,11 @@ impl Operation for DescribeFront {
 /// The oldest record of the log that is still needed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFront {
-    /// Its stream; `None` for a record outside of streams.
+    /// The record's stream; `None` for a record outside of streams.
     pub stream: Option<String>,
-    /// Its offset in the log.
+    /// The record's offset in the log.
     pub offset: u64,
-    /// Milliseconds since it was appended.
+    /// Milliseconds since the record was appended.
     pub age_ms: u64,
     /// Size of the log's files on the leader.
     pub log_bytes: u64,

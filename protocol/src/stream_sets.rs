@@ -14,17 +14,18 @@ pub enum StreamSet {
     Topic {
         /// The name of partition 0.
         name: String,
-        /// The id of partition 0, which distinguishes the topic from earlier ones with its name.
+        /// The stream id of partition 0. It distinguishes the topic from deleted topics of the same
+        /// name.
         id: u64,
         /// The first wanted offset of each partition. Further partitions are read from 0.
         offsets: Vec<u64>,
     },
-    /// The streams whose names begin with this text, as far as the caller may read them. A fork has
-    /// only its own records.
+    /// All streams with this name prefix that the caller may read. For a fork, the records
+    /// inherited from its source are left out.
     Prefix(String),
 }
 
-/// The number of the partition of `topic` that has the stream name `name`.
+/// The partition number of the stream `name` within `topic`.
 #[must_use]
 pub fn partition_of(topic: &str, name: &str) -> u32 {
     if name == topic { 0 } else { split_partition(name).1 }

@@ -83,12 +83,13 @@ const CLOSES: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
 const HAS_TIMESTAMP: u8 = 4;
 const NUMBERS_BYTES: usize = 36;
-/// The bytes of `lock`, or with [`HAS_TIMESTAMP`] of the stream's highest timestamp.
+/// Byte range of the field `lock`. If [`HAS_TIMESTAMP`] is set, it holds the stream's highest
+/// timestamp instead.
 const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
 
 impl StreamHead {
-    /// The producer, unless it is [one of Kafka](Producer::of_kafka). Only these are stored in
-    /// their stream's row.
+    /// The append's producer; `None` for a [Kafka producer](Producer::of_kafka), whose state is not
+    /// stored in the stream's table row.
     #[must_use]
     pub fn named_producer(&self) -> Option<&Producer> {
         self.producer.as_ref().filter(|producer| producer.kafka_id().is_none())
@@ -100,9 +101,9 @@ impl StreamHead {
         matches!(meta, [VERSION, flags, ..] if flags & HAS_PRODUCER > 0)
     }
 
-    /// The highest timestamp in the header at the start of `meta`: no record of the stream, up to
-    /// the last one of this append, has a higher one. `None` unless a leader has stored the append
-    /// at [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL) or above.
+    /// Reads the stream's highest record timestamp, up to and including this append, from the
+    /// header at the start of `meta`. `None` if the append was stored below
+    /// [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL), or is not stored yet.
     #[inline]
     #[must_use]
     pub fn highest_timestamp(meta: &[u8]) -> Option<i64> {
@@ -110,8 +111,9 @@ impl StreamHead {
         meta.get(LOCK).filter(|_| has_timestamp)?.try_into().ok().map(i64::from_le_bytes)
     }
 
-    /// Stores the stream's highest timestamp in an encoded header. It replaces `lock`, which only
-    /// the leader reads, because older clients would return added bytes as the record's metadata.
+    /// Stores the stream's highest timestamp in an encoded header, overwriting `lock`, which only
+    /// the leader reads. The header cannot grow: older clients would return the added bytes as
+    /// record metadata.
     ///
     /// # Panics
     /// If `meta` is shorter than a header.
@@ -311,7 +313,7 @@ pub enum StreamStart {
     End,
     /// The record with this offset, counted within the stream and not within the log.
     Offset(u64),
-    /// This many of the stream's records before its end.
+    /// Starts this many records before the end of the stream.
     Last(u64),
     /// The first record with this timestamp or a later one, in milliseconds since 1970.
     Time(u64),

@@ -1,7 +1,8 @@
-//! Descriptions of whole topics, and of the groups that consume them.
+//! Descriptions of whole topics, and of the consumer groups that read them.
 //!
-//! A stream without partitions is a topic with one. A *group* is all cursors of one name in a
-//! topic's partitions, whether Kafka's clients, workers or readers move them.
+//! A plain stream counts as a topic with one partition. A *group* consists of the cursors that
+//! share a name across a topic's partitions. Kafka consumers, queue workers and plain readers all
+//! form groups.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,7 @@ use super::streams::StreamInfo;
 use super::work::Unfinished;
 use crate::access::Role;
 
-/// Describes the partitions of the topic with this name, at one moment.
+/// Describes the partitions of the named topic, all as of the same moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribePartitions(pub String);
 
@@ -22,7 +23,7 @@ impl Operation for DescribePartitions {
     type Reply = Vec<PartitionInfo>;
 }
 
-/// The extent of one partition.
+/// The offsets and size of one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PartitionInfo {
@@ -31,7 +32,8 @@ pub struct PartitionInfo {
     pub next_offset: u64,
     /// The size of all records that were ever appended.
     pub bytes: u64,
-    /// The size of the records that the partition has not trimmed itself.
+    /// The size of the partition's untrimmed records. Only trims of the partition count, not trims
+    /// of the whole log.
     pub kept_bytes: u64,
 }
 
@@ -69,7 +71,8 @@ pub struct TopicInfo {
     pub partitions: u32,
     /// The number of records that were ever appended.
     pub appended: u64,
-    /// The records that no partition has trimmed itself. A trim of the whole log does not lower it.
+    /// The number of untrimmed records. Only trims of the partitions count, not trims of the whole
+    /// log.
     pub kept_records: u64,
     /// The size of the kept records.
     pub kept_bytes: u64,
@@ -83,7 +86,7 @@ pub enum DescribeGroups {
     One { topic: String, name: String },
     /// The groups of a topic whose names sort after `after`, in order of name.
     List { topic: String, after: String },
-    /// The 256 groups whose lag is most records, the largest first. Not linearizable.
+    /// The 256 groups with the largest lag in records, in descending order. Not linearizable.
     Lagging,
 }
 
@@ -104,13 +107,14 @@ pub struct GroupInfo {
     pub kind: String,
     /// As in Kafka: `Stable`, `PreparingRebalance`, or `Empty` without members.
     pub state: String,
-    /// Kafka's members that consume the topic, or the workers that hold records.
+    /// The number of Kafka consumers of the topic, or of workers that hold records.
     pub members: u64,
-    /// The records that are not acknowledged, including all of a partition without a commit.
+    /// The number of unacknowledged records. In a partition without a committed offset, all records
+    /// count.
     pub lag: u64,
-    /// The age of the oldest of those records.
+    /// The age of the oldest unacknowledged record.
     pub lag_ms: u64,
-    /// The longest time for which records have waited in a partition whose cursor did not move.
+    /// How long the group has had unread records without moving its cursor, in the worst partition.
     pub stalled_ms: u64,
     /// The number of partitions in which the group has no cursor.
     pub uncommitted: u32,
@@ -118,18 +122,18 @@ pub struct GroupInfo {
     pub unfinished: u64,
     /// The number of records that were moved to the dead letters.
     pub failed: u64,
-    /// Whether the queue of some partition gives out no new records.
+    /// Whether the work queue of any partition is full, and so delivers no new records.
     pub full: bool,
     /// `None` in lists.
     pub details: Option<GroupDetails>,
 }
 
-/// The parts of a group.
+/// The details of a group, which lists omit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct GroupDetails {
     pub partitions: Vec<GroupPartition>,
-    /// Kafka's members.
+    /// The group's Kafka consumers, with their assigned partitions.
     pub assignments: Vec<Assignment>,
 }
 
@@ -146,11 +150,12 @@ pub struct GroupPartition {
     pub still_ms: Option<u64>,
     /// The stream that holds the dead letters, if there were any.
     pub dead_letters: Option<String>,
-    /// The oldest unfinished records: an equal share of 256 for each partition that has some.
+    /// The oldest unfinished records. The limit of 256 is divided equally among the partitions that
+    /// have any.
     pub unfinished: Vec<Unfinished>,
 }
 
-/// A member of one of Kafka's groups, and its partitions of the topic.
+/// A member of a Kafka consumer group, and the topic's partitions that are assigned to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Assignment {

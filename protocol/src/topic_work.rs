@@ -1,8 +1,8 @@
-//! A cursor name in all partitions of a topic, and the work queue that these cursors form.
+//! Topic cursors, which consist of one cursor in each partition, and the work queues built on them.
 //!
 //! In these operations, [`CursorName::stream`] names the topic. A stream without partitions is a
-//! topic with one. Workers report with [`FinishWork`](super::work::FinishWork) to the partition's
-//! stream.
+//! topic with one partition. Workers report with [`FinishWork`](super::work::FinishWork) to the
+//! partition's stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ impl Operation for CountPartitions {
     type Reply = u32;
 }
 
-/// The name of the stream of a partition of `topic`, which has `partitions` of them.
+/// The stream name of `partition` in `topic`. Fails if `partition` is not below `partitions`.
 ///
 /// # Errors
 /// `not_found` if there is no such partition, even if an unrelated stream has the name.
@@ -36,13 +36,15 @@ pub fn checked_partition(topic: &str, partition: u32, partitions: u32) -> Result
     Err(Failure::refused(ErrorCode::NotFound, message))
 }
 
-/// Creates a cursor in the partitions that lack it: at `start` if no partition has it, otherwise at
-/// offset 0. The reply has its offset in each partition, and whether no partition had it.
+/// Creates a cursor in the partitions that lack it. A wholly new cursor starts at `start`; if some
+/// partition already has the cursor, the others start at offset 0. The reply has the cursor's
+/// offset in each partition, and whether the cursor is wholly new.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateTopicCursor {
     pub cursor: CursorName,
-    /// An offset is one of the log, and the last records are those of all partitions together.
+    /// Where a new cursor starts. `Offset` is a log offset, and `Last` counts records across all
+    /// partitions.
     pub start: StreamStart,
 }
 
@@ -99,11 +101,11 @@ impl Operation for DescribeTopicCursor {
 pub struct TopicCursorInfo {
     pub name: String,
     pub topic: String,
-    /// The number of unacknowledged records, including all of the partitions without the cursor.
+    /// The number of unacknowledged records. In a partition without the cursor, all records count.
     pub lag: u64,
-    /// The age of the oldest of them.
+    /// The age of the oldest unacknowledged record.
     pub lag_ms: u64,
-    /// How long the cursor has not moved in any partition.
+    /// Time since the cursor last moved in any partition.
     pub still_ms: u64,
     pub workers: u64,
     pub failed: u64,
@@ -126,8 +128,8 @@ pub struct PartitionCursor {
     pub failed: u64,
 }
 
-/// Takes records of one partition; the partitions take turns. Fails with `not_found` unless some
-/// partition has the cursor, and creates it at offset 0 in the others.
+/// Takes records from one partition of a topic, chosen round-robin. Fails with `not_found` if no
+/// partition has the cursor. Otherwise creates the cursor at offset 0 where it is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeFromTopic(pub TakeWork);
 
@@ -138,9 +140,9 @@ impl Operation for TakeFromTopic {
     type Reply = TakenFromTopic;
 }
 
-/// Takes records from an ordered queue: a partition gives out a record only when all earlier ones
-/// are finished. The first take decides whether a cursor is ordered. A take of the other kind fails
-/// with `conflict`, whose detail `ordered` is 1 if the cursor is ordered, and else 0.
+/// Takes records from an ordered queue, in which a partition delivers a record only after all
+/// earlier ones are finished. The first take fixes a cursor as ordered or unordered. A mismatching
+/// take fails with `conflict`, and the detail `ordered` (1 or 0) gives the cursor's mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakeOrdered {
     /// From one stream, like [`TakeWork`].

@@ -38,7 +38,7 @@ pub fn split_partition(name: &str) -> (&str, u32) {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateTopic {
-    /// Partition 0. The others get its type and retention.
+    /// The definition of partition 0. The other partitions inherit its content type and retention.
     pub stream: CreateStream,
     pub partitions: u32,
     pub settings: Settings,

@@ -12,11 +12,13 @@ use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
-/// The lowest feature level at which all nodes read entries with a command section.
+/// The lowest feature level at which all nodes can read the log entries of transactions, which have
+/// a command section.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
-/// The lowest version of the client protocol whose backups may contain such entries.
+/// The lowest client protocol version whose backups may contain the log entries of transactions.
 pub const TRANSACTIONS_VERSION: u16 = 3;
-/// The same for the entries of Kafka's transactions.
+/// The lowest client protocol version whose backups may contain the log entries of Kafka
+/// transactions.
 pub const STAGED_VERSION: u16 = 4;
 /// The first bytes of an entry that changes Kafka's transactional ids.
 pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
@@ -30,26 +32,28 @@ pub const TRANSACTION_NAMES_MAX: usize = 1024;
 pub struct Transact {
     /// How the leader recognises a retry.
     pub retry: Retry,
-    /// The lines, each with the number that a failure reports for it. A transaction without lines
-    /// only uses up its sequence number, so that no delayed attempt can take effect.
+    /// The transaction's changes and conditions, each with a line number for error messages. An
+    /// empty list cancels the transaction: it consumes the sequence number, so that no delayed
+    /// attempt can take effect.
     pub lines: Vec<(u32, Line)>,
 }
 
 impl Operation for Transact {
     const NAME: &'static str = "transactions.commit";
     const ROLE: Role = Role::Append;
-    // Unless it has `Retry::Never`.
+    // Idempotent, except for a transaction with `Retry::Never`.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = TransactReply;
 }
 
-/// What all attempts of a transaction have in common.
+/// How the leader recognises a retry of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Retry {
-    /// Nothing: each attempt is a transaction of its own.
+    /// No deduplication: each attempt is a separate transaction.
     Never,
-    /// A session's next number. A refused transaction does not use it up.
+    /// By a session and its next sequence number. A refused transaction does not consume the
+    /// number.
     Session { session: u64, sequence: u64 },
     /// The caller's idempotency key, and a digest of the request.
     Key { key: Vec<u8>, digest: u64 },
@@ -59,15 +63,17 @@ pub enum Retry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Line {
-    /// Appends any records to a stream, which must exist and, with `expected`, end at that offset.
+    /// Appends `records`, if any, to an existing stream. If `expected` is set, the stream must end
+    /// at that offset.
     Stream { name: String, records: PackedRecords, expected: Option<u64> },
     /// Changes a key.
     Key(Change),
     /// Requires a revision of a key; 0 if it must not exist.
     Revision { key: String, revision: u64 },
-    /// Moves a cursor forward to `offset`; with `expected`, only from that offset.
+    /// Moves a cursor forward to `offset`. If `expected` is set, the cursor must be at `expected`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
-    /// Acknowledges records, each of which must be unfinished under the hold.
+    /// Acknowledges records of a work queue. Each must still be unfinished and belong to the take
+    /// `hold`.
     Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
     /// Requires that the lock with this fencing token is held.
     Lock(u64),
@@ -97,7 +103,7 @@ impl PackedRecords {
         PackedRecords(bytes)
     }
 
-    /// The buffer, as scheduled records are stored.
+    /// The encoded records. Scheduled records are stored in this form.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -150,8 +156,8 @@ pub struct Committed {
     pub streams: BTreeMap<String, Appended>,
     /// The revision of the last change of a key; 0 if no key has changed.
     pub revision: u64,
-    /// Whether an earlier attempt has committed the transaction, and its entry is trimmed. The
-    /// other fields are then empty.
+    /// Set if this is a retry of a committed transaction whose log entry has since been trimmed.
+    /// The other fields are then empty.
     pub repeated: bool,
 }
 

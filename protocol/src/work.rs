@@ -16,8 +16,8 @@ pub const TAKE_MAX: usize = 1000;
 /// Errors and the names of workers are cut to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
-/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that is too long,
-/// the end of `STREAM` is replaced by `~` and a hash of it.
+/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
+/// long, the end of `STREAM` is replaced by `~` and a hash.
 #[must_use]
 pub fn dead_letter_stream(stream: &str) -> String {
     let name = format!("{stream}/failed");
@@ -89,9 +89,9 @@ impl Operation for ManageCursor {
 pub enum DescribeCursors {
     /// One cursor with its unfinished records; an empty page if it does not exist.
     One(CursorName),
-    /// The cursors of one stream or of all, sorted by stream and name, starting behind `after`.
+    /// The cursors of one stream or of all, sorted by stream and name, starting after `after`.
     List { stream: Option<String>, after: Option<CursorName> },
-    /// The 256 cursors whose lag is most records, the largest first.
+    /// The 256 cursors with the largest lag in records, in descending order.
     Lagging,
 }
 
@@ -120,7 +120,8 @@ pub struct CursorInfo {
     pub workers: u64,
     /// The number of records that were moved to the dead letters.
     pub failed: u64,
-    /// Whether no new records are given out: too many are unfinished, or the budget is used up.
+    /// Whether the queue delivers no new records, because it has reached a limit on unfinished
+    /// records.
     pub full: bool,
     /// Empty in lists.
     pub unfinished: Vec<Unfinished>,
@@ -135,9 +136,9 @@ pub struct Unfinished {
     pub state: String,
     /// The number of the current or next attempt, from 1.
     pub attempt: u32,
-    /// The last worker: its client's name, and the name that it gave itself.
+    /// The worker that last took the record: its client's name, and its self-chosen worker name.
     pub holder: String,
-    /// When that worker took the record, in milliseconds since 1970.
+    /// When the last worker took the record, in milliseconds since 1970.
     pub since: u64,
     /// When the lease ends, or when the record is given out again.
     pub until: u64,
@@ -145,7 +146,7 @@ pub struct Unfinished {
     pub error: String,
 }
 
-/// A worker's terms for the records that it takes.
+/// The parameters with which a worker takes records: batch size, lease and retry policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// The most records to take, up to [`TAKE_MAX`].
@@ -158,8 +159,8 @@ pub struct Terms {
     pub retry_ms: u64,
     /// A name that is new at each start of the worker.
     pub worker: String,
-    /// Numbers the worker's takes. Repeating a number other than 0 returns the same records with a
-    /// new lease.
+    /// Sequence number of this take at the worker. A retry with the same non-zero number gets the
+    /// same records again, with a new lease.
     pub take: u64,
 }
 
@@ -182,7 +183,8 @@ pub struct TakeWork {
 impl Operation for TakeWork {
     const NAME: &'static str = "work.take";
     const ROLE: Role = Role::Append;
-    // Without a number in `Terms::take`, the records of a lost reply wait for their lease to end.
+    // If `Terms::take` is 0 and the reply is lost, the taken records are redelivered only after
+    // their lease expires.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = Taken;
 }
@@ -204,24 +206,25 @@ pub struct Taken {
 pub struct WorkRecord {
     /// The offset in its stream.
     pub offset: u64,
-    /// When it was appended, in milliseconds since 1970.
+    /// When the record was appended, in milliseconds since 1970.
     pub timestamp: u64,
-    /// One more than the number of its failures.
+    /// The delivery attempt, from 1: the record's number of failures plus one.
     pub attempt: u32,
     pub meta: Vec<u8>,
     pub payload: Vec<u8>,
 }
 
 impl WorkRecord {
-    /// `OFFSET-TIMESTAMP`: the same at each redelivery, and different for any other record that a
-    /// stream of this name ever has. Store it with the result to handle a record exactly once.
+    /// A unique id of the form `OFFSET-TIMESTAMP`. It is stable across redeliveries, and is not
+    /// reused if the stream is recreated. Store it with the result to handle a record exactly once.
     #[must_use]
     pub fn id(&self) -> String {
         format!("{}-{}", self.offset, self.timestamp)
     }
 }
 
-/// Reports on records that a worker took with the number `hold`. No offsets stand for all of them.
+/// Reports the result for records of the take `hold`. An empty list of offsets means all records of
+/// that take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FinishWork {
@@ -234,13 +237,13 @@ pub struct FinishWork {
 /// What a worker reports about records. Part of the log's format: new variants go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// They are handled.
+    /// The records were processed.
     Ack,
     /// The worker needs a new lease of this many milliseconds.
     Extend(u64),
-    /// They could not be handled, for this reason.
+    /// Processing the records failed, for this reason.
     Fail(String),
-    /// They are to be given out again after this many milliseconds, and no attempt counts.
+    /// Redeliver the records after this many milliseconds, without counting a failed attempt.
     Release(u64),
 }
 
@@ -256,7 +259,7 @@ impl Operation for FinishWork {
 pub struct Finished {
     /// The offsets that the worker still holds.
     pub held: Vec<u64>,
-    /// The requested offsets that another take has by now, that are dead letters, or whose
-    /// acknowledgement would pass an unfinished record of an ordered queue. They are unchanged.
+    /// The offsets for which the report was ignored: the record was redelivered to another take, is
+    /// a dead letter, or follows an unfinished record in an ordered queue.
     pub foreign: Vec<u64>,
 }

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The names that a restricted caller may use, for streams, keys, locks and elections alike.
 ///
-/// A prefix that ends with `/` covers all names that begin with it, and a final `*` stands for any
-/// rest of a name. Any other prefix is a single name. A scope only takes rights away: the caller's
-/// role still applies.
+/// A prefix that ends with `/` covers all names that begin with it, and a final `*` is a wildcard
+/// for the rest of a name. Any other prefix is a single name. A scope only takes rights away: the
+/// caller's role still applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Prefixes that the caller may read and change.
@@ -49,8 +49,8 @@ impl Scope {
         Ok(())
     }
 
-    /// Whether a prefix or cursor ends with `*`. Versions below feature level 9 neither issue nor
-    /// accept such a scope, so no earlier credential has a final `*` with a literal meaning.
+    /// Whether a prefix or cursor name ends with the wildcard `*`. Versions below feature level 9
+    /// reject a final `*`, so it cannot be a literal character in an older credential.
     #[must_use]
     pub fn has_wildcard(&self) -> bool {
         self.items().any(|(_, text)| text.ends_with('*'))
@@ -64,8 +64,8 @@ impl Scope {
         self.only.iter().any(covers) || (access == Access::Read && self.read.iter().any(covers))
     }
 
-    /// Whether the scope covers a stream. The right to `S` includes its partitions `S/1`, `S/2`, ..
-    /// and the dead letters of all of these, such as `S/failed`.
+    /// Whether the scope covers a stream. Access to stream `S` includes its partitions (`S/1`,
+    /// `S/2`, ..) and their dead-letter streams, such as `S/failed`.
     #[must_use]
     pub fn allows_stream(&self, name: &str, access: Access) -> bool {
         let source = name.strip_suffix("/failed").unwrap_or(name);
@@ -80,8 +80,8 @@ impl Scope {
         if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }
     }
 
-    /// Prefixes in ascending order, none of which begins with another, that contain all readable
-    /// names beginning with `prefix`. A list searches these instead of the whole table.
+    /// The key ranges that a listing of `prefix` must scan to find every name that this scope may
+    /// read. Each range is given as a prefix; they are sorted and do not overlap.
     #[must_use]
     pub fn ranges<'a>(&'a self, prefix: &'a str) -> Vec<&'a str> {
         let narrower = |own: &'a String| {
@@ -141,12 +141,12 @@ impl Scope {
     }
 }
 
-/// Whether `name` is `pattern`, in which a final `*` stands for any rest.
+/// Whether `name` matches `pattern`, which may end with the wildcard `*`.
 fn matches(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
 }
 
-/// The options of `graven certs` that make this scope.
+/// Formats the scope as command-line options of `graven certs`.
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let options: Vec<_> = self.items().map(|(option, text)| format!("--{option} {text}")).collect();
