@@ -50,8 +50,8 @@ pub(crate) struct HandshakeLimits {
 pub(crate) struct Admission {
     limits: HandshakeLimits,
     state: Mutex<State>,
-    /// When the most recent handshake was due. Handshakes queue for this lock, and its holder
-    /// begins next.
+    /// The scheduled start of the most recent handshake. Handshakes queue for this lock, and the
+    /// one that holds it starts next.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -198,7 +198,7 @@ impl HandshakeSlot {
     /// When the future is dropped, the next handshake in the queue moves up.
     pub(crate) async fn wait_in_queue(&self) {
         let mut last = self.admission.queue.lock().await;
-        // Handshakes that have begun go first, so that a thread that falls behind begins fewer.
+        // Yields to running handshakes, so that an overloaded thread starts fewer new ones.
         tokio::task::yield_now().await;
         // tokio's timers have a resolution of one millisecond: a handshake that needs no delay must
         // not wait for one.
@@ -233,7 +233,7 @@ impl Drop for HandshakeSlot {
 /// Mean time between the starts of two handshakes. A handshake takes 0.5 ms and locks its QUIC
 /// endpoint for part of that, so the gap leaves time for established connections.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// Lateness of the timer that the following handshakes may make up for.
+/// If the timer fires late by at most this much, the following handshakes start sooner to catch up.
 const TIMER_SLACK: Duration = Duration::from_millis(8);
 /// How long a running handshake is protected from eviction. An honest client completes its
 /// handshake in this time, even over a slow network.

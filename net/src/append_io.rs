@@ -170,8 +170,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// packet. Unacknowledged data has the same 8 s limit. Appends time out after 10 s by default, so
 /// the client still has time to retry over QUIC.
 const PROBES: u32 = 5;
-/// Bytes that one connection may bring before the other connections of its thread have their turn.
-/// They take about 100 us.
+/// Bytes read from one connection before its task yields to the thread's other connections.
+/// Processing them takes about 100 us.
 const TURN_BYTES: usize = 64 << 10;
 /// The largest plaintext of a TLS record (RFC 8446, 5.1).
 const TLS_RECORD_BYTES: usize = 16 << 10;

@@ -47,8 +47,8 @@ impl ChunkBuffer {
     fn flush(&mut self) {
         if !self.small.is_empty() {
             let chunk = self.small.split();
-            // Copy a few bytes out of the large buffer: they would keep all of it allocated until
-            // they are acknowledged.
+            // A small chunk is copied out of the large buffer. Otherwise it would keep the whole
+            // buffer allocated until it is acknowledged.
             let is_wasteful = chunk.len() * 2 < WRITE_CHUNK_BYTES;
             self.chunks.push(if is_wasteful { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() });
         }

@@ -87,15 +87,15 @@ impl Wake for FairSchedule {
     }
 }
 
-/// Wraps a task. After a poll that took longer than [`LONG`], like one of the three before it, the
-/// task must acquire the permit of its [`FairSchedule`] before it is polled again.
+/// Wraps a task for fair scheduling. If a poll takes longer than [`LONG`], and so did one of the
+/// three polls before it, the task must acquire its [`FairSchedule`]'s permit before its next poll.
 pub(crate) struct FairTask {
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
     schedule: Arc<FairSchedule>,
     number: u64,
     /// One bit for each recent poll, set if it was long. The lowest bit is the last poll.
     long_polls: u8,
-    /// How many more long polls are not counted.
+    /// Number of long polls that are still exempt from fair scheduling, because the task is new.
     free_polls: u8,
 }
 
@@ -142,7 +142,8 @@ impl Drop for FairTask {
 /// A poll of a connection's task that takes longer than this counts as long. Handling one append
 /// takes 10 to 20 us; sending a full batch of packets takes 60 us and more.
 const LONG: Duration = Duration::from_micros(40);
-/// Enough on a slow host for the hellos, a session, and the appends before a client moves to TCP.
+/// Number of a new task's long polls that are exempt from fair scheduling. On a slow host this
+/// covers connection setup, opening a session, and the appends before a client moves to TCP.
 const FREE_POLLS: u8 = 64;
 
 #[cfg(test)]
@@ -151,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// A task that has used up its free polls.
+    /// Wraps `task` as if it had already used up its [`FREE_POLLS`].
     fn aged(schedule: &Arc<FairSchedule>, task: Pin<Box<dyn Future<Output = ()> + Send>>) -> FairTask {
         let mut task = FairTask::new(schedule.clone(), task);
         task.free_polls = 0;

@@ -50,7 +50,7 @@ impl HandshakeThreads {
         Ok(HandshakeThreads { threads: Some(threads), listener, endpoint })
     }
 
-    /// Runs `handshake` on these threads. Dropping the returned future cancels it.
+    /// Runs `handshake` on the handshake threads. Dropping the returned future cancels it.
     pub(crate) async fn run<T: Send + 'static>(&self, handshake: BoxFuture<'static, Option<T>>) -> Option<T> {
         let mut task = JoinSet::new();
         task.spawn_on(handshake, self.threads.as_ref()?.handle());
@@ -99,7 +99,7 @@ struct BorrowedTask<'a> {
 
 impl BorrowedTask<'_> {
     fn poll(&mut self, context: &mut Context<'_>) {
-        // Taken out meanwhile, so that a task that has panicked is not polled again.
+        // The task is taken out while it is polled, so that it is not polled again after a panic.
         if let Some(mut task) = self.task.take()
             && task.as_mut().poll(context).is_pending()
         {
@@ -117,7 +117,8 @@ impl Drop for BorrowedTask<'_> {
     }
 }
 
-/// Keeps a task that quinn spawns during [`HandshakeThreads::accept`]. Returns any other task.
+/// Captures a task that quinn spawns during [`HandshakeThreads::accept`]. Any other task is handed
+/// back to the caller.
 pub(crate) fn intercept(task: Task) -> Option<Task> {
     if !is_in_handshake() {
         return Some(task);
@@ -135,8 +136,8 @@ fn is_in_handshake() -> bool {
     SPAWNED.try_with(|_| ()).is_ok()
 }
 
-/// A timer that follows its task to the listener's runtime. tokio's own stay with the runtime that
-/// has created them.
+/// A timer that moves with its task to the listener's runtime. A plain tokio timer would stay bound
+/// to the runtime that created it.
 #[derive(Debug)]
 struct MovableTimer {
     sleep: Pin<Box<Sleep>>,
@@ -157,5 +158,6 @@ impl AsyncTimer for MovableTimer {
     }
 }
 
-/// Handshakes begin a millisecond apart over QUIC, and so over TCP. One thread for each keeps up.
+/// Maximum number of handshake threads: one for QUIC and one for TCP. Each transport starts at most
+/// one handshake per millisecond, which one thread can handle.
 const THREADS_MAX: usize = 2;

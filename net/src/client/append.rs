@@ -93,8 +93,8 @@ impl Inner {
         }
     }
 
-    /// Refuses metadata above 64 KiB unless the cluster takes it. An older node would close the
-    /// connection instead, and leave the outcome unknown.
+    /// Refuses metadata above 64 KiB unless the cluster's feature level supports it. An older node
+    /// would close the connection instead, and leave the outcome unknown.
     pub(super) async fn check_meta(&self, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
         let is_large = batch.has_large_meta(|| conditions.head_bytes());
         if !is_large || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL {

@@ -192,7 +192,8 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
         match end {
             End::SwitchToTcp(stream) => over_tcp = Some((link, *stream)),
             End::Superseded => {}
-            // The node's process may have ended, which its QUIC connection shows only much later.
+            // The TCP connection was lost, possibly because the node's process has ended. QUIC
+            // would detect that only much later.
             End::Lost if has_lost_tcp => tokio::select! {
                 () = pool.pause() => {}
                 () = pool.watch_after(Duration::ZERO, &link) => {}
@@ -378,7 +379,8 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     end
 }
 
-/// Resolves when another node leads, and the node of `link` has stopped answering appends.
+/// Resolves when there is a new leader, and the former leader at `link` has stopped answering
+/// appends.
 async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
     pool.other_leader(link).await;
     let left = || SILENT_LEADER_TIMEOUT.checked_sub(progress.answers().last_at.elapsed());
@@ -387,8 +389,8 @@ async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
     }
 }
 
-/// Checks the node of `link` whenever its answers are overdue, so that the client hears of its
-/// successor. Never resolves.
+/// Probes the node of `link` whenever its answers are overdue, so that the client notices a dead
+/// leader and finds the new one. Never resolves.
 async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Progress, link: &Link) {
     let (mut since, mut doubts_left) = (Instant::now(), standby::doubts_allowed());
     loop {
@@ -402,7 +404,8 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
             (since, doubts_left) = (answered_at, standby::doubts_allowed());
             continue;
         }
-        // Doubts count only within one silence: a leader that is slow but answers is not replaced.
+        // Any answer resets the count of inconclusive probes, so a slow but responsive leader is
+        // not abandoned.
         if sessions.has_sent() && pool.is_in_doubt(link).await {
             doubts_left = doubts_left.saturating_sub(1);
             if doubts_left == 0 {
@@ -463,8 +466,8 @@ impl Progress {
     }
 }
 
-/// A client that has made this many appends in [`SUSTAINED_WITHIN`] is likely to make enough more
-/// to pay for a handshake over TCP, which costs as much as TCP saves on forty appends.
+/// Number of appends within [`SUSTAINED_WITHIN`] after which a client switches to TCP. Such a
+/// client is likely to continue, and about forty appends over TCP pay for the handshake.
 const SUSTAINED_APPENDS: usize = 16;
 const SUSTAINED_WITHIN: Duration = Duration::from_secs(4);
 /// Maximum random delay of the first TCP dial, so that clients do not dial at the same moment.

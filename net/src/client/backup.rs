@@ -265,9 +265,11 @@ impl BackupStream {
         if !makes_sense {
             return Err(reader_says_nonsense(&reader));
         }
-        // The cast is lossless: `checkpoint_bytes` was checked to be at most 193 MiB.
+        // The cast is lossless: `checkpoint_bytes` was checked to be at most
+        // `CHECKPOINT_BYTES_MAX`.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
-        // This node keeps its log for the backup, so a later request should not avoid it.
+        // This node has accepted the backup and retains its log for it, so a reconnect should not
+        // avoid this node.
         (self.source, self.reader) = (self.avoid.take(), Some(reader));
         Ok((head, checkpoint))
     }

@@ -36,9 +36,11 @@ impl Batch {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES
     }
 
-    /// Whether a record's metadata exceeds 64 KiB once the first one has a stream's header.
+    /// Whether any record's metadata exceeds 64 KiB, counting the stream header that is added to
+    /// the first record.
     pub(super) fn has_large_meta(&self, head_bytes: impl FnOnce() -> usize) -> bool {
-        // The header is measured only if it can matter: it has at most about a kilobyte.
+        // The stream header has at most about a kilobyte, so its size is computed only if the
+        // metadata is near the limit.
         self.largest_meta > MAX_META_BYTES
             || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
     }
@@ -132,7 +134,7 @@ impl Batch {
         batch
     }
 
-    /// Adds a record. If it does not fit, the append reports that.
+    /// Adds a record. If the record does not fit, the error is saved and the append reports it.
     pub(super) fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)

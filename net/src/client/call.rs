@@ -132,8 +132,8 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
         // unknown kind of stream.
         if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
-            // `unavailable` is retried until the timeout. Callers of operations may have a
-            // fallback.
+            // An operation does not fail with `unavailable`, which would be retried until the
+            // timeout: its caller may have a fallback for old nodes.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }
@@ -150,10 +150,11 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
     })
 }
 
-/// The detail of a failure that names the feature level of a node without operations.
+/// Key of the failure detail that holds the feature level of a node too old for operations.
 const OLD_LEVEL: &str = "feature_level";
 
-/// The reply to a read; `None` if the leader runs a version without operations.
+/// Maps the error "the leader is too old for operations" to `None`, and passes other results
+/// through.
 pub(super) fn if_supported<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match reply {
         Err(failure) if failure.number(OLD_LEVEL).is_some() => Ok(None),

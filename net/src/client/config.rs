@@ -98,7 +98,8 @@ struct File {
 
 impl File {
     /// The directory against which the relative paths of the configuration file at `path` are
-    /// resolved. If `path` is a symbolic link, it is the candidate that lacks the fewest files.
+    /// resolved. If `path` is a symbolic link, picks the link's or the target's directory,
+    /// whichever has more of the referenced files.
     fn directory(&self, path: &Path) -> PathBuf {
         let missing = |dir: &PathBuf| {
             let files = [&self.ca, &self.certificate, &self.key];

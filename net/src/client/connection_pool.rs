@@ -132,7 +132,8 @@ impl ConnectionPool {
         }
     }
 
-    /// [`ConnectionPool::superseded`] for a caller that checks the node's liveness itself.
+    /// Like [`ConnectionPool::superseded`], but does not probe the node: the caller checks its
+    /// liveness.
     pub(super) async fn other_leader(&self, link: &Link) {
         let mut views = self.view();
         // The wait fails only if the pool is dropped, which cannot happen while `self` is borrowed.
@@ -319,8 +320,8 @@ impl ConnectionPool {
         self.link_to_first(names).await
     }
 
-    /// Returns a failure if retrying is useless. That is so if the client was closed, or if
-    /// dialling failed for every node and at least once over a certificate.
+    /// Returns a failure if retrying is useless. That is the case if the client was closed, or if
+    /// all nodes failed to connect and at least one failure was a certificate error.
     pub(super) fn fatal_failure(&self) -> Option<Failure> {
         if self.closed.load(Ordering::Relaxed) {
             return Some(Failure::refused(ErrorCode::Unavailable, "the client was closed"));
@@ -334,8 +335,8 @@ impl ConnectionPool {
     }
 
     /// Returns a failure if retrying a request to the leader is useless. Besides the cases of
-    /// [`ConnectionPool::fatal_failure`], that is so if handshakes with the leader keep failing
-    /// over a certificate, and no follower can forward.
+    /// [`ConnectionPool::fatal_failure`], this includes repeated certificate errors from the leader
+    /// while no follower can forward.
     pub(super) fn fatal_leader_failure(&self) -> Option<Failure> {
         self.fatal_failure().or_else(|| self.leader_refused(LEADER_REFUSED).filter(|_| !self.has_forwarding_node()))
     }
@@ -347,8 +348,8 @@ impl ConnectionPool {
         lock(&self.nodes).values().filter_map(Node::live).any(forwards)
     }
 
-    /// The last failure to dial the leader, if handshakes at all its addresses have been failing
-    /// over a certificate for at least the duration `least`.
+    /// The last failure to dial the leader, if all its addresses have been failing with certificate
+    /// errors for at least the duration `least`.
     fn leader_refused(&self, least: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
@@ -433,8 +434,8 @@ impl ConnectionPool {
         })
     }
 
-    /// Resolves after a short grace period, once another node than that of `link` leads. Callers
-    /// race it against the answer, to give up on a former leader.
+    /// Resolves shortly after the node of `link` is replaced as leader. Callers race it against the
+    /// answer, to give up on a former leader.
     pub(super) async fn superseded_while_silent(&self, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
         tokio::select! {
@@ -443,9 +444,9 @@ impl ConnectionPool {
         }
     }
 
-    /// Awaits `answer` from the node of `link`. Gives up if that node misses a leader change,
-    /// unless the user has `chosen` it. Every wait for an arbitrary node needs this, because a dead
-    /// node's connection looks open for seconds.
+    /// Awaits `answer` from the node of `link`. Gives up if the node misses a leader change, which
+    /// suggests that it is dead: its connection would look open for seconds. Keeps waiting if the
+    /// user has `chosen` the node.
     pub(super) async fn unless_left_behind<T>(
         &self,
         link: &Link,
@@ -540,8 +541,8 @@ impl ConnectionPool {
         tokio::join!(renewals, self.keep_connected());
     }
 
-    /// Loads changed certificate files. Existing connections then get no new requests, and are
-    /// closed when those in flight have had their time.
+    /// Reloads the certificate files if they have changed. Existing connections then get no new
+    /// requests, and are closed after a grace period for requests in flight.
     fn reload_certificate(&self) {
         let known = self.tls.reload_error();
         match self.tls.reload_if_changed() {
@@ -576,7 +577,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Dials at most one more node. Returns whether the client already had all that it needs.
+    /// Dials at most one more node. Returns whether the client already had all the connections that
+    /// it needs.
     async fn connect_enough(self: &Arc<Self>) -> bool {
         let LeaderView { leader, term, .. } = self.view.borrow().clone();
         let (current, mut dead) = (self.links_in_term(term), self.disconnected());
@@ -699,7 +701,7 @@ fn backoff(failures: u32) -> Duration {
 /// How long a client waits for a new connection to announce a leader, before it dials more nodes.
 /// An election usually ends in this time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(300);
-/// The most by which a slow dial prolongs [`ANNOUNCEMENT_TIMEOUT`].
+/// Maximum extension of [`ANNOUNCEMENT_TIMEOUT`] after a slow dial.
 const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long a request waits for a leader, before it checks whether waiting is useless.
 const LEADER_WAIT: Duration = Duration::from_millis(100);
@@ -716,7 +718,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// works again.
 const DIRECT_INTERVAL: Duration = Duration::from_millis(500);
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
-/// How long handshakes with the leader must fail over a certificate before requests fail. A leader
-/// whose certificate expires loses its peers within a second, and this leaves them time to elect
-/// another.
+/// How long handshakes with the leader must fail with certificate errors before requests fail. A
+/// leader whose certificate expires loses its peers within a second, and this leaves them time to
+/// elect another.
 const LEADER_REFUSED: Duration = Duration::from_secs(3);

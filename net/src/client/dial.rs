@@ -216,7 +216,7 @@ pub(super) fn tls_failure(cause: TlsError) -> Failure {
 enum DialError {
     /// One side refused the other's certificate.
     Unauthenticated(String),
-    /// The node answered the hello with a failure, for example over the protocol version.
+    /// The node answered the hello with a failure, for example an unsupported protocol version.
     Refused(Failure),
     /// A temporary failure, for example a timeout.
     Other(String),
@@ -275,7 +275,7 @@ async fn greet(
     let patience = async {
         tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
         let address = address.to_string();
-        // Two probes in a row: the node may start, or lose a datagram, meanwhile.
+        // Probes twice, in case the node is just starting or the first datagram is lost.
         for _ in 0..2 {
             let until = tokio::time::Instant::now() + PROBE_TIME / 2;
             if tokio::time::timeout_at(until, probe::answers(&address)).await == Ok(true) {

@@ -39,8 +39,8 @@ pub(super) struct Node {
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// Set while dials keep failing over a certificate: when the first one failed, and how many
-    /// have.
+    /// While dials keep failing with certificate errors: the time of the first failure, and the
+    /// number of failures.
     pub(super) refused: Option<(Instant, u32)>,
     /// When the node was last reported, by [`KnownNodes::clock`]. `None` for a configured node,
     /// which is never evicted.

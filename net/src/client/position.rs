@@ -7,10 +7,10 @@ pub(super) struct Position {
     /// The offset of the next record; `None` until a node has resolved the start.
     pub(super) next: Option<u64>,
     pub(super) until: Option<u64>,
-    /// The offset at which the next frame must start: the end of the previous one. `None` after a
-    /// reconnect or a trimmed range.
+    /// The offset at which the next log entry must start, which is the end of the previous entry.
+    /// `None` after a reconnect or a trimmed range.
     pub(super) stream: Option<u64>,
-    /// Whether the node leaves out records, as for a set of streams.
+    /// Whether offsets may have gaps, as in a subscription to a set of streams.
     pub(super) has_gaps: bool,
 }
 
@@ -52,7 +52,7 @@ impl Position {
         Ok(Some((next, to)))
     }
 
-    /// Moves past the records before `offset`, if the subscription leaves out records.
+    /// Advances the position to `offset`, if the subscription allows gaps.
     pub(super) fn maybe_pass(&mut self, offset: u64) {
         if self.has_gaps {
             self.next = self.next.max(Some(offset));

@@ -22,7 +22,7 @@ use crate::task::boxed;
 pub(super) enum Finding {
     /// The node has answered.
     Alive,
-    /// The node has not answered, but the alternative with this index has.
+    /// The node has not answered, but the alternative node with this index has.
     Alternative(usize),
     /// The node's port is closed, and no alternative has answered.
     Closed,
@@ -51,7 +51,8 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         let Ok(Some(at)) = timeout(ALTERNATIVES_TIMEOUT, first_true(probes)).await else {
             return if is_closed { Finding::Closed } else { Finding::Silent };
         };
-        // A late answer means a long path or a busy host, which delay the first node as well.
+        // If an alternative answers late, the network or this host is slow, so the first node gets
+        // more time too.
         if !is_closed {
             sleep(2 * begun.elapsed()).await;
         }
@@ -99,11 +100,11 @@ async fn exchange(remote: SocketAddr) -> io::Result<()> {
     socket.recv(&mut packet).await.map(drop)
 }
 
-/// A long header with a version that is reserved for provoking version negotiation, and the length
-/// of the destination's connection id. The zeros after it are that id, and an empty one of the
-/// source.
+/// The start of a probe packet: a QUIC long header with a reserved version, which forces version
+/// negotiation, and a destination connection id length of 8. The zero padding supplies that id and
+/// an empty source id.
 const HEADER: [u8; 6] = [0xC0, 0x1A, 0x2A, 0x3A, 0x4A, 8];
-/// Endpoints may ignore a smaller first packet.
+/// Size of a probe packet. QUIC endpoints may ignore a smaller initial packet.
 const PACKET_BYTES: usize = 1200;
 /// A nearby node answers within this time even if it is busy.
 pub(super) const PATIENCE: Duration = Duration::from_millis(80);
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Has no certificate: a probe must not need a handshake.
+    /// A certificate resolver without a certificate, to show that a probe needs no handshake.
     #[derive(Debug)]
     struct Nothing;
 

@@ -70,7 +70,7 @@ impl<T: AsRef<[u8]>> AsRecord for T {
 }
 
 impl AsRecord for NewRecord {
-    /// Kafka's consumers see the time of this call as the producer's timestamp.
+    /// The time of this call becomes the record's producer timestamp, which Kafka consumers see.
     fn as_record(&self) -> (Cow<'_, [u8]>, &[u8]) {
         let now_ms = || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
         let meta = if self.fields.is_empty() { Vec::new() } else { self.fields.encode(now_ms()) };
@@ -121,7 +121,8 @@ impl Record {
     }
 
     fn fields(&self) -> RecordFields<'_> {
-        // An embedded state machine gets the first record of an append to a stream with its head.
+        // Skips the stream header, which is still present in the first record of an append when an
+        // embedded state machine reads it.
         let head_bytes = StreamHeadRef::decode(&self.meta).map_or(0, |head| head.len);
         RecordFields::of(&self.meta[head_bytes..])
     }

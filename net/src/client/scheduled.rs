@@ -8,9 +8,10 @@ use super::{AppendError, Batch, Client, IntoBatch, NamedStream, RequestError, To
 
 impl NamedStream {
     /// Stores `records` durably now, and has them appended together when they are `due`: at a
-    /// [`SystemTime`](std::time::SystemTime), or after a [`Duration`](std::time::Duration). That
-    /// happens exactly once, and not before a majority of the nodes' clocks has reached the time.
-    /// Creates the stream if necessary. Returns the number of records; they have at most 2 MiB.
+    /// [`SystemTime`](std::time::SystemTime), or after a [`Duration`](std::time::Duration). The
+    /// records are appended exactly once, and not before the clocks of a majority have reached the
+    /// due time. Creates the stream if necessary. Returns the number of records; their total size
+    /// is limited to 2 MiB.
     ///
     /// ```no_run
     /// # use graven_net::client::Client;
@@ -30,7 +31,7 @@ impl NamedStream {
         self.client().schedule(self.name(), (Placement::Stream, due.into()), records.into_batch(), None).await
     }
 
-    /// The records that wait for this stream and its partitions. Needs the role read.
+    /// Counts the pending scheduled records of this stream and its partitions. Needs the role read.
     ///
     /// # Errors
     /// `not_found`; `unavailable` or `timeout` when there is no leader; `forbidden`.
@@ -40,8 +41,8 @@ impl NamedStream {
 }
 
 impl TopicWriter {
-    /// Like [`NamedStream::schedule`]. Each record goes to the partition that its key has when it
-    /// is due, atomically for all partitions.
+    /// Like [`NamedStream::schedule`]. Each record's key selects its partition at the due time. The
+    /// append is atomic across partitions.
     ///
     /// # Errors
     /// As [`NamedStream::schedule`].

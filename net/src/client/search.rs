@@ -43,8 +43,8 @@ impl ConnectionPool {
                 match attempt {
                     None => return Err(failure),
                     Some(Ok((Ok(link), _))) => {
-                        // An earlier dial keeps its place in its node's queue: that node may lead.
-                        // The dial's own timeout ends it.
+                        // Earlier dials keep running, because one of their nodes may be the leader.
+                        // Each ends at its own timeout.
                         attempts.detach_all();
                         return Ok(link);
                     }
@@ -107,8 +107,8 @@ impl ConnectionPool {
 
 /// A nearby node that is idle completes a dial within this time, and needs no probe.
 const PROBE_DELAY: Duration = Duration::from_millis(20);
-/// How long a probe may take if its node is known to be alive: it has answered one, or another node
-/// follows it. Also the interval between such probes.
+/// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
+/// node names it as leader. Also the interval between such probes.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
 /// Bounds of the delay between probes while no node answers.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);

@@ -12,7 +12,7 @@ use super::connection_pool::ConnectionPool;
 use super::dial::{Link, exchange};
 use crate::wire;
 
-/// A refused request is not sent again with less time left than this.
+/// A refused request is retried only if at least this much time remains until the deadline.
 const LAST_ATTEMPT: Duration = Duration::from_millis(50);
 
 /// A node's answer to a request that is not idempotent.
@@ -106,7 +106,8 @@ where
         if Instant::now() < deadline {
             pool.pause().await;
         }
-        // An attempt that the deadline cuts off would hide the leader's reason behind a timeout.
+        // Skips a retry that would run into the deadline: its timeout error would replace the
+        // leader's more useful refusal.
         let margin = if refused.is_some() { LAST_ATTEMPT } else { Duration::ZERO };
         if Instant::now() + margin >= deadline {
             return Err(refused.unwrap_or_else(|| pool.timed_out(false)));

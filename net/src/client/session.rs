@@ -313,7 +313,7 @@ impl Session {
                 self.wake();
                 Verdict::Continue
             }
-            // `Unsure`, or a rejection that says no more than that.
+            // `Unsure`, or another rejection that leaves the outcome unknown.
             _ => Verdict::Resend,
         }
     }

@@ -11,8 +11,8 @@
 //! | *doubts*: unexplained waits and retries | after [`doubts_allowed`] of them |
 //! | the node's port is closed, and no other node answers | not earlier |
 //!
-//! Doubts cover a leader that hangs behind a responsive port, and end the probes of a reader that
-//! has nothing to read.
+//! Counting doubts detects a hung leader whose port still answers probes. It also stops an idle
+//! reader from probing forever.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -29,16 +29,17 @@ pub(super) struct Standby(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When the standby is dialled. `None` unless exactly one node is connected.
+    /// When to dial the standby connection. `None` unless exactly one node is connected.
     due: Option<Instant>,
     doubts_left: u32,
-    /// When the last probe was sent. Concurrent waits share their probes.
+    /// When the last probe was sent. Concurrent requests share probes instead of sending one each.
     probed_at: Option<Instant>,
 }
 
 impl Standby {
-    /// Takes in the number of connected nodes, and returns whether the standby is due. The delay
-    /// starts anew after the loss of the standby or of all nodes, which many clients see together.
+    /// Updates the schedule for the current number of connected nodes, and returns whether the
+    /// standby connection should be dialled now. Losing the standby or all nodes restarts the
+    /// delay, so that clients do not all dial at once.
     pub(super) fn update(&self, links: usize) -> bool {
         let (mut state, now) = (lock(&self.0), Instant::now());
         if links != 1 {
@@ -50,18 +51,19 @@ impl Standby {
         state.due.is_some_and(|due| due <= now)
     }
 
-    /// Restarts the delay after a successful dial. The new connection may be to the next leader,
-    /// whose standby is not urgent.
+    /// Restarts the delay after a successful dial. A client that has just connected to a new leader
+    /// does not need a standby connection right away.
     pub(super) fn reset(&self) {
         lock(&self.0).due = None;
     }
 
-    /// The time until the standby becomes due; unlimited if it is not scheduled for the future.
+    /// The time until the standby connection is dialled; `Duration::MAX` if no dial is scheduled.
     pub(super) fn time_left(&self) -> Duration {
         lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
     }
 
-    /// Whether the standby is scheduled for later, and no probe was sent a moment ago.
+    /// Whether to send a probe now: true if the standby connection is not due yet, and no probe was
+    /// sent recently.
     fn begin_probe(&self) -> bool {
         let (mut state, now) = (lock(&self.0), Instant::now());
         let is_recent = state.probed_at.is_some_and(|at| now - at < SILENT_LEADER_TIMEOUT);
@@ -74,8 +76,8 @@ impl Standby {
 }
 
 impl ConnectionPool {
-    /// After `delay`, keeps checking the node of `link`, for which the caller waits. Never
-    /// resolves.
+    /// Probes the node of `link` periodically, starting after `delay`, while the caller waits for
+    /// that node's answer. Never resolves.
     pub(super) async fn watch_after(&self, delay: Duration, link: &Link) {
         if !delay.is_zero() {
             sleep(delay).await;
@@ -91,8 +93,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Probes the node of `link` if it is the only connected one, and dials the standby if the node
-    /// is dead. Returns `true` if the probe has not explained the node's silence.
+    /// Probes the node of `link` if it is the only connected one, and dials the standby connection
+    /// if the node is dead. Returns `true` if the probe was inconclusive.
     pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
         if link.is_forwarded || !self.standby.begin_probe() {
             return false;
@@ -128,15 +130,16 @@ impl ConnectionPool {
     }
 }
 
-/// The number of doubts after which the standby is dialled: 1 to 3 s of waiting for an idle, nearby
-/// node, and more for a busy one. Random, because all clients of a node doubt it together.
+/// The number of inconclusive probes after which the standby connection is dialled. It amounts to 1
+/// to 3 s for an idle, nearby node, and more for a busy one. Randomised, so that a node's clients
+/// do not all dial at once.
 pub(super) fn doubts_allowed() -> u32 {
     rand::random_range(10..30)
 }
 
 /// Mean time until a client opens its standby connection. Short-lived clients never do.
 const DELAY: Duration = Duration::from_secs(40);
-/// How often a long wait checks whether the standby was lost.
+/// How often a long-running request checks whether the standby connection was lost.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use super::{Client, RequestError, SubscribeError, SubscribeOptions, Subscription
 
 impl Client {
     /// Subscribes to all partitions of a topic, also those that are added later, in the order of
-    /// the log. A stream without partitions is a topic with one.
+    /// the log. A stream without partitions is a topic with one partition.
     ///
     /// Offsets in `options` and in the items are those of the log, and have gaps.
     /// [`RecordsIter::stream`](super::RecordsIter::stream) and
@@ -38,8 +38,8 @@ impl Client {
         self.subscribe_partitions(name, Vec::new(), options).await
     }
 
-    /// [`Client::subscribe_topic`] without the records before `offsets`, which has one offset for
-    /// each partition, such as those of a group's cursors. Further partitions are read from 0.
+    /// Like [`Client::subscribe_topic`], but starts each partition at its entry in `offsets`, for
+    /// example at a group's cursors. Partitions without an entry are read from 0.
     ///
     /// # Errors
     /// As [`Client::subscribe_topic`].
@@ -57,7 +57,7 @@ impl Client {
     }
 
     /// Like [`Client::subscribe_topic`], for all streams whose names begin with `prefix` and that
-    /// this client may read. A fork gives only its own records.
+    /// this client may read. For a fork, the records inherited from its source are left out.
     ///
     /// # Errors
     /// As [`Client::subscribe_topic`].

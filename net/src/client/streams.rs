@@ -187,9 +187,9 @@ impl NamedStream {
         Ok(is_new)
     }
 
-    /// [`NamedStream::create_partitioned`] as a compacted topic, whose old records are removed when
-    /// their keys have later ones. Use [`Keep::Forever`](super::Keep::Forever) to keep the last
-    /// value of every key.
+    /// [`NamedStream::create_partitioned`] as a compacted topic, in which a record is removed once
+    /// a newer record has the same key. Use [`Keep::Forever`](super::Keep::Forever) to keep the
+    /// last value of every key.
     ///
     /// # Errors
     /// As [`NamedStream::create_partitioned`], below feature level 11.
@@ -411,7 +411,8 @@ impl NamedStream {
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
 
-    /// The stream's id: confirmed by a leader, or else as `node` or any node knows it.
+    /// Looks up the stream's id at the leader. Falls back to the local state of `node`, or of any
+    /// node, if no leader answers.
     pub(super) async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
         let local = async {
             tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
@@ -426,7 +427,8 @@ impl NamedStream {
     }
 }
 
-/// How long a subscription waits for a leader to confirm its stream: several elections.
+/// How long a subscription waits for a leader to look up its stream. Long enough for several
+/// elections.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Converts `start` into the equivalent start within a named stream, given as (name, id).

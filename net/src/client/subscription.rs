@@ -60,7 +60,8 @@ pub enum Item {
     /// committed.
     CaughtUp { next_offset: u64 },
     /// In a subscription to a topic or a prefix: records of `stream` before its offset `to` were
-    /// trimmed or dropped before they were delivered. May be repeated after a change of the node.
+    /// trimmed or dropped before they were delivered. May be repeated after a reconnect to another
+    /// node.
     StreamTrimmed { stream: String, to: u64 },
 }
 
@@ -224,13 +225,15 @@ pub struct SubscribeOptions {
     /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
     /// subscription with an error.
     pub skip_trimmed: bool,
-    /// In a subscription to the whole log, pass records that streams have trimmed with an
-    /// [`Item::Progress`] instead of an [`Item::Trimmed`]. Trims of the log are still reported.
+    /// In a subscription to the whole log, report gaps that trims of single streams have left as
+    /// [`Item::Progress`] instead of [`Item::Trimmed`]. Trims of the whole log are still reported
+    /// as trimmed.
     pub skip_gaps: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
-    /// For a named stream: its id, from [`Subscription::stream_id`] or its info. If that stream was
-    /// dropped, the subscription fails with `not_found`, even if another one has the name by now.
+    /// The expected id of a named stream, from [`Subscription::stream_id`] or the stream's info. If
+    /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
+    /// the same name.
     pub stream_id: Option<u64>,
     /// Set to subscribe to a named stream instead of the log: the stream's name and id.
     pub(super) stream: Option<(String, u64)>,

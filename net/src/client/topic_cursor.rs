@@ -13,11 +13,12 @@ use super::streams::stream_start;
 use super::work::Source;
 use super::{Client, Inner, RequestError, Start, StreamCursor, Work, WorkOptions};
 
-/// The [cursors](StreamCursor) of one name in all partitions of a topic, including later ones. They
-/// are also the offsets of the Kafka group of that name. See [`Client::topic_cursor`].
+/// The [cursors](StreamCursor) that share a name across all partitions of a topic, including
+/// partitions added later. They double as the committed offsets of the Kafka group with that name.
+/// See [`Client::topic_cursor`].
 ///
-/// In a [`Start`], an offset is one of the log, and the last records are those of all partitions
-/// together. Lists of offsets are by partition, with `None` where the cursor does not exist.
+/// In a [`Start`], `Offset` is a log offset, and `Last` counts records across all partitions. Lists
+/// of offsets are indexed by partition, with `None` where the cursor does not exist.
 ///
 /// ```no_run
 /// # use graven_net::client::Client;
@@ -54,8 +55,9 @@ impl TopicCursor {
         Ok(StreamCursor { inner: Arc::clone(&self.inner), name: CursorName { stream, name } })
     }
 
-    /// Creates the cursor in the partitions that lack it: at `start` if no partition has it,
-    /// otherwise at offset 0. Returns its offsets, and whether no partition had it.
+    /// Creates the cursor in the partitions that lack it. A wholly new cursor starts at `start`; if
+    /// some partition already has the cursor, the others start at offset 0. Returns the cursor's
+    /// offsets, and whether the cursor is wholly new.
     pub async fn create(&self, start: Start) -> Result<(Vec<Option<u64>>, bool), RequestError> {
         Ok(self.inner.run(&CreateTopicCursor { cursor: self.name.clone(), start: stream_start(&start) }).await?)
     }
@@ -83,7 +85,7 @@ impl TopicCursor {
         self.manage(TopicManagement::Drop).await
     }
 
-    /// Gives out now all records that wait for redelivery. Returns the cursor's offsets.
+    /// Makes all records that await redelivery available at once. Returns the cursor's offsets.
     pub async fn retry(&self) -> Result<Vec<Option<u64>>, RequestError> {
         self.manage(TopicManagement::Retry).await
     }

@@ -18,9 +18,9 @@ use crate::task;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
 ///
-/// A record with a key goes to the partition that Kafka's Java client would pick. The records
-/// without a key of one call share a partition, and the next call uses the next one. If the topic
-/// is dropped and created again, get a new writer.
+/// A record with a key goes to the partition that Kafka's Java client would pick. Within one call,
+/// all records without a key go to the same partition, which rotates from call to call. If the
+/// topic is dropped and created again, get a new writer.
 #[derive(Debug, Clone)]
 pub struct TopicWriter {
     pub(super) client: Client,
@@ -28,18 +28,18 @@ pub struct TopicWriter {
     known: Arc<AsyncMutex<Known>>,
 }
 
-/// The topic as it was last looked up.
+/// The cached result of the last lookup of the topic.
 #[derive(Debug)]
 struct Known {
-    /// The id of partition 0, and when it was asked for.
+    /// The stream id of partition 0, and the time of the lookup.
     lookup: Option<(u64, Instant)>,
     partitions: Vec<NamedStream>,
-    /// Selects the partition of the next records without a key.
+    /// Round-robin counter that picks the partition for records without a key.
     turn: u32,
 }
 
-/// A call that begins this long after partitions were added uses them. It bounds the lookups of a
-/// busy writer to ten a second.
+/// How long the list of partitions is cached. New partitions are used after at most this delay, and
+/// a busy writer makes at most ten lookups a second.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
 
 impl Client {
@@ -122,7 +122,7 @@ impl TopicWriter {
         Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
     }
 
-    /// The stream of one partition. Creates the topic only for partition 0.
+    /// The stream of one partition. A missing topic is created only if `number` is 0.
     ///
     /// # Errors
     /// `not_found`; otherwise as [`TopicWriter::split`].
@@ -133,7 +133,7 @@ impl TopicWriter {
         Ok(stream.ok_or_else(|| missing_partition(&self.name, number, known.partitions.len()))?)
     }
 
-    /// Looks up partitions that were added, unless that was done a moment ago.
+    /// Refreshes the cached list of partitions, unless it is still fresh.
     async fn refresh(&self, known: &mut Known, creates: bool) -> Result<(), Failure> {
         if known.lookup.is_some_and(|(_, asked)| asked.elapsed() < LOOKUP_AGE_MAX) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Transactions, and the sessions that make their retries safe.
 //!
-//! A session has at most one transaction in flight, and a refusal does not use up its number. So a
-//! session is used again only if no attempt can still arrive: that one would take the number of the
-//! next transaction.
+//! A session has at most one transaction in flight, and a refused transaction does not consume its
+//! sequence number. So a session is reused only if no delayed attempt can still arrive, because
+//! such an attempt would take the next transaction's sequence number.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -19,17 +19,18 @@ use tokio::sync::Semaphore;
 use super::{Batch, Client, Held, Inner, IntoBatch, RequestError, unexpected};
 use crate::lock::lock;
 
-/// Maximum number of transactions that a client has in flight, and so of their sessions: half of
-/// the requests that a node runs for one client.
+/// Maximum number of transactions that a client has in flight, each in its own session. It is half
+/// of a node's limit on concurrent requests per client.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Appends, changes and conditions that [`Client::transact`] commits together. Conditions refer to
-/// the state before the transaction. Each call adds a line, which errors count from 1.
+/// the state before the transaction. Each builder call adds a *line*; errors refer to lines by
+/// number, from 1.
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Transaction {
     lines: Vec<(u32, Line)>,
-    /// Why a line could not be added.
+    /// The error from adding an invalid line. It is reported when the transaction is committed.
     invalid: Option<Failure>,
 }
 
@@ -78,7 +79,7 @@ impl Transaction {
         fence.map(Line::Lock).into_iter().fold(self, Transaction::with)
     }
 
-    /// The records of the next line.
+    /// Encodes `batch` for the line that is being added.
     fn pack(&mut self, batch: Batch) -> PackedRecords {
         match batch.check(usize::MAX) {
             Ok(mut batch) => return PackedRecords::of(&batch.seal(GroupHeaderSpec::default())),
@@ -103,13 +104,14 @@ impl Transaction {
         self.with(Line::Key(change))
     }
 
-    /// Requires that a key which is not changed has this revision; 0 if it must not exist.
+    /// Requires that `key`, which the transaction does not change, has this revision; 0 if it must
+    /// not exist.
     pub fn expect_key(self, key: &str, revision: u64) -> Transaction {
         self.with(Line::Revision { key: key.to_owned(), revision })
     }
 
-    /// Moves a cursor of a stream past the records `read`. It must be at their start; a missing
-    /// cursor counts as being at 0.
+    /// Advances a stream's cursor from `read.start` to `read.end`. The cursor must be at
+    /// `read.start`; a missing cursor counts as being at 0.
     pub fn advance(self, stream: &str, cursor: &str, read: Range<u64>) -> Transaction {
         let cursor = CursorName { stream: stream.to_owned(), name: cursor.to_owned() };
         self.with(Line::Advance { cursor, offset: read.end, expected: Some(read.start) })
@@ -131,9 +133,10 @@ impl Transaction {
 }
 
 impl Client {
-    /// Commits a transaction with one sync: all of it or nothing, and once, also through leader
-    /// changes. Needs the role append, and for each line the rights of the single request. At most
-    /// 2 MiB, and 1,024 streams, keys and cursors together.
+    /// Commits a transaction atomically and exactly once, also across leader changes, with a single
+    /// sync. Needs the role append, and for each line the rights of the equivalent standalone
+    /// request. A transaction has at most 2 MiB, and names at most 1,024 streams, keys and cursors
+    /// in total.
     ///
     /// ```no_run
     /// # use graven_net::client::{Change, Client, Transaction};
@@ -200,7 +203,8 @@ impl Inner {
         })
     }
 
-    /// Sends a transaction as the next one of a session, and keeps the session if that is safe.
+    /// Sends a transaction with the session's next sequence number. The session is kept for reuse
+    /// if no delayed attempt can still arrive.
     async fn transact_in(&self, (session, sequence): (u64, u64), request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
         let keep = |next| lock(&self.transactions.idle).push((session, next));
@@ -219,8 +223,8 @@ impl Inner {
                 keep(sequence);
                 Err(failure)
             }
-            // The last attempt was refused, but an earlier one may still arrive and find its
-            // conditions met. Using up the number decides the outcome.
+            // The outcome is unknown: a delayed earlier attempt may still commit. An empty
+            // transaction consumes the sequence number, which settles the outcome either way.
             (Outcome::Unknown, _) => {
                 match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
                     Ok(TransactReply::Repeated(committed)) => Ok(committed),

@@ -30,10 +30,10 @@ pub struct WorkOptions {
     pub attempts: u32,
     /// The delay after a record's first failure. It doubles each time. The default is a second.
     pub retry: Duration,
-    /// Shown to operators as part of the holder of a record; at most 100 bytes.
+    /// The worker's name, shown to operators for the records that it holds; at most 100 bytes.
     pub name: String,
-    /// Whether a partition gives out a record only when all earlier ones are finished. The first
-    /// take decides this for the cursor. Needs feature level 10. The default is `false`.
+    /// Whether a partition delivers a record only after all earlier ones are finished. The first
+    /// take fixes this setting for the cursor. Needs feature level 10. The default is `false`.
     pub ordered: bool,
 }
 
@@ -77,7 +77,7 @@ pub struct Work {
     is_full: bool,
 }
 
-/// What the stream's name in a worker's cursor stands for.
+/// Whether a worker's cursor refers to a single stream or to a whole topic.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Source {
     Stream,
@@ -100,7 +100,7 @@ impl Work {
         Work { cursor, source, terms, is_ordered: options.ordered, is_full: false }
     }
 
-    /// Whether the last take from a topic found that its queue gives out no new records until some
+    /// Whether the topic's queue was full at the last take: it delivers no new records until some
     /// are finished. For a single stream, see [`StreamCursor::info`].
     #[must_use]
     pub fn is_topic_full(&self) -> bool {
@@ -132,8 +132,8 @@ impl Work {
     pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
         let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
         let mut reply = self.ask(waits).await?;
-        // This worker counts the lease from its request. If the request has waited for much of that
-        // time, repeating it renews the lease.
+        // The worker measures the lease from when it sent the request. If a slow reply has used up
+        // much of the lease, the take is repeated to renew it.
         if !reply.taken.records.is_empty() && asked.elapsed() > lease / 4 {
             asked = Instant::now();
             reply = self.ask(false).await?;
@@ -187,14 +187,15 @@ impl Hold {
         })
     }
 
-    /// Renews the lease, which began no earlier than `renewed`, after each third of it. Drops
-    /// `_tell` when no record is left, or when a tenth of the lease is.
+    /// Renews the lease every third of its duration, counting from `renewed`. Drops `_tell`, which
+    /// signals the loss, when the worker holds no more records or only a tenth of the lease
+    /// remains.
     async fn extend(self, mut renewed: Instant, lease: Duration, _tell: watch::Sender<()>) {
         let mut next = renewed + lease / 3;
         loop {
             let attempt = async {
                 sleep_until(next).await;
-                // An attempt at a dead leader must leave time for another one.
+                // Each attempt has a short timeout, so that a dead leader leaves time for a retry.
                 let asked = Instant::now();
                 (asked, timeout_at(asked + lease / 3, self.report(Report::Extend(milliseconds(lease)))).await)
             };
@@ -250,7 +251,7 @@ impl Task {
         let _ = self.lost.clone().changed().await;
     }
 
-    /// Acknowledges the records, so that they are not given out again.
+    /// Acknowledges the records, so that they are not redelivered.
     ///
     /// # Errors
     /// `conflict` if another worker has some of them by now; the others are acknowledged.
@@ -274,7 +275,7 @@ impl Task {
         Ok(committed)
     }
 
-    /// Reports a failed attempt. The records are given out again after a delay, one at a time.
+    /// Reports a failed attempt. The records are redelivered after a delay, one at a time.
     ///
     /// # Errors
     /// As [`Task::ack`].
@@ -303,7 +304,7 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.extender.abort();
-        // Without a runtime, or if the release fails, the lease runs out.
+        // The release is best effort: without a runtime, or if it fails, the lease expires instead.
         if let (false, Ok(runtime)) = (*self.is_reported.get_mut(), tokio::runtime::Handle::try_current()) {
             let hold = self.hold.clone();
             runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));

@@ -71,8 +71,8 @@ impl StreamCursor {
         self.manage(Management::Skip(offsets.to_vec())).await
     }
 
-    /// Gives out now the records that wait for redelivery; all of them if `offsets` is empty.
-    /// Returns the cursor's offset.
+    /// Makes the records at `offsets` that await redelivery available at once; all of them if
+    /// `offsets` is empty. Returns the cursor's offset.
     pub async fn retry(&self, offsets: &[u64]) -> Result<u64, RequestError> {
         self.manage(Management::Retry(offsets.to_vec())).await
     }

@@ -119,7 +119,8 @@ pub(super) struct Answers {
     /// Wakes [`Answers::room`] when another append may be readable: answers were sent, or an append
     /// was accepted.
     room_changed: Notify,
-    /// If set, no task sends the answers: they are delivered together after the last one.
+    /// If set, the answers are collected and delivered together after the last one, instead of
+    /// being sent by a task.
     collector: Option<Collector>,
 }
 

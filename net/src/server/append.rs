@@ -240,7 +240,7 @@ async fn read_groups<S: Service>(
     }
 }
 
-/// Only restricted callers have a quota of the disk.
+/// Checks the caller's disk quota. Only callers with a restricted scope have one.
 pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Result<(), Failure> {
     if caller.scope.is_some() { service.check_quota(caller).await } else { Ok(()) }
 }

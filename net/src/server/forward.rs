@@ -58,7 +58,8 @@ fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
     }
 }
 
-/// Follows the head of a caller with an [`Origin`]. No scope begins with this byte.
+/// Marker byte that follows a caller's [`Head`] if an [`Origin`] is attached. No encoded scope
+/// begins with this byte.
 const HAS_ORIGIN: u8 = 0xFF;
 
 async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> {
@@ -473,6 +474,6 @@ const ACCEPTED: u8 = 1;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node waits for the answer to a request that it sent to another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for a name of 64 bytes, a role, an origin and the largest scope.
+/// Maximum size of an encoded caller: a name of 64 bytes, a role, an origin and the largest scope.
 const HEAD_BYTES_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 64 << 10;

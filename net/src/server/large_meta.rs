@@ -1,8 +1,9 @@
-//! Keeps metadata above 64 KiB from clients of protocol version 1.
+//! Withholds records with metadata above 64 KiB from clients of protocol version 1.
 //!
 //! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. It gets the records
-//! before the large one, and then `too_large`. Likewise, a backup by a client before version 3 ends
-//! at the first entry of a transaction, and one before version 4 at the first of Kafka's.
+//! before the large one, and then `too_large`. Likewise, a backup by a client older than version 3
+//! ends at the first transaction entry, and one by a client older than version 4 at the first Kafka
+//! transaction entry.
 
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec, Kind,
@@ -23,8 +24,9 @@ impl ClientVersion {
         self.0 >= LARGE_META_VERSION || frame.header().required_features & FEATURE_LARGE_META == 0
     }
 
-    /// Cuts a subscription's frames before the first record from the offset `from` on that the
-    /// client cannot read. Returns the failure that must follow them, if there is such a record.
+    /// Truncates `frames` before the first record that the client is too old to read, ignoring
+    /// records before the offset `from`. If it truncates, returns the failure to send after the
+    /// remaining frames.
     pub(super) fn cut_records(self, frames: &mut Vec<Frame>, from: u64) -> Option<Failure> {
         for at in 0..frames.len() {
             if self.reads(&frames[at]) {
@@ -46,7 +48,8 @@ impl ClientVersion {
         None
     }
 
-    /// Like [`ClientVersion::cut_records`] for a backup, whose frames must stay unchanged.
+    /// Like [`ClientVersion::cut_records`], but removes only whole entries, because a backup needs
+    /// them unchanged.
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
         let is_newer = |frame: &Frame| {
             self.0 < TRANSACTIONS_VERSION && frame.header().has_commands()
@@ -63,7 +66,7 @@ impl ClientVersion {
     }
 }
 
-/// Whether an entry belongs to one of Kafka's transactions.
+/// Whether an entry belongs to a Kafka transaction.
 fn is_staged(frame: &Frame) -> bool {
     let changes_ids = |it: &Frame| it.body().slice(0..it.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
     match frame.header().kind {
@@ -79,7 +82,8 @@ fn creates_hidden(frame: &Frame) -> bool {
     if frame.header().kind != Kind::Cursor {
         return false;
     }
-    // A name follows the high byte of its length, and has no zero byte itself.
+    // Searches for the hidden prefix after a zero byte. That byte is the high byte of the name's
+    // length; names contain no zero bytes.
     let (body, name) = (frame.body().concat(), [&[0], HIDDEN_PREFIX.as_bytes()].concat());
     body.starts_with(&STREAMS_PREFIX) && body.windows(name.len()).any(|bytes| bytes == name)
 }
@@ -92,8 +96,8 @@ fn too_large(what: &str, offset: u64) -> Failure {
     Failure::refused(ErrorCode::TooLarge, message).with("offset", offset).with("limit", MAX_META_BYTES as u64)
 }
 
-/// The records of `frame` before the offset `until`; `None` if there are none. Large metadata among
-/// them belongs to records that the client skips, and is shortened.
+/// A copy of `frame` with only the records before the offset `until`; `None` if there are none.
+/// Oversized metadata is truncated, which is safe because the client skips those records.
 fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
     let Header { kind, term, index, base_offset, timestamp_ms, .. } = *frame.header();
     let (mut offsets, mut chunks, mut count) = (base_offset..until, Vec::new(), 0);

@@ -116,7 +116,7 @@ pub struct Server {
     accepting: task::JoinHandle<()>,
     forwarded: Weak<dyn forward::Serve>,
     tcp_executor: Arc<OnceLock<TcpExecutor>>,
-    /// For QUIC and for TCP.
+    /// Handshake admission control, one for QUIC and one for TCP.
     admissions: [Arc<Admission>; 2],
 }
 

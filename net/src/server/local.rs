@@ -76,7 +76,7 @@ impl ForwardedClients {
         Ok(permits.acquire_owned().await.ok())
     }
 
-    /// The number under which the caller's appends take turns with those of others.
+    /// The caller's client number, by which the appends of different clients are scheduled fairly.
     ///
     /// # Errors
     /// The node is starting or stopping.
@@ -84,7 +84,7 @@ impl ForwardedClients {
         Ok(self.server()?.limits().appends(&caller.name).0)
     }
 
-    /// Checks a restricted caller's share of the disk, for records that bypass the listener.
+    /// Checks a restricted caller's disk quota, for records that bypass the listener.
     ///
     /// # Errors
     /// As [`Service::check_quota`], or the node is starting or stopping.
@@ -123,7 +123,8 @@ pub(super) async fn append_all<S: Service>(
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    // One charge for all, because a wait for more while a part is held might never end.
+    // Charges all appends to the budget at once. Waiting for more budget while holding some could
+    // deadlock.
     let len = allowed.iter().map(|(_, group)| cost(group)).sum();
     let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
     let quota = check_quota(&context.service, caller).await;

@@ -210,7 +210,7 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err("this node does not forward streams".to_owned()))
     }
 
-    /// Whether requests run with their [`Origin`].
+    /// Whether the listener records each request's [`Origin`] for the audit log.
     fn audits(&self) -> bool {
         false
     }
@@ -293,14 +293,14 @@ pub trait Feed: Send + 'static {
     /// its position. The future is dropped only together with the feed.
     fn next(&mut self, max_bytes: usize) -> impl Future<Output = FeedItem> + Send;
 
-    /// Whether the [`FeedItem::Trimmed`] that begins at `from` is a gap that streams have left in
-    /// the log, and not a trim of the log or of the stream that is read.
+    /// Whether the [`FeedItem::Trimmed`] at `from` is a gap that trims of single streams have left
+    /// in the log. `false` if the log itself, or the stream being read, was trimmed.
     fn is_gap(&self, _from: u64) -> bool {
         false
     }
 
-    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to`
-    /// then counts in that stream. `None` if the log was trimmed.
+    /// In a subscription to a set of streams: the stream that the last [`FeedItem::Trimmed`] refers
+    /// to. The item's `to` is then an offset in that stream. `None` if the whole log was trimmed.
     fn trimmed_stream(&self) -> Option<&str> {
         None
     }

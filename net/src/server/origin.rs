@@ -1,4 +1,4 @@
-//! From where and with which credential a request came, for the audit log.
+//! The address and credential of a request's sender, for the audit log.
 //!
 //! The origin belongs to the task that serves the request, not to its [`Caller`](super::Caller):
 //! programs that embed a node build and match that struct.
@@ -12,7 +12,7 @@ tokio::task_local! {
     static ORIGIN: Option<Origin>;
 }
 
-/// The origin of a request.
+/// The network address and the credential of a request's sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Origin {
@@ -23,11 +23,11 @@ pub struct Origin {
 /// How a caller has authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
-    /// Not at all, on a port without TLS.
+    /// Unauthenticated, on a port without TLS.
     None,
-    /// With the certificate that has this SHA-256.
+    /// A client certificate, identified by its SHA-256.
     Certificate([u8; 32]),
-    /// With the token that has this SHA-256.
+    /// An access token, identified by its SHA-256.
     Token([u8; 32]),
 }
 

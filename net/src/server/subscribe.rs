@@ -33,7 +33,8 @@ pub(super) async fn serve<S: Service>(
         // A slow client therefore costs two batches of memory, counting the feed's read-ahead.
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(mut frames) => {
-                // Readers need no commands, and older clients would report them as damage.
+                // Strips the command section of transaction entries. Subscribers do not need it,
+                // and older clients would report it as damage.
                 for frame in frames.iter_mut().filter(|frame| frame.header().has_commands()) {
                     *frame = frame.without_commands();
                 }

@@ -114,7 +114,8 @@ async fn shake_hands<S>(
     (slot, of_quic): (HandshakeSlot, Arc<Admission>),
 ) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
     let handshake = async {
-        // Clients that cannot append at all go first. This one appends over QUIC meanwhile.
+        // Queued QUIC handshakes go first, because their clients have no connection yet. This
+        // client can append over QUIC meanwhile.
         let _ = tokio::time::timeout(GIVE_WAY_MAX, of_quic.wait_for_queued()).await;
         slot.wait_in_queue().await;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;

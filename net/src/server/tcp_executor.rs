@@ -19,8 +19,8 @@ pub struct TcpExecutor(mpsc::UnboundedSender<Task>);
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl TcpExecutor {
-    /// Creates the handle, and the future that runs the streams in the thread that polls it. That
-    /// future lets the thread's other tasks run after every 61 polls of streams.
+    /// Creates the handle, and a future that runs the streams on whichever thread polls it. The
+    /// future yields to that thread's other tasks after every 61 polls of streams.
     pub fn new() -> (TcpExecutor, impl Future<Output = ()>) {
         // The limit on connections bounds the queue.
         let (tasks, mut queue) = mpsc::unbounded_channel::<Task>();
