@@ -25,8 +25,8 @@ pub fn cleanup_policy(retention: StreamRetention) -> &'static str {
     if retention == (StreamRetention { keep: Keep::Forever, keep_bytes: None }) { "compact" } else { "compact,delete" }
 }
 
-/// A range of at most 1 MiB in an archive file. The reply has the bytes as the node's disk has
-/// them, or `None`. The caller verifies them by the checksums in the log.
+/// Requests a byte range of an archive file, at most 1 MiB. The reply is the unverified bytes from
+/// the node's disk, or `None`. The caller verifies them against the checksums in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRange {
     /// The file's serial number, which is the first part of its name.
@@ -73,7 +73,7 @@ pub struct ArchiveProgress {
     pub step: u64,
     /// A counter that grows while the leader works on the archive.
     pub work: u64,
-    /// The size of the archive's files, and that of their records without compression.
+    /// The total size of the archive's files, and the uncompressed size of their records.
     pub bytes: u64,
     pub raw_bytes: u64,
     /// What the leader is waiting for before it can continue archiving, as a noun phrase.
@@ -114,7 +114,8 @@ impl Operation for SetCompacted {
     type Reply = ();
 }
 
-/// Asks whether the stream with this name is compacted; `None` if there is none. Linearizable.
+/// Asks whether the stream with this name is compacted; `None` if the stream does not exist.
+/// Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IsCompacted(pub String);
 

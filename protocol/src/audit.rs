@@ -1,4 +1,4 @@
-//! The audit log: who made the changes that cannot be undone.
+//! The audit log, which records who made each irreversible change.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,7 @@ impl Removed {
     }
 }
 
-/// Reads the next thousand events after the one with this index, oldest first. Linearizable.
+/// Reads up to 1,000 audit events after the event with this index, oldest first. Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadAudit(pub u64);
 

@@ -215,7 +215,7 @@ impl Failure {
         self
     }
 
-    /// Names the line of a transaction, counted from 1, that has caused this failure.
+    /// Adds the number, from 1, of the transaction line that caused this failure.
     #[must_use]
     pub fn at_line(mut self, line: u32) -> Failure {
         self.message = format!("line {line}: {}", self.message);

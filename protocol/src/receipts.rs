@@ -11,8 +11,8 @@ use crate::access::Role;
 /// Maximum number of records that one receipt covers. A receipt has a digest of each record.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;
 
-/// A node's statement that a majority has synced an append. Its JSON has these fields; bytes are in
-/// hexadecimal.
+/// A node's signed statement that a majority has synced an append. The JSON form has the same
+/// fields, with bytes in hexadecimal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Receipt {

@@ -1,4 +1,4 @@
-//! The key, the headers and the null flag of a record, whichever port wrote it.
+//! The key, headers and null flag of a record, whichever API (native, HTTP or Kafka) wrote it.
 //!
 //! A record stores them in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a JSON
 //! object instead, which has them in the form of `graven read --format json`.
@@ -92,7 +92,7 @@ pub struct Headers<'a> {
 }
 
 impl Headers<'_> {
-    /// Adds a header; `None` is a null value.
+    /// Adds a header. A `value` of `None` is a null value.
     pub fn push(&mut self, name: &[u8], value: Option<&[u8]>) {
         put_bytes(Some(name), self.encoded.to_mut());
         put_bytes(value, self.encoded.to_mut());
@@ -105,13 +105,13 @@ impl Headers<'_> {
         self.count == 0
     }
 
-    /// Names and values, borrowed.
+    /// Iterates over the headers' names and values, without copying.
     pub fn iter(&self) -> impl Iterator<Item = Header<'_>> {
         let mut rest = &self.encoded[..];
         std::iter::from_fn(move || take_header(&mut rest))
     }
 
-    /// Names and values, copied.
+    /// Iterates over copies of the headers' names and values.
     pub fn copied(&self) -> impl ExactSizeIterator<Item = (Bytes, Option<Bytes>)> + use<> {
         let (encoded, mut at) = (Bytes::copy_from_slice(&self.encoded), 0);
         (0..self.count).map(move |_| {

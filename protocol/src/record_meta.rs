@@ -128,7 +128,8 @@ pub fn put_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 
-/// Removes what [`put_bytes`] wrote from the start of `from`; `None` if it is malformed.
+/// Consumes a length-prefixed byte string, as [`put_bytes`] writes it, from the start of `from`;
+/// `None` if it is malformed.
 #[inline]
 pub fn take_bytes<'a>(from: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match take_varint(from)? {

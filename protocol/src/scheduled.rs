@@ -76,7 +76,7 @@ pub struct Scheduled {
 }
 
 impl Scheduled {
-    /// Counts further records, the first of which is due at `due_ms`.
+    /// Adds `records` to the count. `due_ms` is the earliest due time among them.
     pub fn add(&mut self, records: u64, due_ms: u64) {
         self.records += records;
         self.next_due_ms = Some(self.next_due_ms.map_or(due_ms, |next| next.min(due_ms)));

@@ -58,7 +58,7 @@ pub struct StreamChanges {
 #[non_exhaustive]
 pub struct StreamDetails {
     pub info: StreamInfo,
-    /// The first record that can be read; the next offset if there is none.
+    /// The offset of the first readable record; the stream's next offset if the stream is empty.
     pub first_offset: u64,
     pub retention: StreamRetention,
 }

@@ -17,7 +17,8 @@ pub enum StreamSet {
         /// The stream id of partition 0. It distinguishes the topic from deleted topics of the same
         /// name.
         id: u64,
-        /// The first wanted offset of each partition. Further partitions are read from 0.
+        /// The start offset for each partition. Partitions beyond the end of this list are read
+        /// from 0.
         offsets: Vec<u64>,
     },
     /// All streams with this name prefix that the caller may read. For a fork, the records

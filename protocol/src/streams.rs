@@ -287,7 +287,7 @@ impl StreamSource {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StreamInfo {
     pub name: String,
-    /// Distinguishes the stream from earlier ones with the same name.
+    /// The stream's id, which distinguishes it from earlier streams with the same name.
     pub id: u64,
     pub attributes: StreamAttributes,
     pub next_offset: u64,

@@ -65,7 +65,7 @@ impl Operation for ListTopics {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TopicInfo {
-    /// Partition 0.
+    /// The stream of partition 0.
     pub first: StreamInfo,
     pub retention: StreamRetention,
     pub partitions: u32,
@@ -82,7 +82,8 @@ pub struct TopicInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DescribeGroups {
-    /// One group with its [`GroupDetails`]; an empty page if it does not consume the topic.
+    /// One group with its [`GroupDetails`]. The page is empty if the group does not consume the
+    /// topic.
     One { topic: String, name: String },
     /// The groups of a topic whose names sort after `after`, in order of name.
     List { topic: String, after: String },
@@ -124,7 +125,7 @@ pub struct GroupInfo {
     pub failed: u64,
     /// Whether the work queue of any partition is full, and so delivers no new records.
     pub full: bool,
-    /// `None` in lists.
+    /// The group's members and partitions; `None` in a list of groups.
     pub details: Option<GroupDetails>,
 }
 
@@ -146,7 +147,7 @@ pub struct GroupPartition {
     pub offset: Option<u64>,
     pub next_offset: u64,
     pub lag: u64,
-    /// How long `offset` has not changed.
+    /// Time since `offset` last changed.
     pub still_ms: Option<u64>,
     /// The stream that holds the dead letters, if there were any.
     pub dead_letters: Option<String>,
@@ -164,6 +165,6 @@ pub struct Assignment {
     pub instance: Option<String>,
     pub client_id: String,
     pub host: String,
-    /// Empty during a rebalance.
+    /// The partitions assigned to this member. Empty during a rebalance.
     pub partitions: Vec<u32>,
 }

@@ -63,11 +63,11 @@ pub struct ManageTopicCursor(pub CursorName, pub TopicManagement);
 /// What [`ManageTopicCursor`] does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicManagement {
-    /// Moves or creates the cursor; the position is as in [`CreateTopicCursor::start`].
+    /// Moves or creates the cursor. The position is interpreted like [`CreateTopicCursor::start`].
     Set(StreamStart),
     /// Deletes the cursor. The reply has its last offsets.
     Drop,
-    /// Ends the delay of all records that wait for redelivery.
+    /// Redelivers at once all records that are waiting for their retry delay.
     Retry,
 }
 
@@ -81,9 +81,9 @@ impl Operation for ManageTopicCursor {
 /// Describes one cursor of a topic. The reply is `None` if no partition has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DescribeTopicCursor {
-    /// This cursor, with its unfinished records.
+    /// The cursor with this name, including its unfinished records.
     Named(CursorName),
-    /// The first cursor whose name sorts after this one, without unfinished records.
+    /// The first cursor whose name sorts after this name. Its unfinished records are left out.
     After(CursorName),
 }
 
@@ -112,7 +112,7 @@ pub struct TopicCursorInfo {
     pub full: bool,
     /// All partitions, in order.
     pub partitions: Vec<PartitionCursor>,
-    /// Up to 4,096 records, each with its partition. Empty in lists.
+    /// Up to 4,096 unfinished records, each with its partition. Empty in a list of cursors.
     pub unfinished: Vec<(u32, Unfinished)>,
 }
 
@@ -145,9 +145,9 @@ impl Operation for TakeFromTopic {
 /// take fails with `conflict`, and the detail `ordered` (1 or 0) gives the cursor's mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakeOrdered {
-    /// From one stream, like [`TakeWork`].
+    /// Takes from one stream, like [`TakeWork`].
     Stream(TakeWork),
-    /// From all partitions, like [`TakeFromTopic`].
+    /// Takes from any partition of a topic, like [`TakeFromTopic`].
     Topic(TakeWork),
 }
 
@@ -163,8 +163,8 @@ impl Operation for TakeOrdered {
 pub struct TakenFromTopic {
     /// The partition of the records; 0 if there are none.
     pub partition: u32,
-    /// The records. The queue is drained when all partitions are.
+    /// The records taken. `is_drained` is set only if all partitions are drained.
     pub taken: Taken,
-    /// Whether no new records are given out until some are finished.
+    /// Whether the queue is full: it delivers no new records until some are finished.
     pub is_full: bool,
 }

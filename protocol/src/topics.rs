@@ -25,7 +25,7 @@ pub fn partition_name(topic: &str, partition: u32) -> String {
     if partition == 0 { topic.to_owned() } else { format!("{topic}/{partition}") }
 }
 
-/// The topic and partition that a stream of this name would be; the inverse of [`partition_name`].
+/// Splits a stream name into topic and partition number; the inverse of [`partition_name`].
 #[must_use]
 pub fn split_partition(name: &str) -> (&str, u32) {
     let is_plain = |number: &str| number.starts_with(|digit| matches!(digit, '1'..='9'));

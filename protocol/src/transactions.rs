@@ -1,4 +1,5 @@
-//! Transactions: appends to streams, changes of keys and cursors, and conditions, all or nothing.
+//! Transactions: atomic combinations of appends to streams, changes of keys and cursors, and
+//! conditions.
 
 use std::collections::BTreeMap;
 
@@ -142,9 +143,9 @@ impl PackedRecords {
 pub enum TransactReply {
     /// This attempt has committed the transaction.
     Committed(Committed),
-    /// An earlier attempt has committed it.
+    /// An earlier attempt has committed the transaction.
     Repeated(Committed),
-    /// A transaction without lines has used up the sequence number.
+    /// The transaction was cancelled: an empty one has consumed its sequence number.
     Cancelled,
 }
 

@@ -33,7 +33,7 @@ pub fn dead_letter_stream(stream: &str) -> String {
     format!("{}{end}", &stream[..kept])
 }
 
-/// Identifies a cursor: its stream's name, and its own.
+/// Identifies a cursor by its stream's name and its own name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CursorName {
@@ -72,7 +72,8 @@ pub enum Management {
     Drop,
     /// Moves the records with these offsets to the dead letters, whoever holds them.
     Skip(Vec<u64>),
-    /// Ends the delay before the redelivery of these records; of all if there are no offsets.
+    /// Redelivers these records at once, skipping their retry delay. An empty list means all
+    /// waiting records.
     Retry(Vec<u64>),
 }
 
@@ -114,16 +115,16 @@ pub struct CursorInfo {
     pub lag: u64,
     /// The age of the record at `offset`; 0 without lag.
     pub lag_ms: u64,
-    /// How long `offset` has not changed.
+    /// Time since `offset` last changed.
     pub still_ms: u64,
     /// The number of workers that hold records.
     pub workers: u64,
     /// The number of records that were moved to the dead letters.
     pub failed: u64,
-    /// Whether the queue delivers no new records, because it has reached a limit on unfinished
-    /// records.
+    /// Whether the queue delivers no new records: too many are unfinished, or the queue table has
+    /// used up its memory budget.
     pub full: bool,
-    /// Empty in lists.
+    /// The records that are taken but not acknowledged. Empty in a list of cursors.
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -140,7 +141,7 @@ pub struct Unfinished {
     pub holder: String,
     /// When the last worker took the record, in milliseconds since 1970.
     pub since: u64,
-    /// When the lease ends, or when the record is given out again.
+    /// When the worker's lease ends, or when a waiting record is redelivered.
     pub until: u64,
     /// Why the last attempt failed; empty if none did.
     pub error: String,
@@ -157,7 +158,7 @@ pub struct Terms {
     pub attempts: u32,
     /// The delay after the first failure. It doubles with each further one, up to an hour.
     pub retry_ms: u64,
-    /// A name that is new at each start of the worker.
+    /// The worker's name, which must be different each time the worker starts.
     pub worker: String,
     /// Sequence number of this take at the worker. A retry with the same non-zero number gets the
     /// same records again, with a new lease.
@@ -192,9 +193,9 @@ impl Operation for TakeWork {
 /// The reply to [`TakeWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// Identifies this take in [`FinishWork`]. Later takes get higher numbers.
+    /// The id of this take, to be passed in [`FinishWork`]. Later takes get higher ids.
     pub hold: u64,
-    /// In ascending order; empty if nothing is available.
+    /// The records taken, in offset order; empty if none is available.
     pub records: Vec<WorkRecord>,
     /// Whether the stream is closed and all of its records are acknowledged.
     pub is_drained: bool,

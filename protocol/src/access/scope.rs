@@ -1,4 +1,4 @@
-//! Restriction of a certificate or token to some names.
+//! Scopes, which restrict a certificate or token to certain streams, keys and locks.
 
 use std::fmt::{self, Write as _};
 
@@ -15,12 +15,12 @@ pub struct Scope {
     pub only: Vec<String>,
     /// Prefixes that the caller may read.
     pub read: Vec<String>,
-    /// Names of the cursors that the caller may use in the streams of `read`. They may end with
-    /// `*`.
+    /// Names of the cursors that the caller may use in the streams listed in `read`. A name may end
+    /// with `*`.
     pub cursors: Vec<String>,
 }
 
-/// What a request does with a name.
+/// The kind of access that a request needs to a stream, key or lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants are named after their meaning")]
 pub enum Access {
@@ -74,7 +74,7 @@ impl Scope {
         [name, source, topic].into_iter().any(|name| self.allows(name, access))
     }
 
-    /// The access to a stream that the caller needs to use its cursor `name`.
+    /// The access to a stream that the caller needs in order to use the stream's cursor `name`.
     #[must_use]
     pub fn access_for_cursor(&self, name: &str) -> Access {
         if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }
