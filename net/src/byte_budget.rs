@@ -63,7 +63,8 @@ impl ByteBudget {
         self.waiting.fetch_add(1, SeqCst);
         let _waiter = Waiter(&self.waiting);
         loop {
-            // Created before the check, so that it receives a notification that follows the check.
+            // The future is created before the budget is checked, so that a release right after the
+            // check is not missed.
             let freed = self.freed.notified();
             if fits(self.used.load(SeqCst)) {
                 return;
@@ -73,7 +74,7 @@ impl ByteBudget {
     }
 }
 
-/// Leaves the count of waiting tasks on drop, also when the wait is cancelled.
+/// Decrements the count of waiting tasks on drop, also when the wait is cancelled.
 struct Waiter<'a>(&'a AtomicUsize);
 
 impl Drop for Waiter<'_> {

@@ -78,8 +78,8 @@ impl Controller for CubicAfterFirstAck {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.min_rtt = rtt.min();
         // Choose the initial congestion window at the second acknowledgement: at the first, quinn
-        // has not measured the round trip yet. Only the small opening messages (hellos) are sent in
-        // between.
+        // has not measured the round trip yet. Only the small hello messages are sent between the
+        // two.
         if *self.first_ack.get_or_insert(now) != now
             && let Some(window) = self.distant.take()
             && self.min_rtt >= DISTANT_RTT

@@ -321,7 +321,7 @@ impl ChunkSource for Memory {
     }
 }
 
-/// Runs a future that never has to wait, because all its bytes are in memory.
+/// Runs a future that is always ready, because all its input is in memory.
 fn block_on<T>(ready: impl Future<Output = T>) -> T {
     thread_local! {
         static RUNTIME: std::cell::OnceCell<tokio::runtime::Runtime> = const { std::cell::OnceCell::new() };

@@ -38,7 +38,8 @@ fn spawn_blocking_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> tokio::tas
     tokio::task::spawn_blocking(work)
 }
 
-/// Boxes the result of a future. Unlike an `async` block, it is one type for each result type.
+/// A future that boxes the result of another future. Unlike an `async` block, this type is
+/// instantiated only once per result type.
 struct Erasing<T>(BoxFuture<'static, T>);
 
 impl<T: Send + 'static> Future for Erasing<T> {

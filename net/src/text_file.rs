@@ -1,4 +1,5 @@
-//! Text files that people write, copy and link: configurations, certificates, keys.
+//! Decoding of user-edited text files (configurations, certificates, keys), and resolution of
+//! symbolic links.
 
 use std::fs;
 use std::path::{Path, PathBuf};

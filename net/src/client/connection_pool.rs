@@ -180,7 +180,8 @@ impl ConnectionPool {
                     self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
                     let link = Arc::new(link);
                     (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
-                    // A node that was slow to connect is also slow to announce the leader.
+                    // The wait is extended by the dial's duration, because a node that was slow to
+                    // connect is also slow to announce the leader.
                     let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
                     (node.attempts, node.announcement_due) = (0, Instant::now() + wait);
                     drop(nodes);
@@ -242,9 +243,11 @@ impl ConnectionPool {
             let mut views = self.view();
             loop {
                 let leader = views.borrow_and_update().leader.clone();
-                // An unreachable leader that no connected node follows has probably been replaced.
+                // If the leader is unreachable and no connected node names it as leader, it has
+                // probably been replaced.
                 let Some(leader) = leader.filter(|name| !self.is_failing(name) || self.is_announced(name)) else {
-                    // `maintain` dials one node after the other, until one announces a leader.
+                    // The `maintain` task dials one node after another, until one of them announces
+                    // a leader.
                     if tokio::time::timeout(LEADER_WAIT, views.changed()).await.is_ok() {
                         continue;
                     }

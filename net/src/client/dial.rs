@@ -338,7 +338,8 @@ impl Drop for ResetOnDrop {
 
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The last part of [`DIAL_TIMEOUT`], in which the node is probed.
+/// The final part of [`DIAL_TIMEOUT`], during which the node is probed to tell whether it is busy
+/// or dead.
 const PROBE_TIME: Duration = Duration::from_millis(800);
 /// Timeout of a dial to a node that is alive, but has other handshakes queued. It equals the time
 /// after which a node discards a queued handshake, so no node works for a client that has left.

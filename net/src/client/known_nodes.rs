@@ -28,7 +28,7 @@ pub(super) struct Node {
     pub(super) link: Option<Arc<Link>>,
     /// Until when the client waits for `link` to announce a leader, before it dials more nodes.
     pub(super) announcement_due: Instant,
-    /// Whether the node has failed to answer a probe since its last dial ended.
+    /// Whether the node has failed to answer a liveness probe since its last dial ended.
     pub(super) is_silent: bool,
     /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
     /// starting their own.

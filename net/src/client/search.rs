@@ -2,7 +2,7 @@
 //!
 //! The first node is dialled at once. Another one is dialled only if that dial fails, or if the
 //! other node answers a [probe](super::probe) and the first does not. So a node that is slow to
-//! shake hands causes no further dial, and neither does an outage of all nodes.
+//! complete the handshake causes no further dial, and neither does an outage of all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +105,8 @@ impl ConnectionPool {
     }
 }
 
-/// A nearby node that is idle completes a dial within this time, and needs no probe.
+/// Delay between dialling a node and probing it. An idle, nearby node completes the handshake
+/// sooner, and so is never probed.
 const PROBE_DELAY: Duration = Duration::from_millis(20);
 /// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
 /// node names it as leader. Also the interval between such probes.

@@ -57,7 +57,8 @@ impl Standby {
         lock(&self.0).due = None;
     }
 
-    /// The time until the standby connection is dialled; `Duration::MAX` if no dial is scheduled.
+    /// The time until the standby connection is dialled; `Duration::MAX` if no dial is scheduled,
+    /// or it is already due.
     pub(super) fn time_left(&self) -> Duration {
         lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
     }
@@ -87,7 +88,8 @@ impl ConnectionPool {
             if self.is_in_doubt(link).await {
                 self.count_doubt();
             }
-            // An idle client with a standby needs no frequent timer.
+            // Polls less often if the standby connection is already open, so that an idle client
+            // rarely wakes up.
             let is_scheduled = self.standby.time_left() < Duration::MAX;
             sleep(if is_scheduled { SILENT_LEADER_TIMEOUT } else { IDLE_INTERVAL }).await;
         }

@@ -328,7 +328,8 @@ impl NamedStream {
         }
     }
 
-    /// Binds a new handle to the stream with this id, so that no append creates a stream.
+    /// Binds a new handle to the existing stream with this id, so that its appends never create a
+    /// stream.
     pub(super) fn with_id(self, id: u64) -> NamedStream {
         let _ = self.shared.id.set(id);
         self

@@ -74,7 +74,8 @@ pub struct Records {
 }
 
 impl Records {
-    /// The records of `frame` from the offset `from` on; `None` if there are none.
+    /// The records of the log entry `frame`, starting at the offset `from`; `None` if there are
+    /// none.
     ///
     /// # Errors
     /// The append groups in the frame are malformed.

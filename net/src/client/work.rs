@@ -20,7 +20,7 @@ use crate::task::{JoinHandle, boxed};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WorkOptions {
-    /// Where the cursor is created if it does not exist. The default is the beginning.
+    /// Where the cursor starts if it has to be created. The default is the beginning.
     pub start: Start,
     /// The most records in a task, up to 1,000. The default is 1.
     pub batch: u32,

@@ -73,7 +73,8 @@ impl AppendContext {
     /// Checks the caller's right to append a group, and the size of its records.
     fn check(&self, group: &Group) -> Result<(), Failure> {
         self.caller.check_append(group)?;
-        // On a numbered stream, another node has derived the session field from the caller's name.
+        // Numbered streams are exempt: there the forwarding node, not the client, has filled in the
+        // session field.
         if !self.is_numbered {
             self.caller.check_session(group.header().session.unwrap_or(0))?;
         }

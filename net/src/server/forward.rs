@@ -202,8 +202,8 @@ pub(super) async fn relay<S: Service>(
         }
     };
     if caller.scope.is_some() {
-        // The leader does not check the session of a numbered append, because nodes derive it from
-        // the caller's name. A restricted client must not choose it.
+        // Restricted clients may not send numbered appends. The leader does not check their session
+        // field, because it expects a node to have derived it from the caller's name.
         let kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
         let Some(kind) = kind.filter(|kind| *kind != StreamKind::NumberedAppend as u8) else { return };
         if stream.send.write_all(&[kind]).await.is_err() {

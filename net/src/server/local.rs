@@ -105,7 +105,8 @@ pub(super) async fn append_all<S: Service>(
     done: AppendsDone,
 ) {
     let check = |group| check_role(caller, Action::Append).and_then(|()| caller.check_append(group));
-    // An append that passes the checks has an unknown outcome until it is answered.
+    // The result of each append that passes the checks starts as "outcome unknown", until its
+    // answer arrives.
     let mut results: Vec<_> =
         groups.iter().map(|group| Err(check(group).map_or_else(Rejection::Failed, |()| Rejection::Unsure))).collect();
     let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;

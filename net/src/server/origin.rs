@@ -45,8 +45,8 @@ impl Origin {
         Origin::new(fingerprint.map_or(Credential::None, Credential::Certificate), address)
     }
 
-    /// Runs `request` with this origin. Requests that it forwards to the leader carry the origin,
-    /// which needs feature level 8.
+    /// Runs `request` with `origin` as its task-local origin. From feature level 8, requests
+    /// forwarded to the leader carry it too.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

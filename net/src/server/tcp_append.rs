@@ -183,7 +183,7 @@ async fn serve_appends<S: Service>(
 /// With port 0: how many ports are tried for one that is free for both UDP and TCP. The last one is
 /// kept even without TCP.
 const PORT_CHOICES: u32 = 16;
-/// How long a handshake waits for queued QUIC handshakes: half of the client's timeout.
+/// How long a TCP handshake waits for queued QUIC handshakes: half of the client's timeout.
 const GIVE_WAY_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);

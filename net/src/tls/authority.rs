@@ -28,8 +28,8 @@ use crate::text_file;
 pub struct Authority {
     cluster: u128,
     certificate_pem: String,
-    /// The certificates of this authority and, during a replacement, of the other one; the older
-    /// first.
+    /// The trusted CA certificates, oldest first: this authority's and, during a CA rotation, the
+    /// other authority's.
     trusted_pem: String,
     key: KeyPair,
     validity: Option<Validity>,
@@ -63,8 +63,8 @@ impl Authority {
         Ok(Self { cluster, certificate_pem: certificate.pem(), trusted_pem: certificate.pem(), key, validity: None })
     }
 
-    /// Reads the authority in `dir` that signs. That is the one in `ca.crt` and `ca.key`, unless
-    /// its replacement has come further: see [`Replacement`].
+    /// Loads the authority that currently signs certificates. That is `ca.crt` and `ca.key` in
+    /// `dir`, unless a CA rotation has already switched to the new authority: see [`Replacement`].
     ///
     /// # Errors
     /// As [`Authority::load_one`].
@@ -133,8 +133,8 @@ impl Authority {
         self.cluster
     }
 
-    /// What every node and client needs as `ca`: this authority's certificate and, during a
-    /// replacement, the other one's.
+    /// The contents of the `ca` file for nodes and clients: this authority's certificate and,
+    /// during a CA rotation, the other authority's.
     #[must_use]
     pub fn trusted_pem(&self) -> &str {
         &self.trusted_pem
@@ -224,29 +224,29 @@ impl Authority {
     }
 }
 
-/// How far the replacement of an authority has come. The second one is in a subdirectory of the
-/// first one's, and each later stage adds an empty file there, so every step is atomic.
+/// The stage of a CA rotation. The new authority is stored in a subdirectory of the old one's
+/// directory. Each later stage creates an empty marker file there, so every step is atomic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replacement {
-    /// There is one authority.
+    /// No rotation is in progress.
     None,
-    /// Both are trusted, and the first signs.
+    /// Both authorities are trusted, and the old one signs.
     Renewed,
-    /// Both are trusted, and the second signs.
+    /// Both authorities are trusted, and the new one signs.
     Switched,
-    /// Only the second counts. Its files are about to replace those of the first.
+    /// Only the new authority is trusted. Its files are about to replace the old authority's.
     Retired,
 }
 
 impl Replacement {
-    /// The subdirectory of the second authority.
+    /// The subdirectory of the new authority.
     pub const DIR: &str = "second";
     /// The file that marks [`Replacement::Switched`].
     pub const SWITCHED: &str = "signs";
     /// The file that marks [`Replacement::Retired`].
     pub const RETIRED: &str = "alone";
 
-    /// The stage of the authority in `dir`.
+    /// Reads the rotation stage from the marker files in `dir`.
     #[must_use]
     pub fn of(dir: &Path) -> Replacement {
         let second = dir.join(Replacement::DIR);

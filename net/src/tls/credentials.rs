@@ -204,7 +204,7 @@ impl Credentials {
         self.authorities.iter().map(|der| &der[..])
     }
 
-    /// The name of the first authority, if there is more than one.
+    /// The name of the old authority during a CA rotation; `None` if only one authority is trusted.
     #[cfg(feature = "peer")]
     pub(super) fn first_of_two(&self) -> Option<&[u8]> {
         self.roots.roots.first().filter(|_| self.roots.len() > 1).map(|root| &root.subject[..])

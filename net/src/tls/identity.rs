@@ -90,7 +90,7 @@ impl Identity {
         Self::with_scope(der).map(|(identity, _)| identity)
     }
 
-    /// [`Identity::of_certificate`], and the restriction of a client.
+    /// Like [`Identity::of_certificate`], but also returns a restricted client's scope.
     pub(super) fn with_scope(der: &CertificateDer<'_>) -> Result<(Self, Option<Scope>), IdentityError> {
         let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der)
             .map_err(|cause| IdentityError::Certificate(cause.to_string()))?;
@@ -196,8 +196,8 @@ pub fn server_name(node_name: &str) -> String {
 /// resolves it.
 const NODE_DOMAIN: &str = ".node.graven.internal";
 
-/// The name of the authority that signed a certificate, as rustls has it in a trust anchor: without
-/// the header of its DER sequence.
+/// The issuer name of a certificate, in the form that rustls uses in trust anchors: without the
+/// header of its DER sequence.
 #[cfg(feature = "peer")]
 pub(super) fn issuer_of(der: &[u8]) -> Option<Vec<u8>> {
     use x509_parser::asn1_rs::{Any, FromDer as _};

@@ -1,4 +1,5 @@
-//! Signatures with a node's key that outlive its connections: ECDSA with P-256 and SHA-256.
+//! Signing and verifying messages, such as receipts, with a node's TLS key: ECDSA with P-256 and
+//! SHA-256.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ fn error(why: impl ToString) -> SignatureError {
 }
 
 impl Credentials {
-    /// Signs `message`. It must not begin with a space, as the messages that TLS signs do.
+    /// Signs `message`, which must not begin with a space. That keeps it distinct from the messages
+    /// that TLS signs with the same key.
     ///
     /// # Errors
     /// The key is of another kind than those that `graven certs` makes.

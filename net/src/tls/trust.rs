@@ -1,8 +1,8 @@
-//! Open connections and the authorities that they rest on.
+//! Tracks which certificate authority each open connection depends on.
 //!
 //! A handshake verifies a certificate once. Its connection must still end when the certificate
-//! expires, or when its authority leaves the `ca` file. While an authority is being replaced,
-//! operators also need to know who still uses the first one.
+//! expires, or when its authority is removed from the `ca` file. During a CA rotation, operators
+//! also need to know who still uses the old authority.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,11 +17,11 @@ use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
 use crate::rate_limit::LogLimiter;
 
-/// Maximum number of clients, and of addresses, that a node remembers.
+/// Maximum number of clients, and of addresses, whose use of a CA a node tracks.
 const USERS_MAX: usize = 4096;
-/// For how long a disconnected client counts as a user of its authority: a day, for nightly jobs.
+/// How long a disconnected client is still listed as using its CA: a day, to cover nightly jobs.
 const USE_SECONDS: i64 = 86_400;
-/// For how long an address counts after it has refused this node's certificate.
+/// How long an address stays listed after it has refused this node's certificate.
 const REFUSAL_SECONDS: i64 = 3600;
 
 /// The verified certificate of an open connection.
@@ -37,20 +37,21 @@ pub struct Trusted {
 /// Why a connection's certificate is no longer accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lapse {
-    /// It was valid until this time.
+    /// The certificate expired at this time.
     Expired(UnixTime),
-    /// Its authority was removed from the `ca` file.
+    /// The certificate's authority was removed from the `ca` file.
     Distrusted,
 }
 
-/// Who has connected lately.
+/// The clients and addresses that have connected recently.
 #[derive(Debug, Default)]
 pub(super) struct Users {
-    /// By a client's name and the name of its authority: its open connections, and its last use.
+    /// The number of open connections and the time of the last use, keyed by client name and CA
+    /// name.
     clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
     /// When a caller at each address last refused this node's certificate.
     refusals: BTreeMap<IpAddr, UnixTime>,
-    /// Limits the log's lines about failed handshakes.
+    /// Rate limit for log lines about failed handshakes.
     lines: LogLimiter,
 }
 
@@ -81,8 +82,8 @@ impl TlsIdentity {
         Some(self.trust(chain.into_iter().next()?))
     }
 
-    /// Notes that a caller at `address` has broken off a handshake. That counts as a use of the
-    /// first authority if this side's certificate is from the second.
+    /// Records that a caller at `address` aborted a handshake. If this node's certificate is from
+    /// the new CA, the caller is assumed to trust only the old CA.
     pub fn note_refusal(&self, address: IpAddr) {
         let current = self.current();
         if current.first_of_two().is_some_and(|first| Some(first) != issuer_of(current.certificate()).as_deref()) {
@@ -94,8 +95,8 @@ impl TlsIdentity {
         }
     }
 
-    /// Logs why TLS has ended the handshake of a caller of the port for `protocol`. A connection
-    /// that was merely closed, as by a health check, is not logged.
+    /// Logs why a caller's TLS handshake failed on the port for `protocol`. A connection that was
+    /// merely closed, as by a health check, is not logged.
     pub fn log_failed_handshake(&self, protocol: &str, address: SocketAddr, cause: &std::io::Error) {
         let why = match cause.get_ref().and_then(|cause| cause.downcast_ref()) {
             None => return,
@@ -113,8 +114,8 @@ impl TlsIdentity {
 
     /// Resolves when this side's certificate is replaced by one of another authority.
     ///
-    /// The ports for HTTP and Kafka then close their connections. Their clients may have read
-    /// `ca.crt` only at their start, which must show now, while the replacement can be cancelled.
+    /// The HTTP and Kafka ports then close their connections. That exposes clients with an outdated
+    /// `ca.crt` while the CA rotation can still be cancelled.
     pub fn authority_changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.watch();
         let issuer = issuer_of(changes.borrow().certificate());
@@ -125,7 +126,7 @@ impl TlsIdentity {
         }
     }
 
-    /// While two authorities are trusted: a phrase for each client that still depends on the first.
+    /// During a CA rotation: a description of each client that still depends on the old CA.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {
         let (current, now) = (self.current(), UnixTime::now());
@@ -153,7 +154,8 @@ impl Trusted {
         let not_after = dates(&self.leaf).map_or(UnixTime(0), |dates| dates.not_after);
         let mut changes = self.changes.clone();
         let distrusted = async {
-            // The files may have changed between the handshake and the call of `trust`.
+            // Checks first, because the CA file may have been reloaded between the handshake and
+            // the call of `trust`.
             let mut is_trusted = self.tls.current().has_authority(&self.issuer);
             while is_trusted && changes.changed().await.is_ok() {
                 is_trusted = self.tls.current().vouches_for(&self.leaf);
@@ -166,7 +168,7 @@ impl Trusted {
     }
 }
 
-/// [`Trusted::lapsed`], which never resolves without a certificate.
+/// Like [`Trusted::lapsed`], but never resolves if `trusted` is `None`.
 pub async fn lapsed(trusted: Option<&Trusted>) -> Lapse {
     match trusted {
         Some(trusted) => trusted.lapsed().await,
@@ -186,7 +188,7 @@ impl Drop for Trusted {
         let (clients, key) = (&mut lock(self.tls.users()).clients, (name, std::mem::take(&mut self.issuer)));
         let Some((open, last)) = clients.get_mut(&key) else { return };
         (*open, *last) = (*open - 1, UnixTime::now());
-        // A client that has moved to the other authority no longer uses this one.
+        // A client that has switched to another CA is no longer listed under its previous CA.
         let mut of_name = clients.range((key.0.clone(), Vec::new())..).take_while(|((name, _), _)| *name == key.0);
         if clients[&key].0 == 0 && of_name.any(|(_, (open, _))| *open > 0) {
             clients.remove(&key);
@@ -194,7 +196,7 @@ impl Drop for Trusted {
     }
 }
 
-/// Continues a sentence whose subject is the certificate.
+/// Formats the rest of a sentence that begins with "the certificate".
 impl fmt::Display for Lapse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -158,8 +158,9 @@ struct Servers {
 }
 
 impl Servers {
-    /// The error for a node of this cluster whose authority is not trusted here. A node starts only
-    /// with a certificate that its own `ca.crt` vouches for, so this side's is likely outdated.
+    /// The error for a node of this cluster whose CA this side does not trust. That node has
+    /// verified its certificate against its own `ca.crt` at startup, so the local `ca.crt` is
+    /// probably outdated.
     fn unknown_authority(&self, cause: &Error, der: &CertificateDer<'_>) -> Option<Error> {
         let identity = Identity::of_certificate(der).ok().filter(|identity| identity.cluster() == self.cluster)?;
         let is_unknown = matches!(
