@@ -12,13 +12,13 @@ use super::out::Out;
 /// The acknowledged records of one batch, or of the whole input so far.
 pub(crate) struct Acknowledged {
     destination: Destination,
-    /// By partition. The log and a stream have only partition 0.
+    /// The acknowledged offsets by partition. The log and a plain stream count as partition 0.
     ranges: BTreeMap<u32, Range>,
     pub(crate) records: u64,
     term: Option<u64>,
 }
 
-/// Where the records go, as far as it changes the report.
+/// The kind of destination, which decides the format of the report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Destination {
     LogOrStream,

@@ -213,8 +213,8 @@ impl Append {
         })
     }
 
-    /// Whether the records go to a stream that takes only JSON values. Also tells the user if
-    /// `--stream` names a part of a topic.
+    /// Whether the target stream accepts only JSON records. Also tells the user if `--stream` names
+    /// one partition of a topic.
     async fn inspect(&self, client: &Client, global: &Global) -> CliResult<bool> {
         let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) else { return Ok(false) };
         let found = match client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await {
@@ -269,7 +269,7 @@ impl Append {
         Some(Schedule { name, placement, due: self.at.or(self.delay)?, lock: self.lock })
     }
 
-    /// The stream of all records, if they share one.
+    /// The name of the target stream, if all records go to the same one.
     fn only_stream(&self) -> Option<String> {
         self.stream.clone().or_else(|| Some(partition_name(self.topic.as_ref()?, self.partition?)))
     }
@@ -287,9 +287,9 @@ async fn check_receipts(client: &Client) -> CliResult {
 
 /// Where the records go.
 enum Route {
-    /// To the log or the stream that the appender was opened for, which is this partition.
+    /// To the appender's own log or stream. Holds the partition number to report.
     Fixed(u32),
-    /// To the partitions of their keys.
+    /// To a topic, where each record's key selects its partition.
     ByKey(TopicWriter),
 }
 
@@ -298,8 +298,8 @@ struct Sender {
     queue: Arc<Queue>,
     sender: AppendSender,
     route: Route,
-    /// The partition of each batch, in the order of their acknowledgements. The appender's limits
-    /// on batches in flight and on unread acknowledgements bound it.
+    /// Sends each batch's partition number, in the order of the acknowledgements. The appender's
+    /// limits on batches in flight and on unread acknowledgements bound the queue's length.
     partitions: mpsc::Sender<u32>,
 }
 
@@ -317,7 +317,8 @@ impl Sender {
     }
 
     async fn send(&mut self, batch: Batch, options: AppendOptions) -> Result<(), AppendError> {
-        // Nobody receives the partitions once the command is ending.
+        // Send errors on the `partitions` channel are ignored: its receiver is gone once the
+        // command is ending.
         match &self.route {
             Route::Fixed(partition) => {
                 let _ = self.partitions.send(*partition);
@@ -411,7 +412,8 @@ impl Run {
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
         if let Some((client, stream)) = &self.receipts {
-            // Later calls may be stored too, so a failure here must not say "refused".
+            // Later batches may be stored too, so a failure here must not report the outcome
+            // *refused*.
             let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
             for first in (ack.first..=ack.last).step_by(RECEIPT_RECORDS_MAX as usize) {
                 let count = (ack.last - first + 1).min(RECEIPT_RECORDS_MAX.into());

@@ -30,7 +30,8 @@ enum Action {
     Now,
 }
 
-/// How long to wait for the other nodes to read from the new files, and how often to ask them.
+/// How long to wait for the other nodes to switch to the new archive files, and how often to poll
+/// them.
 const FOLLOWERS_WAIT: Duration = Duration::from_secs(3);
 const FOLLOWERS_POLL: Duration = Duration::from_millis(25);
 
@@ -39,7 +40,7 @@ impl Archive {
         let Action::Now = self.action;
         context::with_client(global, async |client| {
             let ArchiveProgress { front, step, bytes, raw_bytes, .. } = archive_now(&client, global).await?;
-            // Best effort: a node that lags still has the records as they were.
+            // Best effort: a lagging node still serves the records from its old files.
             let _ = tokio::time::timeout(FOLLOWERS_WAIT, until_in_use(&client, step)).await;
             let value = json!({"front": front, "bytes": bytes, "raw_bytes": raw_bytes});
             let (raw, packed) = (human_size(raw_bytes), human_size(bytes));
@@ -79,7 +80,7 @@ async fn archive_now(client: &Client, global: &Global) -> CliResult<ArchiveProgr
     Ok(last)
 }
 
-/// Waits until every node that answers reads from the file of `step`.
+/// Waits until every reachable node uses the archive file that archiving step `step` wrote.
 async fn until_in_use(client: &Client, step: u64) {
     while client.status().await.nodes.iter().any(|node| numbers(node).is_some_and(|[.., own, _]| own < step)) {
         tokio::time::sleep(FOLLOWERS_POLL).await;
@@ -93,7 +94,7 @@ pub(crate) fn numbers(node: &NodeStatus) -> Option<[u64; 5]> {
     ARCHIVE_FIELDS.into_iter().map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
-/// A line about the leader's archive, unless that is empty.
+/// One line that summarises the leader's archive; `None` if the archive is empty.
 pub(crate) fn describe(leader: &NodeStatus) -> Option<String> {
     let [bytes, raw_bytes, front, ..] = numbers(leader).filter(|[bytes, ..]| *bytes > 0)?;
     let is_compacting = leader.more.get("compacting") == Some(&Some(NodeValue::Flag(true)));

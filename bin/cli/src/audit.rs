@@ -1,4 +1,4 @@
-//! `graven audit`: who made the changes that cannot be undone.
+//! `graven audit`: shows who made each irreversible change.
 
 use clap::Args;
 use graven_net::tls::UnixTime;

@@ -1,7 +1,7 @@
 //! `graven certs authority`: replaces the cluster's certificate authority while the cluster works.
 //!
-//! The stages and their files are in [`Replacement`]. What a member trusts and presents is tested
-//! by handshakes, which also works with nodes of earlier versions.
+//! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
+//! trusts and which certificate it presents, which also works with nodes of earlier versions.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -197,8 +197,8 @@ impl Replace {
         Ok(users)
     }
 
-    /// Moves the second authority's files into the place of the first one's. The first one's
-    /// certificate stays in `retired.crt`, for receipts.
+    /// Replaces the old CA's files with the new CA's. The old certificate is kept in `retired.crt`,
+    /// to verify old receipts.
     fn finish_retiring(&self, global: &Global, members: &[String], tokens: &[String]) -> CliResult {
         let (ca, second) = (self.ca(), self.second());
         let moved = || -> io::Result<()> {
@@ -238,7 +238,8 @@ impl Replace {
             written(&switched, fs::remove_file(&switched).and_then(|()| sync(&self.second())))?;
             self.reissue_own()?;
         }
-        // Without the second authority, a node with its certificate could not be reached.
+        // A node that already has a certificate from the new CA would become unreachable once that
+        // CA is removed.
         let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let is_of_second =
             |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
@@ -322,7 +323,7 @@ impl Replace {
         Ok(quoted(&file))
     }
 
-    /// Replaces the directory's own admin certificate by one of the authority that signs now.
+    /// Reissues the cluster directory's admin certificate from the CA that currently signs.
     fn reissue_own(&self) -> CliResult {
         let (certificate, key) = (self.dir.join("client.crt"), self.dir.join("client.key"));
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
@@ -338,8 +339,7 @@ impl Replace {
         written(&file, replace_file(&file, b"", 0o600))
     }
 
-    /// Removes the second authority's directory in one step, so that a crash cannot leave a part of
-    /// it.
+    /// Removes the new CA's directory atomically, so that a crash cannot leave a part of it.
     fn remove_second(&self) -> CliResult {
         let doomed = self.fresh_dir("second.old")?;
         written(
@@ -350,8 +350,8 @@ impl Replace {
         )
     }
 
-    /// An empty private directory in that of the authority. It replaces what an interrupted run
-    /// left.
+    /// Creates an empty, private subdirectory in the CA's directory, replacing leftovers of an
+    /// interrupted run.
     fn fresh_dir(&self, name: &str) -> CliResult<PathBuf> {
         let dir = self.ca().join(name);
         let _ = fs::remove_dir_all(&dir);

@@ -103,7 +103,7 @@ async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, globa
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
     }
-    // What was written to stdout cannot be taken back.
+    // A backup to stdout is never retried, because written output cannot be taken back.
     let codes: &[ErrorCode] = if args.is_for_stdout() { &[] } else { &[ErrorCode::Trimmed] };
     retrying(codes, global, async || copy(&client, args, global).await).await
 }
@@ -139,10 +139,12 @@ async fn copy(client: &Client, args: &Backup, global: &Global) -> CliResult<Mani
     complete(client, args, stream, writer, global).await
 }
 
-/// The beginning of the name of the temporary directory in which `backup -` completes each file.
+/// Name prefix of the temporary directory in which `backup -` stages each file before it writes the
+/// file to stdout.
 const STAGING: &str = "graven-backup-";
 
-/// Writes each file that it is given into a tar archive on stdout, which ends with the manifest.
+/// Returns a callback that adds each finished file to a tar archive on stdout. The manifest is the
+/// last file.
 fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path) -> io::Result<()> {
     let mut archive = tar::Builder::new(io::stdout());
     move |name, path| {
@@ -157,8 +159,9 @@ fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path
     }
 }
 
-/// Keeps `node`, or all nodes, from deleting what the backup still needs while a slow reader blocks
-/// it. A node keeps its files for some seconds after each request for a part of its archive.
+/// Keeps `node`, or all nodes, from deleting files that the backup still needs while stdout is
+/// blocked. It repeats a request for archive data, each of which pins a node's files for some
+/// seconds.
 async fn hold_log(client: Client, node: Option<String>) {
     let (nodes, nothing) =
         (node.map_or_else(|| client.nodes(), |node| vec![node]), ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 });
@@ -171,7 +174,8 @@ async fn hold_log(client: Client, node: Option<String>) {
 }
 
 const HOLD_EVERY: Duration = Duration::from_secs(1);
-/// A reader that takes more than about half an hour for one file no longer holds the nodes' disks.
+/// Maximum renewals of the pin on the nodes' files, about half an hour's worth. After that, a
+/// stalled reader no longer keeps the nodes from freeing disk space.
 const HOLD_RENEWALS: u32 = 1800;
 
 async fn update(
@@ -266,8 +270,9 @@ const PIECE_BYTES: usize = 256 << 10;
 /// Number of chunks of an archive file that are requested at once.
 const CHUNKS_AT_ONCE: usize = 4;
 
-/// Copies the archive files that the backup lacks. Returns `false` if one is gone from all nodes.
-/// `source` has sent the log. It is asked first, because it keeps its files while it is read.
+/// Copies the archive files that the backup lacks. Returns `false` if a file is gone from all
+/// nodes. The node `source`, which sent the log, is asked first, because it keeps its files during
+/// the backup.
 async fn archive(
     client: &Client,
     node: Option<&str>,

@@ -225,8 +225,8 @@ impl Cluster {
         print_files(&certificate, &key, Some(&file), global)
     }
 
-    /// The line `endpoints = ..` with the present members; `None` if the cluster does not answer at
-    /// once.
+    /// The `endpoints = ..` line for client.toml, listing the current members; `None` if the
+    /// cluster does not answer at once.
     fn members(&self, global: &Global) -> Option<String> {
         let config = ClientConfig::load(self.dir.join("client.toml")).ok()?;
         let ask = async {
@@ -237,8 +237,8 @@ impl Cluster {
         Some(endpoints_line(members.into_iter().map(|member| (member.name, member.address)).collect()) + "\n")
     }
 
-    /// The line `endpoints = ..` while the cluster does not answer. It is copied from the cluster's
-    /// client.toml, or built from the nodes' configurations if that file is missing.
+    /// The fallback `endpoints = ..` line, for when the cluster does not answer. It is copied from
+    /// the cluster's client.toml, or built from the nodes' configurations if that file is missing.
     fn endpoints(&self) -> CliResult<String> {
         let file = self.dir.join("client.toml");
         let failed = |why: &str| Failure::usage(format!("cannot read the endpoints from {}: {why}", file.display()));

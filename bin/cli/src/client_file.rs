@@ -14,8 +14,8 @@ use super::out::note;
 use super::{Global, context};
 
 /// Rewrites the file that this command uses, after the members have changed from `before` to
-/// `after`. A member that has not moved keeps the file's address, which may lead through a
-/// translation.
+/// `after`. A member that has not moved keeps its address from the file, which may be a NAT
+/// address.
 pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], global: &Global) -> CliResult {
     let (file, known) = (context::client_file(global.client.as_deref())?, context::client_config(global)?.endpoints);
     let endpoint = |member: &MemberEntry| {
@@ -23,8 +23,8 @@ pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], glob
         (member.name.clone(), known.get(&member.name).filter(|_| !has_moved).unwrap_or(&member.address).clone())
     };
     let endpoints: BTreeMap<String, String> = after.iter().map(endpoint).collect();
-    // If two members swap addresses by mistake, the leader corrects its log, but nothing would
-    // correct the file.
+    // Detects two members that have swapped addresses. If that was a mistake, the leader corrects
+    // the membership, but nothing would correct the file.
     let is_swap = endpoints.iter().any(|(name, address)| {
         known.iter().any(|(other, old)| other != name && old == address && endpoints.contains_key(other))
     });
@@ -46,7 +46,8 @@ pub(crate) fn endpoints_line(endpoints: BTreeMap<String, String>) -> String {
     format!("endpoints = {}", toml::Value::from(endpoints))
 }
 
-/// Replaces the endpoints. Comments stay if the endpoints were on one line.
+/// Replaces the endpoints in `file` with `line`. The file's comments are preserved if the endpoints
+/// were on one line.
 fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let text = text_file::decode(fs::read(file)?).map_err(|(_, why)| io::Error::other(why))?;
     let mut wanted: toml::Table = text.parse().map_err(io::Error::other)?;
@@ -58,8 +59,8 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     replace_file(file, text.as_bytes(), 0o644)
 }
 
-/// Replaces a file, or the target of a link, atomically and durably. It keeps its owner if it can,
-/// and its mode; a new file gets `mode`.
+/// Replaces a file, or the target of a link, atomically and durably. Preserves the file's mode and,
+/// if possible, its owner. A new file gets `mode`.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let path = fs::canonicalize(path)
         .or_else(|cause| if cause.kind() == ErrorKind::NotFound { Ok(path.to_owned()) } else { Err(cause) })?;

@@ -292,7 +292,7 @@ fn describe(info: &CursorInfo) -> String {
     table(std::slice::from_ref(info)) + &describe_unfinished(&unfinished, info.full)
 }
 
-/// The first unfinished records of a queue, with their partitions if it is that of a topic.
+/// Describes a queue's first unfinished records. For a topic, includes each record's partition.
 pub(crate) fn describe_unfinished(records: &[(Option<u32>, &Unfinished)], is_full: bool) -> String {
     const SHOWN: usize = 20;
     let time = |ms: u64| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string();

@@ -321,9 +321,10 @@ impl Checked {
     }
 }
 
-/// The files of the archive that are not among `stored`. A node keeps replaced files until it has
-/// fetched the new ones, so none is missing if it has all files of an earlier list that reaches its
-/// log. `None` if the log cannot be replayed.
+/// The archive files that the log refers to but that are not in `stored`; `None` if the log cannot
+/// be replayed. A node keeps replaced files until it has fetched their replacements. So nothing
+/// counts as missing if an earlier set of files is complete and covers everything before the log's
+/// start.
 fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId>) -> Option<Vec<FileId>> {
     let mut usable = graven_snapshot::stored(disk).ok()?.into_iter().filter(|index| *index >= log.base.index);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok())?;
@@ -338,9 +339,10 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         return Some(Vec::new());
     }
     let mut entries: Vec<EntryInfo> = Vec::new();
-    // Ignores errors, which recycled segments cause: the replay notices a missing entry.
+    // Read errors are ignored, because recycled segments cause them. The replay still notices a
+    // missing entry.
     for entry in inspect::entries(disk).ok()?.flatten() {
-        // An entry supersedes those from its index on.
+        // A later entry with the same or a lower index replaces the entries from that index on.
         entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));
         entries.push(entry);
     }

@@ -95,7 +95,7 @@ impl Delivered {
     }
 }
 
-/// The cursor of a read, and the stream that it had when the read began.
+/// The cursor of `read --cursor`, with the id that its stream had when the read began.
 pub(crate) struct ReadCursor {
     pub(crate) cursor: Target,
     /// The stream and its id; `None` for the whole log.
@@ -108,8 +108,8 @@ pub(crate) enum Target {
 }
 
 impl ReadCursor {
-    /// Commits, unless the stream was dropped. Cursors are addressed by name, so the commit would
-    /// move the cursor of a new stream past records that nobody has read.
+    /// Moves the cursor, unless its stream was dropped. Cursors are addressed by name, so the
+    /// update would otherwise skip unread records of a recreated stream.
     async fn commit(&self, expected: u64, offset: u64) -> CliResult {
         if let Some((stream, id)) = &self.stream
             && stream.info().await?.is_none_or(|info| info.id != *id)
@@ -139,7 +139,8 @@ pub(crate) async fn keep_committed(
     loop {
         is_last = is_last || tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
         let offset = unsure.unwrap_or_else(|| delivered.offset());
-        // A topic's cursors also move past trimmed records, which have no log offset.
+        // A topic's cursors get a final update even if the log offset is unchanged, because they
+        // may have to skip trimmed records.
         let is_due = offset > committed || is_last && matches!(cursor.cursor, Target::Topic(_));
         match if is_due { cursor.commit(committed, offset).await } else { Ok(()) } {
             Ok(()) => (committed, unsure) = (offset, None),

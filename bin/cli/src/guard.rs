@@ -56,8 +56,8 @@ pub(crate) async fn run(
     let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
     let mut hangup = signals::hangup()?;
     let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
-    // The command may leave the guard's process group before the guard has reported it. If the
-    // guard is killed just then, this process finds the command by becoming its parent.
+    // This process adopts orphans until the guard reports the command's id. If the guard is killed
+    // before that, the command can be found even if it has left the guard's process group.
     let mut adopts = true;
     members::adopt_orphans(true);
     let mut guard = start_guard(global, session.id(), ttl, fence, command, for_guard).map_err(failed)?;

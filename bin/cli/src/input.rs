@@ -38,7 +38,7 @@ pub(crate) enum Split {
 }
 
 impl Split {
-    /// The split for input that must be JSON.
+    /// The JSON variant of this way of splitting the input.
     pub(crate) fn for_json(self) -> Split {
         match self {
             Split::Lines => Split::JsonLines,
@@ -155,8 +155,8 @@ const LARGE_CALL_BYTES: usize = 16 << 20;
 /// next input is read.
 const WAITING_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
-/// A line of `read --format json` is at most this many times as large as its record: it has the
-/// headers three times, and the JSON of a tiny one is ten times its size.
+/// Upper bound on the size of a `read --format json` line, as a multiple of its record's size. The
+/// line has the headers three times, and a tiny header grows tenfold in JSON.
 const JSON_GROWTH_MAX: usize = 24;
 /// With `--batch`: how long a batch that is not full waits for more records. The documentation
 /// promises at most 20 ms.
@@ -270,7 +270,8 @@ impl Queue {
             self.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
             let mut state = Some(self.wait_for_room()?);
             let push = |input: &[u8]| {
-                // With large headers on each record, one read may yield any number of bytes.
+                // Checks the queue's size here too: if each record gets large headers, one read of
+                // the input can expand without bound.
                 if state.take_if(|state| state.bytes >= WAITING_BYTES + LARGE_CALL_BYTES).is_some() {
                     self.arrived.notify_one();
                     state = self.wait_for_room().ok();
@@ -342,7 +343,7 @@ fn invalid(name: &str, line: u64, why: &str) -> Failure {
     Failure::usage(format!("line {line} of {name} {why}; it and all later records were not sent")).with("line", line)
 }
 
-/// Why a piece of input is no record. All earlier records have been passed on.
+/// Why a piece of input cannot become a record. All earlier records have been passed on.
 #[derive(Debug, PartialEq, Eq)]
 enum Unfit {
     TooLarge { size: usize },

@@ -95,7 +95,8 @@ impl Member {
             }
             let before = client.members().await?.members;
             self.execute(&client, global).await?;
-            // The change is made, whether or not the new leader answers in time.
+            // The membership change is committed, even if the new leader does not answer this query
+            // in time.
             match client.members().await {
                 Ok(after) => client_file::follow_members(&before, &after.members, global),
                 Err(_) => Ok(()),
@@ -245,7 +246,7 @@ async fn report(node: &NewNode, global: &Global) -> CliResult<NodeReport> {
 /// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
 /// does not shrink for `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
-    // The least lag so far: in entries, and then in files of the archive.
+    // The learner's smallest lag so far, as (log entries, archive files).
     let mut least = (u64::MAX, 0);
     let mut since = Instant::now();
     loop {

@@ -32,7 +32,8 @@ pub(crate) struct Out {
     file: File,
     /// Set by [`Out::track`].
     delivered: Option<Arc<Delivered>>,
-    /// For each record in the buffer: its end, and the offset after it.
+    /// For each record in the buffer: the byte position at which it ends, and its record offset
+    /// plus one.
     ends: Vec<(usize, u64)>,
 }
 
@@ -59,7 +60,8 @@ impl Out {
     /// Notes that the output so far contains all records before `offset`.
     pub(crate) fn reached(&mut self, offset: u64) {
         if self.delivered.is_some() {
-            // Records without output replace each other, so that the list stays bounded.
+            // A record that printed nothing replaces the previous entry of `ends`, so that the list
+            // stays bounded.
             self.ends.pop_if(|(end, _)| *end == self.buffer.len());
             self.ends.push((self.buffer.len(), offset));
         }

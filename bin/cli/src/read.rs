@@ -117,7 +117,8 @@ impl Read {
         })
     }
 
-    /// Whether several streams are read. A partition must have been resolved to its stream.
+    /// Whether the command reads a set of streams. Call this only after a partition has been
+    /// resolved to its stream.
     fn is_set(&self) -> bool {
         self.topic.is_some() || self.prefix.is_some()
     }
@@ -178,8 +179,8 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     }
 }
 
-/// Creates the cursor `name` if needed, and makes the read start there. Also returns the offset
-/// from which the delivery of records is tracked.
+/// Creates the cursor `name` if needed, and starts the read at its position. Also returns the
+/// initial offset for tracking which records stdout's reader has consumed.
 async fn open_cursor(
     client: &Client,
     name: &str,
@@ -297,7 +298,8 @@ async fn follow(
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
-    // Gaps in a stream come from compaction, so one note suffices.
+    // For a single stream, only the first gap in the offsets is reported: gaps come from
+    // compaction, and may be many.
     printer.notes_gap = source.stream.is_some();
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
     if let (From::Last(count), false) = (args.from, source.knows_first) {

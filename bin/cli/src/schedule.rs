@@ -28,8 +28,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules all records of `queue`, and prints their number. However it ends, a prefix of the
-    /// input is scheduled.
+    /// Schedules all records of `queue`, and prints their count. After an error or a signal, the
+    /// scheduled records are a prefix of the input.
     pub(crate) async fn run(
         &self,
         client: &Client,

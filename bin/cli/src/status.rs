@@ -92,7 +92,8 @@ pub(crate) async fn cluster_status(global: &Global, client: &mut Option<Client>)
 }
 
 /// Makes a node's extra status fields independent of its version: adds missing known fields as
-/// `null`, and removes unknown ones. Known are `fields` and those that the client library sets.
+/// `null`, and removes unknown ones. The known fields are `fields`, plus those that the client
+/// library sets.
 fn only_known(node: &mut NodeStatus, fields: &[StatusField]) {
     let mut reported = std::mem::take(&mut node.more);
     let names = fields.iter().map(|field| field.name).chain([NodeStatus::MEMBER, NodeStatus::UNREACHABLE_REASON]);
@@ -133,7 +134,7 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     }
 }
 
-/// The cursors of streams with the largest lag, if any lags. Empty if the leader does not tell.
+/// The stream cursors with the largest lag. Empty if none lags, or if the leader does not answer.
 pub(crate) async fn lagging_cursors(client: &Client) -> Vec<CursorInfo> {
     let asked = tokio::time::timeout(CURSORS_TIMEOUT, client.run(&DescribeCursors::Lagging)).await;
     asked.ok().and_then(Result::ok).unwrap_or_default().0.into_iter().filter(|cursor| cursor.lag > 0).collect()

@@ -268,7 +268,7 @@ struct JsonListed<'a> {
     place: Option<Place<'a>>,
 }
 
-/// The place of a stream in a topic with several partitions.
+/// A stream's topic and partition number, if the topic has several partitions.
 #[derive(Serialize)]
 struct Place<'a> {
     topic: &'a str,

@@ -33,7 +33,7 @@ impl Transact {
         let transaction = Transaction::of_lines(parse_lines(&read_changes(&self.file, LINES_BYTES_MAX)?)?);
         context::with_client(global, async |client| {
             let answer = json_committed(&client.transact(transaction).await?);
-            // The transaction stands even if printing fails.
+            // The transaction is committed even if printing fails.
             out::print(&format!("{}\n", out::printable_json(&answer))).map_err(|it| it.with_outcome(Outcome::Unknown))
         })
     }

@@ -186,7 +186,8 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
             archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
     }
-    // A backup of an earlier version has no authorities; the client's file may have the right one.
+    // A backup from an earlier version has no CA certificates, so the client's own `ca` file is
+    // tried instead.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
     let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());

@@ -123,23 +123,23 @@ const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// What the concurrent commands of this process share.
 struct Shared<'a> {
     global: &'a Global,
-    /// Whether the process is to end after its running commands.
+    /// Set when the process should exit once its running commands have finished.
     stop: watch::Sender<bool>,
     guard: GuardedCommands,
-    /// When a note last said that the topic's queue is full.
+    /// When the user was last told that the topic's queue is full.
     noted_full: Cell<Option<Instant>>,
 }
 
 /// How a command has ended.
 enum End {
-    /// It has succeeded, with this output for `--to`.
+    /// The command succeeded. Holds its output for `--to`.
     Succeeded(Vec<u8>),
     Exited(ExitStatus),
-    /// Its output cannot be stored, for this reason.
+    /// The command's output cannot be stored, for this reason.
     Unusable(String),
-    /// It ran longer than `--limit`.
+    /// The command ran longer than `--limit`.
     Late,
-    /// Its lease was lost.
+    /// The lease on the command's records was lost.
     Lost,
 }
 
@@ -147,7 +147,7 @@ enum Outcome {
     Done,
     /// The records are acknowledged with the command's output.
     Stored,
-    /// The command has succeeded, but the cluster has not taken its output, or may not have.
+    /// The command succeeded, but appending its output failed or has an unknown outcome.
     NotStored(RequestError),
     Failed(String),
     /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the queue.
@@ -199,7 +199,7 @@ impl Work {
         })
     }
 
-    /// The topic, unless only one stream is meant.
+    /// The topic's name; `None` if the worker reads a single stream or partition.
     fn whole_topic(&self) -> Option<&str> {
         self.topic.as_deref().filter(|_| self.partition.is_none())
     }
@@ -280,7 +280,7 @@ impl Work {
                     }
                     continue;
                 }
-                // The cursor is of the other kind, which no retry changes.
+                // The `--ordered` setting does not match the cursor, so retrying is useless.
                 Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
                 Err(error) => {
                     passing(error, global)?;
@@ -313,7 +313,7 @@ impl Work {
                 Outcome::Postponed => {
                     note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
                 }
-                // A full disk or a used-up share would refuse the next output too.
+                // A full disk or an exhausted quota would refuse the next output too.
                 Outcome::NotStored(error) if !error.failure().details.contains_key("offsets") => {}
                 _ => {
                     pause = FIRST_PAUSE;
@@ -391,7 +391,7 @@ impl Work {
         Ok(count)
     }
 
-    /// Fails if dead letters could not be taken, because another run has them.
+    /// Fails if dead letters remain because another `graven work --failed` holds them.
     async fn check_none_left(&self, letters: &NamedStream) -> CliResult {
         let unfinished = letters.cursor(&self.cursor).info().await?.map(|info| info.unfinished).unwrap_or_default();
         let Some(last) = unfinished.iter().max_by_key(|letter| letter.until) else { return Ok(()) };
@@ -425,7 +425,7 @@ impl Work {
         if self.nul { 0 } else { b'\n' }
     }
 
-    /// Stores the output of a command that has succeeded, if there is `--to`.
+    /// With `--to`, appends the output of a successful command to that stream.
     async fn store(&self, task: &Task, output: &[u8]) -> Outcome {
         let Some(out) = &self.to else { return Outcome::Done };
         match output::store(task, out, output, self.terminator()).await {
@@ -454,7 +454,8 @@ impl Work {
         if let Some(topic) = &self.topic {
             command.env("GRAVEN_TOPIC", topic).env("GRAVEN_PARTITION", partition.to_string());
         }
-        // A key that no variable can hold would keep the command from starting.
+        // Omits a key that is too long or contains a NUL byte: in an environment variable it would
+        // keep the command from starting.
         match first.key().filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0)) {
             Some(key) => command.env("GRAVEN_KEY", OsStr::from_bytes(&key)),
             None => command.env_remove("GRAVEN_KEY"),
@@ -486,7 +487,8 @@ impl Work {
             let _ = tokio::time::timeout(FIRST_PAUSE, copier).await;
         }
         if status.signal().is_some() {
-            // A service manager signals all processes of a service, and maybe the command first.
+            // Waits briefly for this process's own signal: a service manager signals all processes
+            // of a service, possibly the command first.
             sleep(SIGNAL_DELAY, stop).await;
         }
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
@@ -523,8 +525,8 @@ impl Work {
     }
 }
 
-/// Prints a note whenever the queue has become full, which its workers see only as a lack of
-/// records. Never returns.
+/// Prints a note whenever the queue becomes full, because a full queue looks like an empty one to
+/// its workers. Never returns.
 async fn report_full(cursor: StreamCursor, global: &Global) -> CliResult {
     let mut was_full = false;
     loop {
@@ -599,7 +601,8 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
     let fields = RecordFields::of(&letter.meta);
     let meta = match meta["base64"].as_str() {
         Some(encoded) => base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok()?,
-        // Large metadata is left out, but its key and headers are not.
+        // A dead letter omits oversized metadata but keeps the key and headers, so the metadata is
+        // rebuilt from those.
         None if meta.is_null() && !fields.is_empty() => fields.encode(timestamp.cast_signed()),
         None => meta.as_str().unwrap_or_default().into(),
     };

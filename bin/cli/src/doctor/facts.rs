@@ -27,7 +27,7 @@ pub(super) struct ClusterFacts {
     pub(super) nodes: BTreeMap<String, NodeFacts>,
     /// The membership as the leader reports it. `None` if there is no leader or it did not answer.
     pub(super) members: Option<MemberList>,
-    /// The record that keeps the leader from reclaiming the space of streams.
+    /// The oldest record that is still needed, which keeps the leader from freeing the log's space.
     pub(super) front: Option<LogFront>,
     /// The number and some names of the topics whose `cleanup.policy=compact` has no effect.
     pub(super) uncompacted: (u64, Vec<String>),

@@ -26,7 +26,7 @@ use crate::Global;
 use crate::context::block_on_this_thread;
 use crate::error::{CliResult, Failure};
 
-/// A worker sends this many heartbeats within a lease.
+/// Number of heartbeats that a worker sends to its guard per lease period.
 const HEARTBEATS: u32 = 20;
 /// The longest time between SIGTERM and SIGKILL for the commands of a dead worker.
 const GRACE_MAX: Duration = Duration::from_secs(5);
@@ -43,16 +43,17 @@ pub(crate) struct WorkGuard {
 impl WorkGuard {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         block_on_this_thread(global, async {
-            // A service manager signals all processes, and the worker then waits for its commands.
+            // The guard catches signals to survive them: a service manager signals all processes,
+            // and the worker then still waits for its commands.
             let _signals = CaughtSignals::install()?;
             let pipe = std::io::stdin().as_fd().try_clone_to_owned().and_then(Receiver::from_owned_fd);
             let mut pipe =
                 pipe.map_err(|cause| Failure::internal(format!("stdin is not the pipe of graven: {cause}")))?;
             let (lease, mut groups) = (Duration::from_millis(self.lease_ms), HashSet::new());
-            // A worker renews its leases after each third, so two thirds are left when it falls
-            // silent.
+            // A worker renews its leases every third of the lease period, so at least two thirds
+            // remain when its heartbeats stop.
             loop {
-                // Each number is written at once, so a timeout never interrupts the read of one.
+                // Each `i32` is written atomically, so a timeout never leaves one half read.
                 match timeout(lease / 5 * 3, pipe.read_i32_le()).await {
                     Ok(Ok(0)) => {}
                     Ok(Ok(id @ 1..)) => drop(groups.insert(id)),
@@ -77,7 +78,7 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
         let _ = kill_process_group(*group, Signal::TERM);
     }
     while !left.is_empty() {
-        // An empty group is forgotten at once, because its id may be used again.
+        // An empty process group is dropped from the list at once, because its id may be reused.
         let is_late = Instant::now() >= deadline;
         let ended = left.extract_if(.., |(group, _)| is_late || test_kill_process_group(*group).is_err());
         for (group, mut members) in ended {
@@ -111,7 +112,7 @@ impl GuardedCommands {
         start().map_err(|cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}")))
     }
 
-    /// Tells the guard that this process runs. Never returns.
+    /// Sends periodic heartbeats to the guard. Never returns.
     pub(crate) async fn send_heartbeats<T>(&self) -> T {
         loop {
             sleep(self.lease / HEARTBEATS).await;

@@ -101,7 +101,8 @@ impl Printer {
         }
     }
 
-    /// Reports that one stream of a set has lost unread records before its offset `to`.
+    /// Reports that `stream`, one of several being read, was trimmed up to its offset `to`, past
+    /// unread records.
     pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64, global: &Global) -> CliResult {
         if let Some(cursors) = &self.cursors {
             cursors.note(0, stream, to);

@@ -59,8 +59,8 @@ impl<'a> Source<'a> {
             global,
             format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
         );
-        // Read from this same node: without a leader, the others may never learn that its records
-        // are committed.
+        // Read from the node that reported these offsets: without a leader, the others may never
+        // learn that its records are committed.
         Ok(Source { client, args, stream, offsets, knows_first: !args.is_set(), node: Some(node) })
     }
 
@@ -86,7 +86,7 @@ impl<'a> Source<'a> {
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
-    /// Subscribes. For a topic, `offsets` may have the first wanted offset of each partition.
+    /// Opens the subscription. For a topic, `offsets` may give the start offset of each partition.
     pub(super) async fn subscribe(
         &self,
         mut options: SubscribeOptions,
@@ -105,8 +105,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Checks that no other record has the offset of `id`. The record may be trimmed, which is no
-    /// loss for a reader that has it already.
+    /// Checks that the record at the offset of `id` is still the one that `id` names. A trimmed
+    /// record is no error, because the reader has already seen it.
     pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
         if id.offset >= self.offsets.end {
             return Ok(id.check(None)?);

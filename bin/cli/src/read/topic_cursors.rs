@@ -14,9 +14,11 @@ use graven_protocol::topics::partition_name;
 use crate::delivered::Delivered;
 use crate::error::CliResult;
 
-/// Number of cursors that are moved at the same time. Their commands share log entries.
+/// Number of partition cursors that are updated concurrently, so that the leader can batch the
+/// updates into few log entries.
 const COMMITS_AT_ONCE: usize = 32;
-/// After this many printed records, the delivered ones are forgotten without waiting for a commit.
+/// Delivered records are pruned from the tracking list after this many printed records, even if no
+/// commit is due.
 const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
@@ -30,8 +32,8 @@ pub(crate) struct TopicCursors {
 
 #[derive(Debug)]
 struct State {
-    /// For each printed record that may not be delivered yet: the log offset after it, its
-    /// partition, and the offset after it there.
+    /// The printed records that may not be delivered yet, each as (next log offset, partition, next
+    /// offset in the partition).
     printed: VecDeque<(u64, u32, u64)>,
     partitions: BTreeMap<u32, Partition>,
 }
@@ -40,7 +42,8 @@ struct State {
 struct Partition {
     /// The cursor's offset in the cluster; `None` for a partition that was added during the read.
     committed: Option<u64>,
-    /// The target of a move with an unknown outcome, which must be repeated before any other.
+    /// The target offset of a cursor update whose outcome is unknown. That update must be retried
+    /// before any other.
     unsure: Option<u64>,
     delivered: u64,
 }
@@ -67,8 +70,8 @@ impl TopicCursors {
         self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
     }
 
-    /// Notes that the cursor in `stream` may move to `offset`, once everything that was noted
-    /// before, and the log up to `log_offset`, is delivered.
+    /// Records that the cursor in `stream` may advance to `offset`, once the output up to
+    /// `log_offset` and all earlier entries are delivered.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
         state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));

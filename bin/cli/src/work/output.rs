@@ -1,4 +1,4 @@
-//! `graven work --to`: stores a command's stdout in the entry that acknowledges its input.
+//! `graven work --to`: appends a command's stdout and acknowledges its input in one transaction.
 
 use graven_net::client::{Batch, Client, RequestError, StreamAttributes, Task, Transaction};
 use graven_protocol::transactions::TRANSACTION_BYTES_MAX;
@@ -40,13 +40,14 @@ pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String>
 
 /// Why an output was not stored.
 pub(super) enum NotStored {
-    /// The output is too large, or not of the stream's type. That is a failure of the command.
+    /// The output is too large, or does not match the stream's content type. Counts as a failure of
+    /// the command.
     Invalid(String),
     Other(RequestError),
 }
 
-/// Appends each part of `output` that ends with `end`, or with the output, to the stream `out`, and
-/// acknowledges the task.
+/// Splits `output` into records at the delimiter `end`, appends them to the stream `out`, and
+/// acknowledges the task, all in one transaction.
 pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Result<(), NotStored> {
     let parts = output.split_inclusive(|byte| *byte == end);
     let records: Batch = parts.map(|part| part.strip_suffix(&[end]).unwrap_or(part)).collect();
@@ -54,7 +55,8 @@ pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Res
     let failure = error.failure();
     let is_invalid =
         failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
-    // The lines of the transaction mean nothing to the user.
+    // Strips the transaction's line number from the message, because the user did not write the
+    // transaction.
     let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
     let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
     match failure.outcome {

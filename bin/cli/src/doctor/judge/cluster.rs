@@ -69,7 +69,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     }
 }
 
-/// The share of the limit on the archive's files at which to warn.
+/// A warning is given when the archive has reached this percentage of its maximum number of files.
 const LIST_PERCENT: u64 = 75;
 
 fn archive(cluster: &ClusterFacts, found: &mut Found) {
@@ -126,7 +126,8 @@ fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
     found.add(Level::Warning, "cursor_stalled", None, what, advice);
 }
 
-/// Names the record that keeps the space of dropped and trimmed streams in use.
+/// Reports the oldest record that is still needed, which keeps the space of dropped and trimmed
+/// streams from being freed.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
     let of = stream.as_ref().map_or_else(|| "outside of streams".to_owned(), |name| format!("of stream {name:?}"));
