@@ -264,8 +264,8 @@ pub enum WriteMode {
     Direct,
 }
 
-/// The block size of direct I/O. Common devices need no more; with less, some would have to read
-/// the surrounding bytes first.
+/// The block size of direct I/O. It suffices for common devices; smaller writes would force some
+/// into a read-modify-write.
 pub const DIRECT_BYTES: u64 = 4096;
 
 /// Why [`Disk::lock`] failed: contention, or an I/O error.

@@ -431,12 +431,13 @@ impl LogIndex {
         runs
     }
 
-    /// The id and capacity of the first segment, if it can be deleted to trim the log before
-    /// `index`.
+    /// The id and capacity of the first segment, if deleting it is a valid way to trim the log
+    /// before `index`.
     ///
-    /// All its entries must be below `index`, and recovery must still be able to tell where the log
-    /// begins. Recovery learns that from a later reset record or from the next segment's header
-    /// block. That header is outdated if the next segment begins by overwriting entries.
+    /// All of the segment's entries must be below `index`, and recovery must still be able to tell
+    /// where the log begins. Recovery learns the log's start from a later reset record or from the
+    /// next segment's header block. That header is outdated if the next segment begins by
+    /// overwriting entries.
     pub(crate) fn releasable(&self, index: u64) -> Option<(u64, u64)> {
         let [first, rest @ ..] = self.segments.as_slice() else { return None };
         let next = rest.first()?;

@@ -38,8 +38,9 @@ pub struct Wal<D: Disk> {
     pub(crate) closed: Option<AppendError>,
     /// Scratch buffer for the encoded record prefixes of an append, kept to reuse its allocation.
     pub(crate) staging: Vec<[u8; PREFIX_BYTES]>,
-    /// With direct I/O: the in-memory copy of the previous segment, kept for reuse by the next one.
-    /// The lease shows whether readers still use it; the number is its written bytes.
+    /// With direct I/O: the in-memory copy of the previous segment, kept for reuse by the next
+    /// segment. The `Lease` shows whether readers still use the copy, and the `u64` is its written
+    /// length.
     pub(crate) retired: Option<(Mirror, Lease, u64)>,
     /// Trim target: segments whose entries all have a lower index are due for deletion.
     pub(crate) release_to: u64,
@@ -337,8 +338,9 @@ impl<D: Disk> Wal<D> {
         if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
     }
 
-    /// Whether [`Wal::free_space`] reports no limit although too little is allocated for entries in
-    /// flight. [`Wal::prepare`] then allocates more, or finds that the disk is full.
+    /// Whether too little space is preallocated for entries in flight, although [`Wal::free_space`]
+    /// still reports no limit. The next [`Wal::prepare`] then allocates more, or finds the disk
+    /// full.
     #[must_use]
     pub fn lacks_margin(&self) -> bool {
         self.pool.wants_space() && !self.pool.no_space() && self.allocated_space().is_full()
@@ -410,7 +412,7 @@ impl<D: Disk> Wal<D> {
         self.counters.load()
     }
 
-    /// The counters of [`Wal::stats`], for another thread.
+    /// A handle to the counters behind [`Wal::stats`], which other threads can read.
     #[must_use]
     pub fn counters(&self) -> Arc<Counters> {
         Arc::clone(&self.counters)

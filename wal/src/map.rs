@@ -33,8 +33,8 @@ pub(crate) struct FileMap {
     file: Option<File>,
     /// Bytes faulted in since the last `MADV_DONTNEED` on this map.
     loaded: AtomicU64,
-    /// Bitmap of the pages faulted in since the last `MADV_DONTNEED`, so that each reader need not
-    /// load them again.
+    /// Bitmap of the pages faulted in since the last `MADV_DONTNEED`, so that later reads skip
+    /// loading them.
     pages: Vec<AtomicU64>,
 }
 
@@ -255,8 +255,8 @@ impl DiskMap for FileMap {
         let mut at = from as usize / page * page;
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
-            // Sized by the smallest page: under emulation the kernel's pages may be smaller than
-            // `page`, which divides this length.
+            // `len` is bounded with the smallest page size, because under emulation the kernel's
+            // pages may be smaller than `page`. The bound is still a multiple of `page`.
             let len = (to - at).min(PAGES_AT_ONCE * PAGE as usize);
             // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary.
             // `mincore` writes one byte per page, and `len` covers at most `pages.len()` pages.

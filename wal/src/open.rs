@@ -122,8 +122,9 @@ pub(crate) fn replay_all<D: Disk>(
             (SegmentVerdict::Use, Some(opening)) => opening,
             _ => return Err(refuse(segment, *verdict, replay, next)),
         };
-        // A segment's header names the last entry of the segment before it. So use the next header
-        // only if no segment is missing in between; the next iteration reports a missing one.
+        // A segment's header names the last entry of the preceding segment, so the next header is
+        // usable only if no segment is missing in between. The next iteration reports a missing
+        // segment.
         let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
         replay.segment(disk, opening, segment.len, next)?;
     }
@@ -258,8 +259,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Good(_) => OpeningIs::Ours,
         };
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;
-        // The log's first segment must have had a durable header block, like any segment that a
-        // used one follows.
+        // A segment must have had a durable header block if it is the log's first, or if a later
+        // segment is in use.
         let begun_later = at == 0 || last_begun.is_some_and(|last| last > at);
         let position = if in_line { Position::InLine } else { Position::AfterGap };
         segment_verdict(FoundSegment { opening, position, begun_later, records: segment.records })

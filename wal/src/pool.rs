@@ -229,8 +229,9 @@ impl<D: Disk> Pool<D> {
         Ok(())
     }
 
-    /// Deletes the last spare files, so that an entry larger than a segment can use their `bytes`.
-    /// Returns false, and deletes nothing, if fewer than `keep` files would be left.
+    /// Deletes spare files from the end of the pool to free `bytes` for an entry that is larger
+    /// than a segment. Returns false, and deletes nothing, if fewer than `keep` files would be
+    /// left.
     fn give_up(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
         let count = usize::try_from(bytes.div_ceil(self.segment_bytes)).unwrap_or(usize::MAX);
         let Some(left) = self.waiting.len().checked_sub(count).filter(|left| *left >= keep) else { return Ok(false) };
@@ -279,7 +280,8 @@ impl<D: Disk> Pool<D> {
             Err(failure) => return Err(failure),
         }
         let done = self.waiting.len() >= self.target && self.waiting.iter().all(Prepared::is_ready);
-        // With all spare files ready, perhaps through recycling, a full disk no longer matters.
+        // Clears the disk-full flag once all spare files are ready, which recycling can achieve
+        // without free space.
         self.no_space &= !done;
         Ok(if done { PrepareState::Ready } else { PrepareState::More })
     }

@@ -296,8 +296,9 @@ impl LogReader {
         self.find(located, |header| header.timestamp_ms >= timestamp_ms)
     }
 
-    /// The entry that is stored at or next to this one of the log's [`ReaderStats::bytes`], for
-    /// sampling the log evenly. `None` beyond the end, or in a segment without entries.
+    /// The entry stored at or near byte position `byte` of the log, counted as in
+    /// [`ReaderStats::bytes`]. Used to sample the log evenly. `None` beyond the end, or in a
+    /// segment without entries.
     ///
     /// # Errors
     /// As [`LogReader::frame`].

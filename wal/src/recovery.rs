@@ -152,7 +152,8 @@ pub(crate) enum Position {
 pub(crate) struct FoundSegment {
     pub(crate) opening: OpeningIs,
     pub(crate) position: Position,
-    /// Whether a later segment has a valid header block. If so, this segment once had one too.
+    /// Whether a later segment has a valid header block. If so, this segment's header block was
+    /// once valid too.
     pub(crate) begun_later: bool,
     pub(crate) records: RecordsIn,
 }

@@ -100,8 +100,8 @@ pub struct Place {
 /// Damage in a log, and the entries needed to repair it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hole {
-    /// The segment to name in reports. If `places` has several ranges, that of the first one large
-    /// enough to have held an entry.
+    /// The segment to name in reports. If `places` has several damaged ranges, it is the segment of
+    /// the first range that is large enough to have held an entry.
     pub segment: SegmentId,
     /// Position of the first damaged byte in the file of `segment`.
     pub from: u64,
@@ -569,8 +569,8 @@ fn examine<D: Disk>(
         && segments[0].id > 1
     {
         let behind = segments[0].id;
-        // Segments are missing at the start of the log. If it was never trimmed, they go back to id
-        // 1; otherwise only the directly preceding one is known to be missing.
+        // Segment files are missing at the start of the log. If the log was never trimmed, all ids
+        // from 1 are missing; otherwise only the directly preceding segment is known to be missing.
         let lost = if origin.index == 0 { behind.saturating_sub(LOST_FIRST_MAX).max(1) } else { behind - 1 };
         segments.splice(0..0, (lost..behind).map(|id| lost_segment(id, true, "the file is missing")));
         start = origin;

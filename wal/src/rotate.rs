@@ -67,7 +67,8 @@ impl<D: Disk> Wal<D> {
         Ok(file)
     }
 
-    /// `before_removal` gets the name of a segment that is about to be deleted, and has no readers.
+    /// Like [`Wal::release_step`], but first calls `before_removal` with the segment's file name if
+    /// the file is about to be deleted and has no readers.
     fn release_step_with(&mut self, before_removal: impl FnOnce(&D, &str)) -> Result<bool, AppendError> {
         self.check_open()?;
         let Some((id, capacity)) = self.shared.read().releasable(self.release_to) else {

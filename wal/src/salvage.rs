@@ -217,8 +217,8 @@ fn place_of<D: Disk>(
         }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
-        // Truncate at the mismatching entry, unless it is one that precedes the log's base
-        // (`unanchored`). Replay has already applied the entries after such an entry.
+        // Truncate at the mismatching entry. That does not work for an entry before the log's base
+        // (`unanchored`), because replay has already applied its successors.
         OpenError::WrongChain { segment, at, .. } if replay.unanchored.is_none() => Some((segment.0, *at)),
         _ => None,
     })

@@ -130,8 +130,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             self.window.resize(want, 0);
             self.start = at;
             let read = self.file.read_at(at, &mut self.window)?;
-            // The range is inside the file. Zeros in place of missing bytes would look like the end
-            // of the log.
+            // A short read is an error, because the range lies inside the file. Padding it with
+            // zeros would look like the end of the log.
             if read < want {
                 self.window.clear();
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -401,7 +401,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             return Ok((RecordsIn::None, 0));
         }
         let behind = self.behind(start)?;
-        // `behind` skips the record at `start`, so read that record's sync position separately.
+        // `Scanner::behind` skips the record at `start`, so that record's synced position is read
+        // separately.
         let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
         let proven = behind.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))

@@ -234,8 +234,8 @@ impl Scrub<'_> {
             self.bytes += record.end - at;
             self.at = record.end;
             match &record.content {
-                // Check continuity only for entries that extend the log. One that overwrites others
-                // continues from an earlier entry, which is not at hand here.
+                // Check continuity only for entries that extend the log. An entry that overwrites
+                // others continues from an earlier entry, which is not available here.
                 Content::Frame(header) if header.index > self.tail.index && follows(&self.tail, header).is_err() => {
                     return Err(self.damage(at, record.end, "the entry does not continue the one before it"));
                 }

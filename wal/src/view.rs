@@ -127,8 +127,8 @@ impl View {
         self.close_map();
         let mut leases = self.lock().borrowed.clone();
         match Arc::into_inner(self) {
-            // This was the last reference to the view. Close the map again, because a reader may
-            // have mapped the file since the first close.
+            // This was the last reference to the view. Close its map a second time, because a
+            // reader may have remapped the file in the meantime.
             Some(view) => {
                 view.close_map();
                 leases.clone_from(&view.lock().borrowed);

@@ -33,8 +33,8 @@ impl Frame {
         Frame::seal_requiring(if is_large { FEATURE_LARGE_META } else { 0 }, spec, prev, body, body_crc)
     }
 
-    /// Like [`Frame::seal`], for a caller that knows which feature bits the body requires. It
-    /// spares a pass over the records.
+    /// Like [`Frame::seal`], for a caller that knows which feature bits the body requires. That
+    /// saves a pass over the records.
     ///
     /// # Panics
     /// As [`Frame::seal`].
@@ -220,7 +220,7 @@ impl Frame {
     }
 }
 
-/// Whether the metadata of a record in `body` exceeds [`MAX_META_BYTES`].
+/// Whether any record in `body` has more metadata than [`MAX_META_BYTES`].
 fn has_large_meta(body: &Body) -> Result<bool, FrameError> {
     let (mut at, mut place) = (0, Place::default());
     while body.len() - at > MAX_META_BYTES {

@@ -71,7 +71,7 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Like [`RecordRef::meta`], but without the cost of counting a reference.
+    /// Like [`RecordRef::meta`], but borrows the bytes, which avoids updating a reference count.
     #[inline]
     #[must_use]
     pub fn borrowed_meta(&self) -> Cow<'a, [u8]> {
@@ -189,7 +189,7 @@ impl Group {
         changed[32..40].copy_from_slice(&fence.unwrap_or(0).to_le_bytes());
         changed[FRONT - 4..].copy_from_slice(&(meta.len() as u32).to_le_bytes());
         changed.extend_from_slice(meta);
-        // A known CRC is updated, so that the payloads need not be read.
+        // If the CRC is cached, it is updated incrementally, so that the payloads need not be read.
         let crc = self.crc.get().map_or_else(OnceLock::new, |crc| {
             let difference = self.body.share(0..before).crc() ^ crc32fast::hash(&changed);
             OnceLock::from(crc ^ combine_crc(difference, 0, rest.len()))
@@ -294,7 +294,7 @@ pub(crate) struct RecordCursor {
     left: u32,
     /// The buffer of the body in which the next read starts its search.
     place: Place,
-    /// Whether the metadata of a record so far has exceeded [`MAX_META_BYTES`].
+    /// Whether any record read so far has more metadata than [`MAX_META_BYTES`].
     pub(crate) has_large_meta: bool,
 }
 

@@ -75,7 +75,8 @@ pub enum Kind {
     Snapshot = 6,
     /// Moves or deletes a cursor: a consumer's stored position in the log.
     Cursor = 7,
-    /// Batches of a Kafka transaction. They take no offsets; the commit appends them again.
+    /// Uncommitted record batches of a Kafka transaction. They get no offsets until the
+    /// transaction's commit appends them again as records.
     Staged = 8,
 }
 
@@ -92,8 +93,8 @@ impl Kind {
         Kind::Staged,
     ];
 
-    /// Whether entries of this kind may use the space that is reserved for a full disk. The others
-    /// can be as numerous as the requests of clients.
+    /// Whether entries of this kind may use the disk space that is reserved for when the disk is
+    /// full. Kinds that clients can create in unlimited numbers may not.
     #[must_use]
     pub fn may_use_reserve(self) -> bool {
         !matches!(self, Kind::Records | Kind::Cursor | Kind::Staged)

@@ -54,7 +54,8 @@ pub const MAX_RECORD_BYTES: usize = 16 << 20;
 /// Maximum metadata of one record in a frame without [`FEATURE_LARGE_META`]: 64 KiB, in addition to
 /// its payload.
 pub const MAX_META_BYTES: usize = 64 << 10;
-/// Maximum metadata of one record in any frame: as much as a payload, and room for a stream's head.
+/// Maximum metadata of one record in a frame with [`FEATURE_LARGE_META`]: the maximum payload size,
+/// plus room for a stream header.
 pub const MAX_LARGE_META_BYTES: usize = MAX_RECORD_BYTES + MAX_META_BYTES;
 /// Maximum encoded size of the records of one append call. A record of maximum size fits, with its
 /// metadata and all headers.

@@ -1,8 +1,8 @@
 //! The command section: table commands that follow the append groups of a transaction's entry.
 //!
 //! A frame with [`FEATURE_COMMANDS`] ends with the bytes `GRVT`, each command after its length
-//! (`u32`), and the length of the whole section (`u32`). An entry without groups has the kind
-//! [`Kind::Cursor`]; `GRVT` then keeps it from looking like a single command.
+//! (`u32`), and the length of the whole section (`u32`). A transaction without records has the kind
+//! [`Kind::Cursor`], and `GRVT` distinguishes it from an entry with a single command.
 
 use bytes::Bytes;
 
@@ -93,8 +93,9 @@ impl Frame {
         Ok(commands)
     }
 
-    /// This entry without its command section, for readers of records. The chain value stays that
-    /// of the entry. If the body is damaged, the result fails its CRC too.
+    /// A copy of this entry without its command section, for readers that need only the records.
+    /// The copy keeps the original's chain value. If the original body is damaged, the copy fails
+    /// its CRC too.
     #[must_use]
     pub fn without_commands(&self) -> Frame {
         let (entry, section) = (self.header(), self.section());

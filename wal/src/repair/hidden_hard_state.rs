@@ -11,8 +11,8 @@ const COPY_BYTES: u64 = SMALL_RECORD;
 /// A damaged range that may have contained the latest hard state.
 pub(crate) struct Hidden {
     pub(crate) broken: Broken,
-    /// Number of the gap whose missing entries were all in this damaged range, if there is one.
-    /// Their sizes may later show that there was no room for a hard state.
+    /// Index of the gap (range of missing entries) that lay entirely in this damaged range, if any.
+    /// The sizes of its entries may later prove that there was no room for a hard state.
     pub(crate) gap: Option<usize>,
     pub(crate) ruled_out: bool,
 }

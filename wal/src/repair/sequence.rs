@@ -30,8 +30,9 @@ pub(crate) struct Sequence {
     pub(crate) hard_state: HardState,
     /// Damaged ranges that may have held a newer hard state than any readable one.
     pub(crate) hidden: Vec<Broken>,
-    /// Set after damage, until later intact data shows which entries were lost. The value is the
-    /// highest log index that entries in the damaged bytes cannot have replaced.
+    /// Set after damage, until later intact data shows which entries were lost. Holds the highest
+    /// log index that is certainly unaffected: no entry in the damaged bytes can have overwritten
+    /// it.
     doubt: Option<u64>,
     /// The damaged ranges for which the scan does not know yet whether they lost entries.
     passed: Vec<Broken>,
@@ -55,8 +56,9 @@ pub(crate) struct Gap {
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
-    /// Missing entries above this index were certainly in the damaged bytes. Those up to it may be
-    /// intact on disk, but are fetched again in case a lost entry had replaced them.
+    /// Missing entries above this index were certainly in the damaged bytes. Entries up to this
+    /// index may be intact on disk, but are fetched again in case a lost entry had overwritten
+    /// them.
     pub(crate) only_above: u64,
 }
 
@@ -320,7 +322,8 @@ impl Sequence {
         self.cut(floor + 1, again)?;
         let mut places = Vec::new();
         let mut above = only_above;
-        // Merge with directly preceding gaps, unless a header or footer names their last entry.
+        // Merge with directly preceding gaps, except a gap whose last entry is known from a segment
+        // header or footer.
         while let Some(Piece::Gap(gap)) = self.pieces.last() {
             if matches!(gap.after, Some(After::Base(_))) {
                 break;
