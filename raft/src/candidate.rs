@@ -65,9 +65,9 @@ impl Core {
 
     /// Whether this node is a voter in the newest committed membership or in a later one.
     ///
-    /// A node whose removal is not committed must still stand for election. If only this node holds
-    /// the entry that removes it, it refuses its vote to the others, and none of them may be able
-    /// to win (thesis 4.2.2).
+    /// A node whose removal is not committed must still stand for election. If it alone holds the
+    /// entry that removes it, it refuses to vote for the others, who may then be unable to win
+    /// (thesis 4.2.2).
     fn is_needed(&self) -> bool {
         self.log.memberships().iter().any(|(_, membership)| membership.is_voter(self.config.id))
     }

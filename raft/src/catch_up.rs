@@ -6,8 +6,8 @@
 //!
 //! - commits or a leadership transfer need the follower,
 //! - no client appends,
-//! - the path to it holds more than one append (a long round trip), or
-//! - the follower would not gain on the clients.
+//! - the round trip to the follower is so long that several appends fit in flight, or
+//! - the follower would not catch up at the limited rate.
 
 use crate::core::Core;
 use crate::progress::ProgressState;

@@ -148,7 +148,7 @@ impl Core {
         rest.into_iter().flatten().min()
     }
 
-    /// Takes in a message from a peer. Outputs it causes are fetched by [`Core::poll`].
+    /// Handles a message from a peer. The resulting outputs are fetched by [`Core::poll`].
     pub fn receive(&mut self, now: Tick, from: NodeId, message: Message) {
         self.observe(now);
         if from == self.config.id {

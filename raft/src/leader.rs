@@ -112,10 +112,10 @@ impl Core {
         self.set_commit(reached);
         let outside = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
         if outside {
-            // A membership in which this leader is no voter is committed, so it steps down (Raft
-            // paper 6). To save an election timeout, it asks the most up-to-date follower to stand
-            // for election (thesis 4.2.2). It must ask first: once the follower learns of the
-            // commit, it ignores this node.
+            // The committed membership no longer has this leader as a voter, so it steps down (Raft
+            // paper 6). To save an election timeout, it first asks the most up-to-date follower to
+            // stand for election (thesis 4.2.2). The request must precede the commit notice, after
+            // which the follower ignores this node.
             self.hand_over_at_once();
             // Tell all followers of the commit at once: this leader sends them nothing later.
             let now = self.now.after(1);

@@ -181,8 +181,9 @@ impl Log {
             if ours.at.index >= hint.first {
                 return ours.at.index;
             }
-            // The follower's entries of the hinted term all come after ours, so the logs share none
-            // of them. Retry before our first entry of that term.
+            // The follower's entries of the hinted term start after the leader's entries of that
+            // term end, so the logs share none of them. Retry before the leader's first entry of
+            // that term.
             return ours.first.previous();
         }
         ours.at.index.min(hint.first.previous())

@@ -155,7 +155,7 @@ impl Progress {
         }
     }
 
-    /// The index up to which this follower counts for commits.
+    /// The match index that this follower contributes to the commit quorum.
     pub(crate) fn counted(&self) -> Index {
         if self.lost.is_some() { Index(0) } else { self.matched }
     }
