@@ -35,7 +35,8 @@ pub struct Ack {
     pub timestamp: u64,
 }
 
-/// Why a node did not acknowledge an append. The client retries all of them except `Failed`.
+/// Why a node did not acknowledge an append. The client retries after every variant except
+/// `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rejection {

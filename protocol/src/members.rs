@@ -29,8 +29,8 @@ pub enum MemberChange {
         new: NewMember,
     },
     /// Changes the addresses of a member, each in the form `HOST:PORT`. On the wire the client
-    /// sends [`Request::MoveMember`](super::Request::MoveMember) instead, because older nodes can
-    /// refuse an unknown request with an error message.
+    /// sends [`Request::MoveMember`](super::Request::MoveMember) instead, because an older node
+    /// answers an unknown request with an error, but cannot decode an unknown variant of this enum.
     Move {
         name: String,
         peer_address: String,

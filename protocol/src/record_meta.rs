@@ -21,7 +21,7 @@ pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
 /// Checks that a cluster at this feature level accepts metadata above [`MAX_META_BYTES`].
 ///
 /// # Errors
-/// `too_large`, as from earlier versions, so that no client retries.
+/// `too_large`, the same error that earlier versions return, so that no client retries.
 pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
     if feature_level >= LARGE_META_LEVEL {
         return Ok(());

@@ -170,6 +170,6 @@ pub struct LogFront {
     pub age_ms: u64,
     /// Size of the log's files on the leader.
     pub log_bytes: u64,
-    /// Size of the records that all streams keep.
+    /// Total size of the untrimmed records of all streams.
     pub stream_bytes: u64,
 }

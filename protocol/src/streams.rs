@@ -126,7 +126,7 @@ impl StreamHead {
     /// Encodes the header, which the caller puts before the metadata of the append's first record.
     ///
     /// # Panics
-    /// Never: the limits of its texts keep the header below 64 KiB.
+    /// Never: the length limits of its strings keep the header below 64 KiB.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.encoded_len());

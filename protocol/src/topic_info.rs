@@ -129,7 +129,7 @@ pub struct GroupInfo {
     pub details: Option<GroupDetails>,
 }
 
-/// The details of a group, which lists omit.
+/// The members and partitions of a group. Lists of groups leave these out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct GroupDetails {

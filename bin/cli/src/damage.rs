@@ -189,7 +189,7 @@ pub(crate) fn next_step(dir: &Path) -> String {
 /// over the log.
 ///
 /// # Errors
-/// [`CheckError`], unless damage was found before the error.
+/// [`CheckError`]. If damage was found before the error, the damage is returned instead.
 pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError> {
     let disk = open();
     let origin = origin(&disk);

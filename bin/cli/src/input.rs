@@ -194,8 +194,8 @@ impl Queue {
         Ok(queue)
     }
 
-    /// The records of the next call, or `None` at the end of the input. An input error is returned
-    /// once, after all records before it.
+    /// The next batch of records to append, or `None` at the end of the input. An input error is
+    /// returned once, after all records before it.
     pub(crate) async fn take(&self) -> CliResult<Option<Batch>> {
         loop {
             let until = {

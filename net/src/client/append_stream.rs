@@ -429,8 +429,8 @@ struct Progress {
 #[derive(Debug, Clone, Copy)]
 struct Answers {
     count: usize,
-    /// The client keeps using a former leader's stream while answers still arrive, which saves
-    /// resending those appends.
+    /// When the last answer arrived. The client keeps using a former leader's stream while answers
+    /// still arrive, which saves resending those appends.
     last_at: Instant,
 }
 

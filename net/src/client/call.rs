@@ -50,8 +50,8 @@ impl Client {
     ///
     /// # Errors
     /// `too_large` for more than 16,384 records; `trimmed`; `unavailable` or `timeout` when there
-    /// is no leader, or the cluster's feature level is below 8; `forbidden`. The append stands in
-    /// any case.
+    /// is no leader, or the cluster's feature level is below 8; `forbidden`. The append itself
+    /// stays committed in any case.
     pub async fn receipt(&self, stream: Option<&str>, ack: &Ack) -> Result<Receipt, RequestError> {
         self.run(&IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records }).await
     }

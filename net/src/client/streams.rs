@@ -172,8 +172,8 @@ impl NamedStream {
     /// the streams `NAME/1`, `NAME/2` and so on are created with it.
     ///
     /// # Errors
-    /// As [`NamedStream::create`], below feature level 8; `conflict` if a partition's name is
-    /// taken; `out_of_range` for more than 1,024 partitions.
+    /// As [`NamedStream::create`], but the required feature level is 8; `conflict` if a partition's
+    /// name is taken; `out_of_range` for more than 1,024 partitions.
     pub async fn create_partitioned(
         &self,
         attributes: StreamAttributes,
@@ -192,7 +192,7 @@ impl NamedStream {
     /// last value of every key.
     ///
     /// # Errors
-    /// As [`NamedStream::create_partitioned`], below feature level 11.
+    /// As [`NamedStream::create_partitioned`], but the required feature level is 11.
     pub async fn create_compacted(
         &self,
         attributes: StreamAttributes,
@@ -210,8 +210,8 @@ impl NamedStream {
     /// Turns the compaction of this stream and its partitions on or off. Needs the role append.
     ///
     /// # Errors
-    /// `conflict` for a fork, the source of one, a work queue, or a single partition; otherwise as
-    /// [`NamedStream::set`], below feature level 11.
+    /// `conflict` if the stream is a fork, a fork's source, a work queue, or one partition of a
+    /// topic; otherwise as [`NamedStream::set`], but the required feature level is 11.
     pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
         Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
     }

@@ -113,7 +113,7 @@ impl Work {
     /// [`WorkOptions::ordered`] does not match the cursor.
     ///
     /// # Cancel safety
-    /// The next call returns the records that a cancelled one has taken.
+    /// If a call is cancelled after it has taken records, the next call returns them.
     pub async fn next(&mut self) -> Option<Result<Task, RequestError>> {
         loop {
             match self.take(true).await {
@@ -254,8 +254,8 @@ impl Task {
     /// Acknowledges the records, so that they are not redelivered.
     ///
     /// # Errors
-    /// `conflict` if another worker has some of them by now; the others are acknowledged.
-    /// Otherwise as [`Work::next`].
+    /// `conflict` if another worker has since taken some of the records; the others are
+    /// acknowledged. Otherwise as [`Work::next`].
     pub async fn ack(self) -> Result<(), RequestError> {
         self.finish(Report::Ack).await
     }
@@ -265,7 +265,7 @@ impl Task {
     ///
     /// # Errors
     /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
-    /// has them by now. Otherwise as [`Client::transact`](super::Client::transact).
+    /// has since taken them. Otherwise as [`Client::transact`](super::Client::transact).
     pub async fn ack_with(&self, transaction: Transaction) -> Result<Committed, RequestError> {
         let Hold { cursor: StreamCursor { inner, name }, number, offsets } = &self.hold;
         let ack = Line::Ack { cursor: name.clone(), hold: *number, offsets: offsets.clone() };

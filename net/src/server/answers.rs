@@ -124,7 +124,8 @@ pub(super) struct Answers {
     collector: Option<Collector>,
 }
 
-/// Receives all encoded answers, and the number of appends refused through the client's fault.
+/// A callback that receives all encoded answers, and the number of appends that were refused
+/// through the client's fault.
 pub(super) type Deliver = Box<dyn FnOnce(BytesMut, u32) + Send>;
 
 struct Collector(Mutex<Option<Deliver>>);

@@ -121,8 +121,8 @@ async fn send_range<S: Service>(
     send: &mut quinn::SendStream,
 ) -> Result<(), Failure> {
     check_role(&caller, Action::Subscribe)?;
-    // A watch counts against the limit on subscriptions; a get or a list, against those on
-    // requests.
+    // A watch counts against the subscription limit. A get or a list counts against the request
+    // limits.
     let is_watch = matches!(range, KeyRange::Changes { .. });
     let _reserved = is_watch.then(|| streams::reserve(context, &caller, Action::Subscribe)).transpose()?;
     let _permit = if is_watch { None } else { streams::acquire_permit(context, &caller).await };

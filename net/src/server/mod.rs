@@ -92,8 +92,8 @@ pub trait Service: Send + Sync + 'static {
     /// The default accepts all.
     ///
     /// # Errors
-    /// The reason why the append must not be stored. If it is the retry of a stored append, a
-    /// [`Rejection::Failed`] is ignored and the client gets the acknowledgement.
+    /// The reason why the append must not be stored. If the append is a retry and is already
+    /// stored, a [`Rejection::Failed`] is ignored and the client gets the acknowledgement.
     fn check(&self, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
         std::future::ready(Ok(()))
     }

@@ -481,7 +481,7 @@ pub enum RecordError {
         /// The limit in bytes: always [`MAX_LARGE_META_BYTES`].
         limit: usize,
     },
-    /// The record would make this append call too large. It fits into a new one.
+    /// The record would make this batch too large. It fits into a new batch.
     #[error("the batch would have {size} bytes with this record, the limit is {limit}; send the current batch first")]
     GroupFull {
         /// The encoded size that the append call would have with this record.

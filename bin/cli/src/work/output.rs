@@ -25,7 +25,7 @@ pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliR
 /// Reads a command's stdout to its end.
 ///
 /// # Errors
-/// The reason for the command's failure, as soon as the output is too large.
+/// An error message, as soon as the output exceeds the size limit.
 pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String> {
     let mut output = Vec::new();
     if let Some(stdout) = stdout {
