@@ -46,7 +46,7 @@ impl Operation for ArchiveRange {
     type Reply = Option<Vec<u8>>;
 }
 
-/// Asks the leader to archive and compact the log up to an [`ArchiveGoal`]. The first request sends
+/// Asks the leader to archive and compact the log up to an `ArchiveGoal`. The first request sends
 /// `None`, and the leader picks the goal. The leader replies within a second, and soon stops
 /// working towards the goal unless the caller keeps polling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
