@@ -16,8 +16,8 @@ pub const TAKE_MAX: usize = 1000;
 /// Errors and the names of workers are cut to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
-/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that is too long,
-/// the end of `STREAM` is replaced by `~` and a hash of it.
+/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
+/// long, the end of `STREAM` is replaced by `~` and a hash.
 #[must_use]
 pub fn dead_letter_stream(stream: &str) -> String {
     let name = format!("{stream}/failed");
@@ -33,7 +33,7 @@ pub fn dead_letter_stream(stream: &str) -> String {
     format!("{}{end}", &stream[..kept])
 }
 
-/// Identifies a cursor: its stream's name, and its own.
+/// Identifies a cursor by its stream's name and its own name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CursorName {
@@ -72,7 +72,8 @@ pub enum Management {
     Drop,
     /// Moves the records with these offsets to the dead letters, whoever holds them.
     Skip(Vec<u64>),
-    /// Ends the delay before the redelivery of these records; of all if there are no offsets.
+    /// Redelivers these records at once, skipping their retry delay. An empty list means all
+    /// waiting records.
     Retry(Vec<u64>),
 }
 
@@ -89,9 +90,9 @@ impl Operation for ManageCursor {
 pub enum DescribeCursors {
     /// One cursor with its unfinished records; an empty page if it does not exist.
     One(CursorName),
-    /// The cursors of one stream or of all, sorted by stream and name, starting behind `after`.
+    /// The cursors of one stream or of all, sorted by stream and name, starting after `after`.
     List { stream: Option<String>, after: Option<CursorName> },
-    /// The 256 cursors whose lag is most records, the largest first.
+    /// The 256 cursors with the largest lag in records, in descending order.
     Lagging,
 }
 
@@ -114,15 +115,16 @@ pub struct CursorInfo {
     pub lag: u64,
     /// The age of the record at `offset`; 0 without lag.
     pub lag_ms: u64,
-    /// How long `offset` has not changed.
+    /// Time since `offset` last changed.
     pub still_ms: u64,
     /// The number of workers that hold records.
     pub workers: u64,
     /// The number of records that were moved to the dead letters.
     pub failed: u64,
-    /// Whether no new records are given out: too many are unfinished, or the budget is used up.
+    /// Whether the queue delivers no new records: too many are unfinished, or the queue table has
+    /// used up its memory budget.
     pub full: bool,
-    /// Empty in lists.
+    /// The records that are taken but not acknowledged. Empty in a list of cursors.
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -135,17 +137,17 @@ pub struct Unfinished {
     pub state: String,
     /// The number of the current or next attempt, from 1.
     pub attempt: u32,
-    /// The last worker: its client's name, and the name that it gave itself.
+    /// The worker that last took the record: its client's name, and its self-chosen worker name.
     pub holder: String,
-    /// When that worker took the record, in milliseconds since 1970.
+    /// When the last worker took the record, in milliseconds since 1970.
     pub since: u64,
-    /// When the lease ends, or when the record is given out again.
+    /// When the worker's lease ends, or when a waiting record is redelivered.
     pub until: u64,
     /// Why the last attempt failed; empty if none did.
     pub error: String,
 }
 
-/// A worker's terms for the records that it takes.
+/// The parameters with which a worker takes records: batch size, lease and retry policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// The most records to take, up to [`TAKE_MAX`].
@@ -156,10 +158,10 @@ pub struct Terms {
     pub attempts: u32,
     /// The delay after the first failure. It doubles with each further one, up to an hour.
     pub retry_ms: u64,
-    /// A name that is new at each start of the worker.
+    /// The worker's name, which must be different each time the worker starts.
     pub worker: String,
-    /// Numbers the worker's takes. Repeating a number other than 0 returns the same records with a
-    /// new lease.
+    /// Sequence number of this take at the worker. A retry with the same non-zero number gets the
+    /// same records again, with a new lease.
     pub take: u64,
 }
 
@@ -182,7 +184,8 @@ pub struct TakeWork {
 impl Operation for TakeWork {
     const NAME: &'static str = "work.take";
     const ROLE: Role = Role::Append;
-    // Without a number in `Terms::take`, the records of a lost reply wait for their lease to end.
+    // If `Terms::take` is 0 and the reply is lost, the taken records are redelivered only after
+    // their lease expires.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = Taken;
 }
@@ -190,9 +193,9 @@ impl Operation for TakeWork {
 /// The reply to [`TakeWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// Identifies this take in [`FinishWork`]. Later takes get higher numbers.
+    /// The id of this take, to be passed in [`FinishWork`]. Later takes get higher ids.
     pub hold: u64,
-    /// In ascending order; empty if nothing is available.
+    /// The records taken, in offset order; empty if none is available.
     pub records: Vec<WorkRecord>,
     /// Whether the stream is closed and all of its records are acknowledged.
     pub is_drained: bool,
@@ -204,24 +207,25 @@ pub struct Taken {
 pub struct WorkRecord {
     /// The offset in its stream.
     pub offset: u64,
-    /// When it was appended, in milliseconds since 1970.
+    /// When the record was appended, in milliseconds since 1970.
     pub timestamp: u64,
-    /// One more than the number of its failures.
+    /// The delivery attempt, from 1: the record's number of failures plus one.
     pub attempt: u32,
     pub meta: Vec<u8>,
     pub payload: Vec<u8>,
 }
 
 impl WorkRecord {
-    /// `OFFSET-TIMESTAMP`: the same at each redelivery, and different for any other record that a
-    /// stream of this name ever has. Store it with the result to handle a record exactly once.
+    /// A unique id of the form `OFFSET-TIMESTAMP`. It is stable across redeliveries, and is not
+    /// reused if the stream is recreated. Store it with the result to handle a record exactly once.
     #[must_use]
     pub fn id(&self) -> String {
         format!("{}-{}", self.offset, self.timestamp)
     }
 }
 
-/// Reports on records that a worker took with the number `hold`. No offsets stand for all of them.
+/// Reports the result for records of the take `hold`. An empty list of offsets means all records of
+/// that take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FinishWork {
@@ -234,13 +238,13 @@ pub struct FinishWork {
 /// What a worker reports about records. Part of the log's format: new variants go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// They are handled.
+    /// The records were processed.
     Ack,
     /// The worker needs a new lease of this many milliseconds.
     Extend(u64),
-    /// They could not be handled, for this reason.
+    /// Processing the records failed, for this reason.
     Fail(String),
-    /// They are to be given out again after this many milliseconds, and no attempt counts.
+    /// Redeliver the records after this many milliseconds, without counting a failed attempt.
     Release(u64),
 }
 
@@ -256,7 +260,7 @@ impl Operation for FinishWork {
 pub struct Finished {
     /// The offsets that the worker still holds.
     pub held: Vec<u64>,
-    /// The requested offsets that another take has by now, that are dead letters, or whose
-    /// acknowledgement would pass an unfinished record of an ordered queue. They are unchanged.
+    /// The offsets for which the report was ignored: the record was redelivered to another take, is
+    /// a dead letter, or follows an unfinished record in an ordered queue.
     pub foreign: Vec<u64>,
 }

@@ -216,7 +216,7 @@ pub(super) fn tls_failure(cause: TlsError) -> Failure {
 enum DialError {
     /// One side refused the other's certificate.
     Unauthenticated(String),
-    /// The node answered the hello with a failure, for example over the protocol version.
+    /// The node answered the hello with a failure, for example an unsupported protocol version.
     Refused(Failure),
     /// A temporary failure, for example a timeout.
     Other(String),
@@ -275,7 +275,7 @@ async fn greet(
     let patience = async {
         tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
         let address = address.to_string();
-        // Two probes in a row: the node may start, or lose a datagram, meanwhile.
+        // Probes twice, in case the node is just starting or the first datagram is lost.
         for _ in 0..2 {
             let until = tokio::time::Instant::now() + PROBE_TIME / 2;
             if tokio::time::timeout_at(until, probe::answers(&address)).await == Ok(true) {
@@ -338,7 +338,8 @@ impl Drop for ResetOnDrop {
 
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The last part of [`DIAL_TIMEOUT`], in which the node is probed.
+/// The final part of [`DIAL_TIMEOUT`], during which the node is probed to tell whether it is busy
+/// or dead.
 const PROBE_TIME: Duration = Duration::from_millis(800);
 /// Timeout of a dial to a node that is alive, but has other handshakes queued. It equals the time
 /// after which a node discards a queued handshake, so no node works for a client that has left.

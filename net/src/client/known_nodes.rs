@@ -28,7 +28,7 @@ pub(super) struct Node {
     pub(super) link: Option<Arc<Link>>,
     /// Until when the client waits for `link` to announce a leader, before it dials more nodes.
     pub(super) announcement_due: Instant,
-    /// Whether the node has failed to answer a probe since its last dial ended.
+    /// Whether the node has failed to answer a liveness probe since its last dial ended.
     pub(super) is_silent: bool,
     /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
     /// starting their own.
@@ -39,8 +39,8 @@ pub(super) struct Node {
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// Set while dials keep failing over a certificate: when the first one failed, and how many
-    /// have.
+    /// While dials keep failing with certificate errors: the time of the first failure, and the
+    /// number of failures.
     pub(super) refused: Option<(Instant, u32)>,
     /// When the node was last reported, by [`KnownNodes::clock`]. `None` for a configured node,
     /// which is never evicted.

@@ -2,7 +2,7 @@
 //!
 //! The first node is dialled at once. Another one is dialled only if that dial fails, or if the
 //! other node answers a [probe](super::probe) and the first does not. So a node that is slow to
-//! shake hands causes no further dial, and neither does an outage of all nodes.
+//! complete the handshake causes no further dial, and neither does an outage of all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +43,8 @@ impl ConnectionPool {
                 match attempt {
                     None => return Err(failure),
                     Some(Ok((Ok(link), _))) => {
-                        // An earlier dial keeps its place in its node's queue: that node may lead.
-                        // The dial's own timeout ends it.
+                        // Earlier dials keep running, because one of their nodes may be the leader.
+                        // Each ends at its own timeout.
                         attempts.detach_all();
                         return Ok(link);
                     }
@@ -105,10 +105,11 @@ impl ConnectionPool {
     }
 }
 
-/// A nearby node that is idle completes a dial within this time, and needs no probe.
+/// Delay between dialling a node and probing it. An idle, nearby node completes the handshake
+/// sooner, and so is never probed.
 const PROBE_DELAY: Duration = Duration::from_millis(20);
-/// How long a probe may take if its node is known to be alive: it has answered one, or another node
-/// follows it. Also the interval between such probes.
+/// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
+/// node names it as leader. Also the interval between such probes.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
 /// Bounds of the delay between probes while no node answers.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);

@@ -172,8 +172,8 @@ impl NamedStream {
     /// the streams `NAME/1`, `NAME/2` and so on are created with it.
     ///
     /// # Errors
-    /// As [`NamedStream::create`], below feature level 8; `conflict` if a partition's name is
-    /// taken; `out_of_range` for more than 1,024 partitions.
+    /// As [`NamedStream::create`], but the required feature level is 8; `conflict` if a partition's
+    /// name is taken; `out_of_range` for more than 1,024 partitions.
     pub async fn create_partitioned(
         &self,
         attributes: StreamAttributes,
@@ -187,12 +187,12 @@ impl NamedStream {
         Ok(is_new)
     }
 
-    /// [`NamedStream::create_partitioned`] as a compacted topic, whose old records are removed when
-    /// their keys have later ones. Use [`Keep::Forever`](super::Keep::Forever) to keep the last
-    /// value of every key.
+    /// [`NamedStream::create_partitioned`] as a compacted topic, in which a record is removed once
+    /// a newer record has the same key. Use [`Keep::Forever`](super::Keep::Forever) to keep the
+    /// last value of every key.
     ///
     /// # Errors
-    /// As [`NamedStream::create_partitioned`], below feature level 11.
+    /// As [`NamedStream::create_partitioned`], but the required feature level is 11.
     pub async fn create_compacted(
         &self,
         attributes: StreamAttributes,
@@ -210,8 +210,8 @@ impl NamedStream {
     /// Turns the compaction of this stream and its partitions on or off. Needs the role append.
     ///
     /// # Errors
-    /// `conflict` for a fork, the source of one, a work queue, or a single partition; otherwise as
-    /// [`NamedStream::set`], below feature level 11.
+    /// `conflict` if the stream is a fork, a fork's source, a work queue, or one partition of a
+    /// topic; otherwise as [`NamedStream::set`], but the required feature level is 11.
     pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
         Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
     }
@@ -328,7 +328,8 @@ impl NamedStream {
         }
     }
 
-    /// Binds a new handle to the stream with this id, so that no append creates a stream.
+    /// Binds a new handle to the existing stream with this id, so that its appends never create a
+    /// stream.
     pub(super) fn with_id(self, id: u64) -> NamedStream {
         let _ = self.shared.id.set(id);
         self
@@ -411,7 +412,8 @@ impl NamedStream {
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
 
-    /// The stream's id: confirmed by a leader, or else as `node` or any node knows it.
+    /// Looks up the stream's id at the leader. Falls back to the local state of `node`, or of any
+    /// node, if no leader answers.
     pub(super) async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
         let local = async {
             tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
@@ -426,7 +428,8 @@ impl NamedStream {
     }
 }
 
-/// How long a subscription waits for a leader to confirm its stream: several elections.
+/// How long a subscription waits for a leader to look up its stream. Long enough for several
+/// elections.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Converts `start` into the equivalent start within a named stream, given as (name, id).

@@ -119,11 +119,13 @@ pub(super) struct Answers {
     /// Wakes [`Answers::room`] when another append may be readable: answers were sent, or an append
     /// was accepted.
     room_changed: Notify,
-    /// If set, no task sends the answers: they are delivered together after the last one.
+    /// If set, the answers are collected and delivered together after the last one, instead of
+    /// being sent by a task.
     collector: Option<Collector>,
 }
 
-/// Receives all encoded answers, and the number of appends refused through the client's fault.
+/// A callback that receives all encoded answers, and the number of appends that were refused
+/// through the client's fault.
 pub(super) type Deliver = Box<dyn FnOnce(BytesMut, u32) + Send>;
 
 struct Collector(Mutex<Option<Deliver>>);

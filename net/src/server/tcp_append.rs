@@ -114,7 +114,8 @@ async fn shake_hands<S>(
     (slot, of_quic): (HandshakeSlot, Arc<Admission>),
 ) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
     let handshake = async {
-        // Clients that cannot append at all go first. This one appends over QUIC meanwhile.
+        // Queued QUIC handshakes go first, because their clients have no connection yet. This
+        // client can append over QUIC meanwhile.
         let _ = tokio::time::timeout(GIVE_WAY_MAX, of_quic.wait_for_queued()).await;
         slot.wait_in_queue().await;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
@@ -182,7 +183,7 @@ async fn serve_appends<S: Service>(
 /// With port 0: how many ports are tried for one that is free for both UDP and TCP. The last one is
 /// kept even without TCP.
 const PORT_CHOICES: u32 = 16;
-/// How long a handshake waits for queued QUIC handshakes: half of the client's timeout.
+/// How long a TCP handshake waits for queued QUIC handshakes: half of the client's timeout.
 const GIVE_WAY_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
