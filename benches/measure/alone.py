@@ -1,0 +1,161 @@
+"""Measurements of graven alone: against the machine's limits, on its leader, and with its features."""
+
+import http.client
+import json
+import statistics
+import time
+from contextlib import closing
+from typing import Any
+
+from bench import PATIENCE_S, Bench, Cluster, callers, output, thread_seconds
+from figures import Failed, Figures, Row, show
+from peers import Peers
+
+BULK = "append --clients 4 --connections 4 --batch 1000"
+# The shortest election timeout by default.
+ELECTION_MS = 150
+LIMIT_ROWS = [
+    Row("one caller, p50", "us", "one", "one limit"),
+    Row("64 callers on four connections", "records/s", "many", "many limit"),
+    Row("bulk, 1,000 records a call", "MB/s", "bulk", "bulk limit"),
+    Row("a subscriber catches up", "MB/s", "read", "quic"),
+    Row("a throttled follower catches up", "MB/s", "catch up", "quic"),
+    Row("from a killed leader to the next append", "ms", "failover", "election"),
+]
+
+
+def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
+    def take(name: str, arguments: str, key: str) -> None:
+        figures.take(name, lambda: bench.measure(arguments)[key])
+
+    seconds = f"--seconds {bench.size(2)}"
+    for _round in range(bench.rounds):
+        with figures.attempt("quic", "one limit"):
+            quic = bench.measure(f"quic --mtu 65000 --window 1M --rounds 1 --seconds 0.3 --bytes {bench.size(256, 4)}M")
+            figures.add("quic", quic["settings"][0]["receive_mb_per_second"])
+            disk = bench.measure("fsync --writers 3 --size 24M --seconds 0.2")
+            figures.add("one limit", 2 * quic["settings"][0]["p50_us"] + disk["raw"][0]["p50_us"])
+        take("one", f"{callers(1, 1)} --dev --seconds 1", "p50_us")
+        take("many limit", f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second")
+        take("many", f"{callers(64, 4)} --dev {seconds}", "records_per_second")
+        take("bulk limit", f"floor --batch 1000 {seconds}", "mb_per_second")
+        take("bulk", f"{BULK} --dev {seconds}", "mb_per_second")
+    take("read", f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second")
+    take("catch up", f"catch-up --missed {bench.size(256, 16)}M --rate {bench.size(20_000, 500)}", "mb_per_second")
+    take("failover", f"failover --runs {bench.rounds}", "median_ms")
+    figures.add("election", ELECTION_MS)
+
+
+# Their number grows with the processors, so they do not limit a leader.
+PORT_THREADS = ("graven-clients", "graven-http", "graven-kafka", "graven-tls")
+LEADER_HEAD = ["load", "records/s here", "us a record", "ceiling, records/s"]
+LEADER_LOADS = {
+    "single": "256 callers, a connection each",
+    "bulk": "bulk, 1,000 records a call",
+    "kafka": "Kafka's protocol, 1 KiB, 100 partitions",
+}
+
+
+def leader_cells(figures: Figures) -> list[list[str]]:
+    rows = []
+    for name, what in LEADER_LOADS.items():
+        us = figures.median(f"{name} us")
+        ceiling = us if isinstance(us, str) else 1e6 / us
+        rows.append([what, show(figures.median(f"{name} rate")), show(us), show(ceiling, 2)])
+    return rows
+
+
+def measure_leader(bench: Bench, _: Peers, figures: Figures) -> None:
+    def add(name: str, rate: float, threads_us: list[tuple[str, float]]) -> None:
+        us, thread = max((us, thread) for thread, us in threads_us if thread not in PORT_THREADS)
+        print(f"  the busiest thread: {thread}", flush=True)
+        figures.add(f"{name} rate", rate)
+        figures.add(f"{name} us", us)
+
+    seconds = bench.size(4)
+    for name, load in (("single", callers(bench.size(256, 8), bench.size(256, 8))), ("bulk", BULK)):
+        with figures.attempt(f"{name} rate", f"{name} us"), bench.cluster() as cluster:
+            before = thread_seconds(cluster.pids[0])
+            # Without a warm-up, whose records would not be counted.
+            found = cluster.measure(f"{load} --cold --seconds {seconds}")
+            if found["elections"] or not found["records"]:
+                raise Failed("n1 did not lead all the time")
+            used = [(it[0], total - before.get(it, 0)) for it, total in thread_seconds(cluster.pids[0]).items()]
+            add(name, found["records_per_second"], [(thread, it * 1e6 / found["records"]) for thread, it in used])
+    with figures.attempt("kafka rate", "kafka us"), bench.cluster() as cluster:
+        live = pipeline(bench, cluster.broker, f"--pids {cluster.pids[0]} --partitions 100 --seconds {seconds}")["live"]
+        add("kafka", live["records_per_second"], list(live["threads_us"][0].items()))
+
+
+def pipeline(bench: Bench, broker: str, arguments: str) -> Any:
+    return json.loads(output([bench.program("pipeline"), "--brokers", broker, *arguments.split()]))
+
+
+FEATURE_ROWS = [
+    Row("a transaction with two streams and a key, against an append; HTTP, p50", "us", "transaction", "append"),
+    Row("`graven work --to`, against without", "records/s", "to", "without to"),
+    Row("`graven work --ordered`, against without", "records/s", "ordered", "without ordered"),
+    Row("lock and unlock, against two appends; p50", "us", "lock", "two appends"),
+    Row("64 callers to any of 10,000 streams, against one", "records/s", "any stream", "one stream"),
+    Row("64 callers over HTTP, against the library", "records/s", "http", "library"),
+]
+
+
+def measure_features(bench: Bench, _: Peers, figures: Figures) -> None:
+    seconds = f"--seconds {bench.size(2)}"
+    with figures.attempt(*(name for row in FEATURE_ROWS for name in (row.figure, str(row.reference)))):
+        with bench.cluster() as cluster:
+            with figures.attempt("append", "transaction"):
+                transactions(bench, cluster, figures)
+            with figures.attempt("lock", "two appends"):
+                found = cluster.measure("lock --sessions 1 --seconds 1")
+                figures.add("lock", found["lock_and_release_p50_us"])
+                figures.add("two appends", 2 * found["append_p50_us"])
+            with figures.attempt("to", "without to"):
+                workers(bench, cluster, figures, "to", "--to out", 1, "--at-once 8 --batch 100")
+            with figures.attempt("ordered", "without ordered"):
+                workers(bench, cluster, figures, "ordered", "--ordered", 256, "--at-once 32 --batch 50")
+            figures.take("library", lambda: cluster.measure(f"{callers(64, 64)} {seconds}")["records_per_second"])
+            figures.take("http", lambda: cluster.measure(f"http --batch 1 {seconds}")["records_per_second"])
+        found = bench.measure(f"stream --dev --streams {bench.size(10_000, 100)} {seconds}")
+        figures.add("any stream", found["any_stream_per_s"])
+        figures.add("one stream", found["one_stream_per_s"])
+
+
+def transactions(bench: Bench, cluster: Cluster, figures: Figures) -> None:
+    """One caller sends appends and transactions in turns."""
+    record = "x" * 256
+    lines = [{"stream": "orders", "text": record}, {"stream": "mail", "text": record}, {"key": "stock", "value": "41"}]
+    requests = {
+        "append": ("/v1/stream/orders", record),
+        "transaction": ("/v1/transactions", "\n".join(map(json.dumps, lines))),
+    }
+    for stream in ("orders", "mail"):
+        cluster.run(f"stream create {stream} --type text/plain")
+    times: dict[str, list[float]] = {name: [] for name in requests}
+    with closing(http.client.HTTPConnection("127.0.0.1", cluster.http_port, timeout=PATIENCE_S)) as connection:
+        for _ in range(bench.size(1000, 10)):
+            for name, (path, body) in requests.items():
+                begun = time.monotonic()
+                connection.request("POST", path, body.encode(), {"content-type": "text/plain"})
+                response = connection.getresponse()
+                answer = response.read()
+                times[name].append((time.monotonic() - begun) * 1e6)
+                if response.status >= 300:
+                    raise Failed(f"{path}: {response.status} {answer!r}")
+    for name, all_us in times.items():
+        figures.add(name, statistics.median(all_us))
+
+
+def workers(bench: Bench, cluster: Cluster, figures: Figures, name: str, flag: str, partitions: int, pace: str) -> None:
+    """Runs `cat` on batches of a closed topic, without and with `flag` in turns."""
+    records = bench.size(40_000, 500)
+    (cluster.home / "jobs").write_text("".join(f'{{"key":"{key}","text":"{"x" * 255}"}}\n' for key in range(records)))
+    cluster.run(f"stream create {name} --partitions {partitions}")
+    cluster.run(f"append --topic {name} --format json jobs")
+    cluster.run(f"stream close {name}")
+    source = f"--topic {name}" if partitions > 1 else name
+    for number in range(bench.rounds):
+        for cursor, figure, flags in (("plain", f"without {name}", ""), ("other", name, flag)):
+            work = f"work -q {source} {pace} --cursor {cursor}-{number} {flags} -- cat"
+            figures.add(figure, records / cluster.seconds_of(work))

@@ -1,0 +1,122 @@
+"""The archive: its size, its cost for appends, reads from it, and the memory of a compaction."""
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+from bench import Bench, Cluster, callers, checked, field_of, finish, output, started, thread_files
+from figures import Failed, Figures, Row
+from peers import Peers
+
+EVENT_BYTES = 1024
+STREAMS = 1000
+# These threads read files for their own checks, not for a client.
+BACKGROUND_THREADS = ("graven-scrub", "graven-archive")
+ROWS = [
+    Row("an event, against its size", "bytes", "stored", "event"),
+    Row("against Kafka with zstd", "bytes", "stored", "kafka stored"),
+    Row("archiving, against bulk appends", "MB/s", "archiving", "bulk"),
+    Row("64 callers meanwhile, against before", "records/s", "rate meanwhile", "rate before"),
+    Row("their p99", "ms", "p99 meanwhile", "p99 before"),
+    Row("reading the topic, against the log", "MB/s", "topic from archive", "topic from log"),
+    Row("cold read of one stream in 1,000, against its compressed size", "kB", "cold read", "cold stream"),
+]
+COMPACTION_ROWS = [Row("peak memory while compacting 10 million keys", "MiB", "memory")]
+
+
+def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
+    records = bench.size(400_000, 8000)
+    figures.add("event", EVENT_BYTES)
+    bulk = f"append --dev --clients 4 --connections 4 --size 1K --batch 256 --seconds {bench.size(3)}"
+    figures.take("bulk", lambda: bench.measure(bulk)["mb_per_second"])
+    topic = ["stored", "archiving", "topic from log", "topic from archive"]
+    appends = ["rate before", "p99 before", "rate meanwhile", "p99 meanwhile"]
+    with figures.attempt(*topic, *appends), bench.cluster() as cluster:
+        fill(cluster, peers, 16, records)
+        read_topic(bench, cluster, figures, "topic from log", records)
+        begun = time.monotonic()
+        stored = json.loads(cluster.run("archive now --json"))["bytes"]
+        figures.add("archiving", records * EVENT_BYTES / 1e6 / (time.monotonic() - begun))
+        figures.add("stored", stored / records)
+        cluster.wait_until_idle()
+        read_topic(bench, cluster, figures, "topic from archive", records)
+        fill(cluster, peers, 16, records)
+        append_while_archiving(bench, cluster, figures)
+    with figures.attempt("cold read", "cold stream"), bench.cluster() as cluster:
+        fill(cluster, peers, STREAMS, records)
+        read_cold_stream(cluster, figures, records)
+    with figures.attempt("kafka stored"), peers.kafka(bench, 1) as (broker, data):
+        output([*peers.client(), "events", broker, "events", "16", str(records)])
+        figures.add("kafka stored", sum(file.stat().st_size for file in data.glob("events-*/*.log")) / records)
+
+
+def fill(cluster: Cluster, peers: Peers, partitions: int, records: int) -> None:
+    output([*peers.client(), "events", cluster.broker, "events", str(partitions), str(records)])
+    cluster.wait_until_idle()
+
+
+def read_topic(bench: Bench, cluster: Cluster, figures: Figures, name: str, records: int) -> None:
+    """Reads from the page cache. The first read does not count."""
+    read = "read --topic events --format none --node n1"
+    expect_count(cluster, read, records)
+    for _ in range(bench.rounds):
+        figures.add(name, records * EVENT_BYTES / 1e6 / cluster.seconds_of(read))
+
+
+def expect_count(cluster: Cluster, read: str, records: int) -> None:
+    if (printed := cluster.run(read).split()[0]) != str(records):
+        raise Failed(f"`{read}` found {printed} records instead of {records}")
+
+
+def append_while_archiving(bench: Bench, cluster: Cluster, figures: Figures) -> None:
+    """The load has no warm-up, so that it begins and ends with the archiving."""
+    load = f"{callers(64, 4)} --cold --seconds"
+    before = cluster.measure(f"{load} {bench.size(3)}")
+    figures.add("rate before", before["records_per_second"])
+    figures.add("p99 before", before["p99_us"] / 1e3)
+    cluster.wait_until_idle()
+    with started(cluster.command(f"bench {load} 3600 --json")) as appending:
+        cluster.run("archive now")
+        appending.send_signal(signal.SIGINT)
+        meanwhile = checked(finish(appending))
+    figures.add("rate meanwhile", meanwhile["records_per_second"])
+    figures.add("p99 meanwhile", meanwhile["p99_us"] / 1e3)
+
+
+def read_cold_stream(cluster: Cluster, figures: Figures, records: int) -> None:
+    """Counts the bytes that a restarted node reads from files. All streams have the same size."""
+    figures.add("cold stream", json.loads(cluster.run("archive now --json"))["bytes"] / STREAMS / 1e3)
+    cluster.restart()
+    cluster.wait_until_idle()
+    before = bytes_read(cluster.pids[0])
+    expect_count(cluster, f"read --stream events/{STREAMS // 2} --format none --node n1", records // STREAMS)
+    after = bytes_read(cluster.pids[0])
+    figures.add("cold read", sum(count - before.get(thread, 0) for thread, count in after.items()) / 1e3)
+
+
+def bytes_read(pid: int) -> dict[tuple[str, str], int]:
+    files = thread_files(pid, "io").items()
+    return {thread: field_of(text, "rchar") for thread, text in files if thread[0] not in BACKGROUND_THREADS}
+
+
+def measure_compaction(bench: Bench, _: Peers, figures: Figures) -> None:
+    """The most anonymous memory of any node. Every tenth key has a second record."""
+    keys = bench.size(10_000_000, 20_000)
+    with figures.attempt("memory"), bench.cluster() as cluster:
+        with (cluster.home / "records").open("w") as file:
+            for step in (1, 10):
+                file.writelines(f'{{"key":"user-{key:010}","text":"{step}"}}\n' for key in range(0, keys, step))
+        cluster.run("stream create users --compact")
+        cluster.run("append --stream users --format json records")
+        peak_kib, deadline = 0, time.monotonic() + 1800
+        with open(os.devnull, "w") as log, started(cluster.command("archive now"), log=log) as archiving:
+            while archiving.poll() is None and time.monotonic() < deadline:
+                statuses = [Path(f"/proc/{pid}/status").read_text() for pid in cluster.pids]
+                peak_kib = max(peak_kib, *(field_of(status, "RssAnon") for status in statuses))
+                time.sleep(0.02)
+        if archiving.returncode != 0:
+            raise Failed(f"`graven archive now` ended with {archiving.returncode}")
+        expect_count(cluster, "read --stream users --format none", keys)
+        figures.add("memory", peak_kib / 1024)

@@ -1,0 +1,78 @@
+"""Comparisons with NATS JetStream and Kafka, under the same load in alternating rounds."""
+
+from contextlib import ExitStack
+
+from alone import pipeline
+from bench import Bench, output
+from figures import Figures, Row
+from peers import Peers
+
+NATS_ROWS = [
+    Row("one caller", "records/s", "graven 1", "peer 1"),
+    Row("64 callers", "records/s", "graven 64", "peer 64"),
+    Row("their p99", "ms", "graven 64 p99", "peer 64 p99"),
+    Row("1,000 callers", "records/s", "graven 1000", "peer 1000"),
+    Row("their p99", "ms", "graven 1000 p99", "peer 1000 p99"),
+    Row("work queue, 64 callers", "records/s", "graven work", "peer work"),
+]
+KAFKA_ROWS = [
+    Row("writing to 16 partitions", "records/s", "graven written", "peer written"),
+    Row("a consumer catches up", "records/s", "graven catch up", "peer catch up"),
+    Row("end-to-end p99 at 5,000 records/s", "ms", "graven p99", "peer p99"),
+    Row("transactions of 16 producers", "commits/s", "graven commits", "peer commits"),
+]
+
+
+def both(*names: str) -> list[str]:
+    return [f"{system} {name}" for system in ("graven", "peer") for name in names]
+
+
+def measure_nats(bench: Bench, peers: Peers, figures: Figures) -> None:
+    # A thousand callers need some seconds for their handshakes.
+    for load, seconds in (("1", 1), ("64", 2), ("1000", 6), ("work", 2)):
+        with figures.attempt(*both(load, f"{load} p99")), bench.directory() as home:
+            (home / "nats-server").symlink_to(peers.nats_server())
+            (home / "graven").symlink_to(bench.program("graven"))
+            arguments = [str(bench.rounds), str(bench.size(seconds)), "8" if bench.is_tiny and load == "1000" else load]
+            bench.settle()
+            printed = output([bench.program("beside-nats"), *arguments], home, path=f"{home}:")
+            rows = {cells[1]: cells[2:4] for cells in (line.split(" | ") for line in printed.splitlines()[2:])}
+            for row, name in (("records/s", load), ("p99, ms", f"{load} p99")):
+                for figure, cell in zip(both(name), rows[row], strict=True):
+                    figures.add(figure, float(cell))
+
+
+def measure_kafka(bench: Bench, peers: Peers, figures: Figures) -> None:
+    seconds = bench.size(2)
+    unlimited = f"--partitions 16 --rate {bench.size(0, 1000)} --seconds"
+    paced = f"--partitions 16 --rate {bench.size(5000, 500)} --seconds {seconds}"
+
+    def commits(broker: str, seconds: int) -> float:
+        return float(output([*peers.client(), "transactions", broker, str(bench.size(16, 2)), str(seconds)]))
+
+    def measure(system: str, broker: str) -> None:
+        with figures.attempt(f"{system} p99"):
+            # Timestamps have whole milliseconds.
+            figures.add(f"{system} p99", max(1, pipeline(bench, broker, paced)["live"]["end_to_end_ms"]["p99"]))
+        figures.take(f"{system} commits", lambda: commits(broker, seconds))
+        with figures.attempt(f"{system} written", f"{system} catch up"):
+            found = pipeline(bench, broker, f"{unlimited} {seconds}")
+            figures.add(f"{system} written", found["live"]["records_per_second"])
+            figures.add(f"{system} catch up", found["catch_up"]["records_per_second"])
+
+    names = ["p99", "commits", "written", "catch up"]
+    with ExitStack() as running:
+        kafka = None
+        with figures.attempt(*(f"peer {name}" for name in names)):
+            kafka, _ = running.enter_context(peers.kafka(bench, 3))
+        if kafka and not bench.is_tiny:
+            # Warms up the JVMs.
+            with figures.attempt():
+                pipeline(bench, kafka, "--partitions 16 --rate 20000 --seconds 10")
+                commits(kafka, 4)
+        for _round in range(bench.rounds):
+            if kafka:
+                bench.settle()
+                measure("peer", kafka)
+            with figures.attempt(*(f"graven {name}" for name in names)), bench.cluster() as cluster:
+                measure("graven", cluster.broker)

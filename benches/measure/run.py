@@ -1,0 +1,171 @@
+#!/usr/bin/env python3
+"""Measures the figures of docs/performance.md, and rewrites its tables and the README's chart.
+
+Needs Linux, Python 3.11, and 15 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
+and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
+benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
+measurement has failed.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import platform
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+sys.dont_write_bytecode = True
+
+import alone  # noqa: E402
+import archive  # noqa: E402
+import beside  # noqa: E402
+import chart  # noqa: E402
+from bench import Bench, output  # noqa: E402
+from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
+from peers import Peers  # noqa: E402
+
+ROOT = Path(__file__).resolve().parents[2]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
+PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/measure/results.json"
+BUILD = "cargo build --release --locked --workspace --bin graven --bin beside-nats --bin pipeline"
+
+# Each section's measurement, and the peers that it needs.
+SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable[[Peers], object]]]] = {
+    "archive": (archive.measure, [Peers.client, Peers.jars]),
+    "leader": (alone.measure_leader, []),
+    "features": (alone.measure_features, []),
+    "limits": (alone.measure_limits, []),
+    "nats": (beside.measure_nats, [Peers.nats_server]),
+    "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
+    "compaction": (archive.measure_compaction, []),
+}
+# These run only when they are named. Their rows join the table of the archive.
+OPTIONAL = {"compaction": archive.COMPACTION_ROWS}
+
+
+def parse_options() -> argparse.Namespace:
+    def path(text: str) -> Path:
+        return Path(text).absolute()
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("sections", nargs="*", help=f"of {', '.join(SECTIONS)}; by default all but {' and '.join(OPTIONAL)}")
+    add("--programs", type=path, metavar="DIR", help=f"the output of `{BUILD}`, instead of building")
+    add("--work", type=path, metavar="DIR", default=TARGET / "measure", help="for peers and data; its disk is measured")
+    add("--nats", type=path, metavar="PROGRAM", help="an installed nats-server")
+    add("--kafka-jars", type=path, metavar="DIR", help="the jars of an installed Kafka")
+    add("--kafka-python", type=path, metavar="PROGRAM", help="a Python that has confluent-kafka")
+    add("--rounds", type=int, default=3, help="of the figures that are medians")
+    add("--tiny", action="store_true", help="tries the sections at a tiny size; writes into the work directory only")
+    add("--render", action="store_true", help="measures nothing, and writes the kept results")
+    options = parser.parse_args()
+    if unknown := set(options.sections) - set(SECTIONS):
+        parser.error(f"no such section: {', '.join(unknown)}")
+    return options
+
+
+def machine(work: Path) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    filesystem = output(["df", "--output=fstype", work]).split()[-1]
+    kernel = ".".join(platform.release().split(".")[:2])
+    processor = model[1] if model else platform.machine()
+    return f"{len(os.sched_getaffinity(0))} cores ({processor}), {filesystem}, Linux {kernel}"
+
+
+def warn_if_busy() -> None:
+    def ticks() -> tuple[int, int]:
+        fields = list(map(int, Path("/proc/stat").read_text().split()[1:9]))
+        return sum(fields) - sum(fields[3:5]), sum(fields)
+
+    busy, total = ticks()
+    time.sleep(0.5)
+    if (share := (ticks()[0] - busy) / max(1, ticks()[1] - total)) > 0.15:
+        print(f"  warning: other processes use {share:.0%} of this machine", file=sys.stderr)
+
+
+def figures_of(results: dict[str, Any], section: str) -> Figures:
+    return Figures(results[section]["samples"], results[section]["missing"]) if section in results else Figures()
+
+
+def blocks(results: dict[str, Any]) -> dict[str, str]:
+    """The generated parts of the page, by the names in their markers."""
+
+    def cells(section: str, rows: list[Row]) -> list[list[str]]:
+        return [row.cells(figures_of(results, section)) for row in rows]
+
+    optional = [row for section, rows in OPTIONAL.items() if section in results for row in cells(section, rows)]
+    machines = sorted({section["machine"] for section in results.values()}) or ["not measured"]
+    builds = len({section["build"] for section in results.values()})
+    return {
+        "machine": "; ".join(machines) + (f"; {builds} different builds" if builds > 1 else ""),
+        "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
+        "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
+        "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
+        "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
+        "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
+        "archive": table(["", "graven", "against", "ratio"], cells("archive", archive.ROWS) + optional),
+    }
+
+
+def write(results: dict[str, Any], into: Path) -> None:
+    page = (ROOT / PAGE).read_text()
+    for name, block in blocks(results).items():
+        before, marker, rest = page.partition(f"<!--{name}-->")
+        if not marker or "<!--end-->" not in rest:
+            sys.exit(f"{PAGE} lacks the markers of {name}")
+        page = before + marker + ("\n" if "\n" in block else "") + block + rest[rest.index("<!--end-->") :]
+    peers = [
+        ("Against NATS JetStream that syncs each append", beside.NATS_ROWS, figures_of(results, "nats")),
+        ("Against Kafka that does not sync", beside.KAFKA_ROWS, figures_of(results, "kafka")),
+    ]
+    # Each list of samples gets one line.
+    kept = re.sub(r"\[[^]]*]", lambda it: "".join(it[0].split()), json.dumps(results, indent=1, sort_keys=True))
+    for name, text in ((PAGE, page), (CHART, chart.draw(peers)), (RESULTS, kept + "\n")):
+        (into / name).parent.mkdir(parents=True, exist_ok=True)
+        (into / name).write_text(text)
+
+
+def main() -> None:
+    options = parse_options()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    into = options.work / "tiny" if options.tiny else ROOT
+    results = json.loads((into / RESULTS).read_text()) if (into / RESULTS).exists() else {}
+    write(results, into)
+    if options.render:
+        return
+    names = options.sections or [name for name in SECTIONS if name not in OPTIONAL]
+    if not options.programs and subprocess.run(BUILD.split(), cwd=ROOT, check=False).returncode != 0:
+        sys.exit("the build has failed")
+    programs = options.programs or TARGET / "release"
+    build = hashlib.sha256((programs / "graven").read_bytes()).hexdigest()[:12]
+    options.work.mkdir(parents=True, exist_ok=True)
+    peers = Peers(options.work, options.nats, options.kafka_jars, options.kafka_python)
+    # Before all measurements. The section reports a failure.
+    for install in {install for name in names for install in SECTIONS[name][1]}:
+        with suppress(Skipped):
+            install(peers)
+    for name in names:
+        print(name, file=sys.stderr)
+        warn_if_busy()
+        begun, figures = time.monotonic(), Figures()
+        with tempfile.TemporaryDirectory(dir=options.work) as scratch:
+            bench = Bench(programs, Path(scratch), 1 if options.tiny else options.rounds, options.tiny)
+            SECTIONS[name][0](bench, peers, figures)
+        results[name] = {"machine": machine(options.work), "build": build} | vars(figures)
+        write(results, into)
+        print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
+        print(blocks(results)["archive" if name in OPTIONAL else name], flush=True)
+    sys.exit(any(FAILED in results[name]["missing"].values() for name in names))
+
+
+if __name__ == "__main__":
+    main()
