@@ -1,12 +1,14 @@
 """The archive: its size, its cost for appends, reads from it, and the memory of a compaction."""
 
+import http.client
 import json
 import os
 import signal
 import time
+from contextlib import closing
 from pathlib import Path
 
-from bench import Bench, Cluster, callers, checked, field_of, finish, output, started, thread_files
+from bench import PATIENCE_S, Bench, Cluster, callers, checked, field_of, finish, output, started, thread_files
 from figures import Failed, Figures, Row
 from peers import Peers
 
@@ -36,17 +38,17 @@ def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
     with figures.attempt(*topic, *appends), bench.cluster() as cluster:
         fill(cluster, peers, 16, records)
         read_topic(bench, cluster, figures, "topic from log", records)
-        begun = time.monotonic()
+        last_segment, begun = active_segment(cluster), time.monotonic()
         stored = json.loads(cluster.run("archive now --json"))["bytes"]
         figures.add("archiving", records * EVENT_BYTES / 1e6 / (time.monotonic() - begun))
         figures.add("stored", stored / records)
-        cluster.wait_until_idle()
+        delete_segments(bench, cluster, last_segment)
         read_topic(bench, cluster, figures, "topic from archive", records)
         fill(cluster, peers, 16, records)
         append_while_archiving(bench, cluster, figures)
     with figures.attempt("cold read", "cold stream"), bench.cluster() as cluster:
         fill(cluster, peers, STREAMS, records)
-        read_cold_stream(cluster, figures, records)
+        read_cold_stream(bench, cluster, figures, records)
     with figures.attempt("kafka stored"), peers.kafka(bench, 1) as (broker, data):
         output([*peers.client(), "events", broker, "events", "16", str(records)])
         figures.add("kafka stored", sum(file.stat().st_size for file in data.glob("events-*/*.log")) / records)
@@ -55,6 +57,28 @@ def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
 def fill(cluster: Cluster, peers: Peers, partitions: int, records: int) -> None:
     output([*peers.client(), "events", cluster.broker, "events", str(partitions), str(records)])
     cluster.wait_until_idle()
+
+
+def active_segment(cluster: Cluster) -> int:
+    """The id of the last segment of n1, which has deleted none yet."""
+    with closing(http.client.HTTPConnection("127.0.0.1", cluster.http_port, timeout=PATIENCE_S)) as connection:
+        connection.request("GET", "/metrics")
+        lines = connection.getresponse().read().decode().splitlines()
+    return int(float(dict(line.split()[:2] for line in lines if line)["graven_log_segments"]))
+
+
+def delete_segments(bench: Bench, cluster: Cluster, last: int) -> None:
+    """A node keeps its newest segments, and prefers them to the archive. Padding displaces them."""
+    with (cluster.home / "padding").open("w") as file:
+        file.truncate(bench.segment_mib() << 20)
+    for attempt in range(20):
+        if min(int(file.stem, 16) for file in (cluster.home / "graven-dev/n1").rglob("*.seg")) > last:
+            return cluster.wait_until_idle()
+        if attempt < 4:
+            cluster.run("append --stream padding --chunk 256K padding")
+            cluster.run("archive now")
+        time.sleep(1)
+    raise Failed("the archived segments were not deleted")
 
 
 def read_topic(bench: Bench, cluster: Cluster, figures: Figures, name: str, records: int) -> None:
@@ -85,9 +109,11 @@ def append_while_archiving(bench: Bench, cluster: Cluster, figures: Figures) -> 
     figures.add("p99 meanwhile", meanwhile["p99_us"] / 1e3)
 
 
-def read_cold_stream(cluster: Cluster, figures: Figures, records: int) -> None:
+def read_cold_stream(bench: Bench, cluster: Cluster, figures: Figures, records: int) -> None:
     """Counts the bytes that a restarted node reads from files. All streams have the same size."""
+    last_segment = active_segment(cluster)
     figures.add("cold stream", json.loads(cluster.run("archive now --json"))["bytes"] / STREAMS / 1e3)
+    delete_segments(bench, cluster, last_segment)
     cluster.restart()
     cluster.wait_until_idle()
     before = bytes_read(cluster.pids[0])

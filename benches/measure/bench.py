@@ -19,8 +19,8 @@ from figures import Failed, Skipped
 
 # The longest time for one command.
 PATIENCE_S = 180
-# Nodes are idle if they use less than a twentieth of a processor for this long.
-IDLE_FOR_S, IDLE_WAIT_MAX_S = 0.3, 8
+# Nodes are idle if they use less than a tenth of a processor for this long.
+IDLE_FOR_S, IDLE_WAIT_MAX_S = 0.3, 4
 
 Command = list[str | Path]
 
@@ -42,6 +42,9 @@ class Bench:
     def size(self, full: int, tiny: int = 1) -> int:
         return tiny if self.is_tiny else full
 
+    def segment_mib(self) -> int:
+        return self.size(64)
+
     def measure(self, arguments: str) -> Any:
         """The JSON of a `graven bench` command that starts its own processes."""
         self.settle()
@@ -61,7 +64,7 @@ class Bench:
     def cluster(self) -> Iterator["Cluster"]:
         self.settle()
         with self.directory() as home, ExitStack() as running:
-            cluster = Cluster(self.program("graven"), home, running)
+            cluster = Cluster(self.program("graven"), home, running, self.segment_mib())
             cluster.restart()
             cluster.wait_until_idle()
             yield cluster
@@ -128,10 +131,11 @@ def free_ports(count: int) -> int:
 class Cluster:
     """Three nodes of `graven dev`, with n1 as their leader."""
 
-    def __init__(self, program: Path, home: Path, running: ExitStack) -> None:
+    def __init__(self, program: Path, home: Path, running: ExitStack, segment_mib: int) -> None:
         self.program, self.home, self.running = program, home, running
         self.base_port = free_ports(30)
         self.http_port, self.broker = self.base_port + 2, f"127.0.0.1:{self.base_port + 3}"
+        self.options = ["--base-port", str(self.base_port), "--set", f"wal.segment_bytes={segment_mib}M"]
         self.pids: list[int] = []
 
     def stop(self) -> None:
@@ -139,9 +143,7 @@ class Cluster:
 
     def restart(self) -> None:
         self.stop()
-        dev = self.running.enter_context(
-            started([self.program, "dev", "-q", "--base-port", str(self.base_port)], self.home)
-        )
+        dev = self.running.enter_context(started([self.program, "dev", "-q", *self.options], self.home))
         assert dev.stdout
         if not select.select([dev.stdout], [], [], PATIENCE_S)[0] or not dev.stdout.readline().startswith("ready"):
             raise Failed(f"`graven dev` did not start: {finish(dev, 5)}")
@@ -168,7 +170,7 @@ class Cluster:
         deadline, before = time.monotonic() + IDLE_WAIT_MAX_S, -1.0
         while time.monotonic() < deadline:
             used = sum(sum(thread_seconds(pid).values()) for pid in self.pids)
-            if used - before < IDLE_FOR_S / 20:
+            if used - before < IDLE_FOR_S / 10:
                 return
             before = used
             time.sleep(IDLE_FOR_S)
