@@ -149,13 +149,14 @@ def transactions(bench: Bench, cluster: Cluster, figures: Figures) -> None:
 
 def workers(bench: Bench, cluster: Cluster, figures: Figures, name: str, flag: str, partitions: int, pace: str) -> None:
     """Runs `cat` on batches of a closed topic, without and with `flag` in turns."""
-    records = bench.size(40_000, 500)
+    # Enough that the start and the end of a worker do not hide the difference.
+    records = bench.size(100_000, 500)
     (cluster.home / "jobs").write_text("".join(f'{{"key":"{key}","text":"{"x" * 255}"}}\n' for key in range(records)))
     cluster.run(f"stream create {name} --partitions {partitions}")
     cluster.run(f"append --topic {name} --format json jobs")
     cluster.run(f"stream close {name}")
     source = f"--topic {name}" if partitions > 1 else name
-    for number in range(bench.rounds):
+    for number in range(min(bench.rounds, 2)):
         for cursor, figure, flags in (("plain", f"without {name}", ""), ("other", name, flag)):
             work = f"work -q {source} {pace} --cursor {cursor}-{number} {flags} -- cat"
             figures.add(figure, records / cluster.seconds_of(work))
