@@ -15,8 +15,10 @@ use graven_wal::{Disk, RealDisk};
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, interrupted};
 use self::place::Place;
+pub(super) use self::place::busy;
 use self::raw::{Method, Prepared, RawFile};
 use self::show::{Pair, Report, Row};
+use self::verdict::TOO_GOOD;
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::human_size;
@@ -29,11 +31,12 @@ mod measure;
 mod place;
 mod raw;
 mod show;
+mod verdict;
 
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: pwrite+fdatasync and direct+dsync on a zero-filled file, and graven's log, in less than 20 s.\nThe files are new and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe files are new and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -74,8 +77,6 @@ const QUICK: Duration = Duration::from_secs(16);
 const SLICE: Duration = Duration::from_millis(100);
 /// Minimum number of time slices per measurement. A median of fewer says little.
 const MIN_SLICES: usize = 3;
-/// Syncs per second above which the report warns: no disk that really syncs is this fast.
-const TOO_GOOD: f64 = 100_000.0;
 
 impl Fsync {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -136,7 +137,7 @@ impl Session {
     fn new(bench: &Fsync, dir: PathBuf, stop: Stop, global: &Global) -> CliResult<Session> {
         let place = Place::of(&bench.dir);
         let mut warnings = place.warnings();
-        warnings.extend(place::busy());
+        warnings.extend(busy());
         let mut size = bench.size.next_multiple_of(MIN_SIZE_BYTES);
         if bench.size < MIN_SIZE_BYTES {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
@@ -167,7 +168,7 @@ impl Session {
         let plan = if bench.full {
             Method::ALL.iter().flat_map(|method| Prepared::ALL.map(|prepared| (*method, prepared))).collect()
         } else {
-            vec![(Method::Fdatasync, Prepared::ZeroFill), (Method::DirectDsync, Prepared::ZeroFill)]
+            [Method::Fdatasync, Method::Dsync, Method::DirectDsync].map(|method| (method, Prepared::ZeroFill)).to_vec()
         };
         let weight = plan.iter().map(|cell| weight(*cell)).sum::<u32>() * BATCHES.len() as u32;
         Ok(Session {

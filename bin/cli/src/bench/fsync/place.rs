@@ -32,17 +32,26 @@ impl Place {
         }
     }
 
+    pub(super) fn is_memory(&self) -> bool {
+        matches!(self.filesystem.as_str(), "tmpfs" | "ramfs")
+    }
+
+    pub(super) fn is_remote(&self) -> bool {
+        let name = self.filesystem.as_str();
+        ["nfs", "nfs4", "cifs", "smb3", "9p", "virtiofs"].contains(&name) || name.starts_with("fuse")
+    }
+
     /// Warnings for file systems on which a sync may not reach a local disk, such as tmpfs or NFS.
     pub(super) fn warnings(&self) -> Vec<String> {
         match self.filesystem.as_str() {
-            "tmpfs" | "ramfs" => vec![format!(
+            _ if self.is_memory() => vec![format!(
                 "this directory is in memory ({}): a power failure loses all of it, and a sync does nothing; name a directory on a disk with --dir",
                 self.filesystem
             )],
             "overlay" => vec![
                 "this directory is on an overlay file system: the figures include this layer; a data directory belongs on its own volume".to_owned(),
             ],
-            name if ["nfs", "nfs4", "cifs", "smb3", "9p", "virtiofs"].contains(&name) || name.starts_with("fuse") => {
+            name if self.is_remote() => {
                 vec![format!("this directory is on {name}: whether a sync reaches a disk is up to the server")]
             }
             _ => Vec::new(),
@@ -58,7 +67,7 @@ impl std::fmt::Display for Place {
 
 /// Returns a warning if the load average exceeds the number of cores. The benchmark would then wait
 /// for a processor after each sync.
-pub(super) fn busy() -> Option<String> {
+pub(in crate::bench) fn busy() -> Option<String> {
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     let load: f64 = load.split(' ').next()?.parse().ok()?;
     let cores = std::thread::available_parallelism().ok()?.get();

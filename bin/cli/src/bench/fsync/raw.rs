@@ -32,6 +32,16 @@ impl Method {
             Method::Msync => "msync",
         }
     }
+
+    /// The corresponding value of `wal.sync`. The log lacks msync.
+    pub(super) fn setting(self) -> Option<&'static str> {
+        match self {
+            Method::Fdatasync => Some("fdatasync"),
+            Method::Dsync => Some("dsync"),
+            Method::DirectDsync => Some("direct"),
+            Method::Msync => None,
+        }
+    }
 }
 
 /// The state of the file before the measurement.

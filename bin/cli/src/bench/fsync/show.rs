@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::measure::Figures;
 use super::place::Place;
 use super::raw::{Method, Prepared};
+use super::verdict::{Sample, Verdict};
 use crate::bench::latencies::Latencies;
 use crate::out::{human_size, table};
 
@@ -71,6 +72,18 @@ impl Report {
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
+    /// `None` with `--writers`, which does not measure the log.
+    fn verdict(&self) -> Option<Verdict> {
+        let sample = |row: &Row| Sample {
+            method: row.method,
+            batch_bytes: row.batch_bytes,
+            syncs_per_second: row.figures.syncs_per_second(),
+        };
+        let log: Vec<Sample> = self.wal.iter().map(|pair| sample(&pair.log)).collect();
+        let raw: Vec<Sample> = self.raw.iter().map(sample).collect();
+        Verdict::of(&self.place, &log, &raw)
+    }
+
     /// The report for `--json`. Its fields are documented, so scripts may rely on them.
     pub(super) fn json(&self) -> Value {
         let wal = self.wal.iter().map(|pair| {
@@ -87,6 +100,7 @@ impl Report {
             "warnings": self.warnings,
             "raw": self.raw.iter().map(Row::json).collect::<Vec<_>>(),
             "wal": wal.collect::<Vec<_>>(),
+            "verdict": self.verdict().map(|verdict| verdict.json()),
         })
     }
 
@@ -104,17 +118,25 @@ impl Report {
             let rows = self.wal.iter().map(|pair| {
                 let mut cells = pair.log.cells();
                 let raw = &self.raw[pair.raw_row];
+                cells.insert(1, pair.log.method.setting().unwrap_or("-").to_owned());
                 cells.push(format!("{:.0}", raw.figures.syncs_per_second()));
                 cells.push(format!("{:.0}%", self.share(pair) * 100.0));
                 cells
             });
-            let head: Vec<&str> = HEAD.iter().copied().chain(["RAW SYNCS/S", "SHARE"]).collect();
-            text.push_str(&table(&head, 2.., rows));
+            let head = [&HEAD[..1], &["WAL.SYNC"], &HEAD[1..], &["RAW SYNCS/S", "SHARE"]].concat();
+            text.push_str(&table(&head, 3.., rows));
         }
         text.push_str(
             "\ndurations of the syncs: each column covers 1.5 times the time of the previous one, and a darker one is more frequent\n",
         );
         text.push_str(&self.histograms());
+        text.push_str(COLUMNS);
+        if let Some(verdict) = self.verdict() {
+            text.push_str(&verdict.text());
+            if !self.warnings.is_empty() {
+                text.push_str("  The warnings at the top may affect this verdict.\n");
+            }
+        }
         text
     }
 
@@ -146,6 +168,15 @@ impl Report {
 }
 
 const HEAD: [&str; 9] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "MB/S", "P50", "P99", "P99.9", "MAX"];
+const COLUMNS: &str = "
+METHOD       the system calls that write and sync a batch
+WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
+PREPARED     what was done to the file beforehand; a node zero-fills its segments
+BATCH        bytes written for each sync
+SYNCS/S      batches a second, one after the other; MB/S is the same in bytes
+P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
+RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that
+";
 
 /// The histogram column of a duration, on a logarithmic scale: column `n` ends at 1.5^n
 /// microseconds.

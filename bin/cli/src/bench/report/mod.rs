@@ -27,7 +27,7 @@ use crate::{Global, context, out};
 /// Run all benchmarks and write a page with each figure beside its limit
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench report --output report\n\nWrites README.md and charts into the directory. The disk of the working directory is measured.\nA full run takes some minutes and temporarily up to 10 GB of disk space."
+    after_help = "Example: graven bench report --output report\n\nWrites README.md and charts into the directory. The disk of the working directory is measured.\nA failed measurement is shown as failed, in JSON as null, and the command then ends with an error.\nIn JSON, ratio is figure / limit; share is the same for rates and its inverse for times.\nA full run takes some minutes and temporarily up to 10 GB of disk space."
 )]
 pub(super) struct Report {
     /// The directory for the page, created if needed
@@ -44,13 +44,39 @@ pub(super) struct Report {
 struct Figure {
     row: &'static Row,
     command: String,
-    figure: f64,
+    /// `None` if the measurement failed.
+    figure: Option<f64>,
+    /// `None` if the row has no limit, or its measurement failed.
     limit: Option<f64>,
 }
 
 impl Figure {
+    fn of(report: &Report, row: &'static Row, found: &Found) -> Figure {
+        let limit = match row.limit {
+            Limit::None => None,
+            Limit::Fixed(_, limit) => Some(limit()),
+            Limit::Measured(_, parts) => parts.iter().map(|(command, of)| found.get(command).and_then(of)).sum(),
+        };
+        Figure {
+            row,
+            command: report.command_line(row.command),
+            figure: found.get(row.command).and_then(row.figure),
+            limit,
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        self.figure.is_none() || (self.limit.is_none() && !matches!(self.row.limit, Limit::None))
+    }
+
+    /// The figure divided by the limit.
     fn ratio(&self) -> Option<f64> {
-        self.limit.filter(|limit| *limit > 0.0).map(|limit| self.figure / limit)
+        Some(self.figure? / self.limit?)
+    }
+
+    /// The part of the limit that is reached. Higher is better, for times too.
+    fn share(&self) -> Option<f64> {
+        self.ratio().map(|ratio| if self.row.unit.is_rate() { ratio } else { 1.0 / ratio })
     }
 }
 
@@ -65,21 +91,14 @@ impl Report {
         }
         std::fs::create_dir_all(&self.output)
             .map_err(|error| Failure::usage(format!("cannot create {}: {error}", self.output.display())))?;
-        let found = context::block_on(global, measure(self, &wanted, global))?;
-        let figure = |row: &&'static Row| Figure {
-            row,
-            command: self.command_line(row.command),
-            figure: found.get(row.command).map_or(0.0, row.figure),
-            limit: match row.limit {
-                Limit::None => None,
-                Limit::Fixed(_, limit) => Some(limit()),
-                Limit::Measured(_, parts) => {
-                    Some(parts.iter().map(|(command, of)| found.get(command).map_or(0.0, of)).sum())
-                }
-            },
-        };
-        let figures: Vec<Figure> = wanted.iter().map(figure).collect();
-        let page = page::write(self, &figures, &found)?;
+        // Before the benchmarks add their own load.
+        let mut warnings = Vec::from_iter(super::fsync::busy());
+        for warning in &warnings {
+            note(global, format_args!("warning: {warning}"));
+        }
+        let found = context::block_on(global, measure(self, &wanted, &mut warnings, global))?;
+        let figures: Vec<Figure> = wanted.iter().map(|row| Figure::of(self, row, &found)).collect();
+        let page = page::write(self, &figures, &found, &warnings)?;
         let rows = figures.iter().map(|figure| {
             json!({
                 "what": figure.row.what,
@@ -87,10 +106,15 @@ impl Report {
                 "figure": figure.figure,
                 "limit": figure.limit,
                 "ratio": figure.ratio(),
+                "share": figure.share(),
             })
         });
-        let value = json!({ "page": page, "rows": rows.collect::<Vec<_>>() });
-        out::print_result(global, &value, || format!("{}\n", page.display()))
+        let value = json!({ "page": page, "rows": rows.collect::<Vec<_>>(), "warnings": warnings });
+        out::print_result(global, &value, || format!("{}\n", page.display()))?;
+        match figures.iter().filter(|figure| figure.has_failed()).count() {
+            0 => Ok(()),
+            failed => Err(Failure::internal(format!("{failed} of {} rows have a failed measurement", figures.len()))),
+        }
     }
 
     /// Expands a row's command to a full command line, filling in the placeholders `TIME` and
@@ -102,8 +126,13 @@ impl Report {
 }
 
 /// Runs every benchmark command that `rows` need, once per round. Returns each command's median
-/// results.
-async fn measure(report: &Report, rows: &[&'static Row], global: &Global) -> CliResult<Found> {
+/// results. A command with a failed round has no result, and a warning.
+async fn measure(
+    report: &Report,
+    rows: &[&'static Row],
+    warnings: &mut Vec<String>,
+    global: &Global,
+) -> CliResult<Found> {
     let mut signals = Signals::install()?;
     let mut commands: Vec<&'static str> = Vec::new();
     for command in rows.iter().flat_map(|row| row.limit_commands().chain([row.command])) {
@@ -118,13 +147,22 @@ async fn measure(report: &Report, rows: &[&'static Row], global: &Global) -> Cli
             let command_line = report.command_line(command);
             let (number, count) = (round * commands.len() + at + 1, rounds * commands.len());
             note(global, format_args!("{number} of {count}: {command_line}"));
-            found.entry(command).or_default().push(run(&command_line, &mut signals).await?);
+            match run(&command_line, &mut signals).await? {
+                Ok(figures) => found.entry(command).or_default().push(figures),
+                Err(problem) => {
+                    let warning = format!("`{command_line}` {problem}");
+                    note(global, format_args!("warning: {warning}"));
+                    warnings.push(warning);
+                }
+            }
         }
     }
+    found.retain(|_, runs| runs.len() == rounds);
     Ok(found.into_iter().map(|(command, runs)| (command, super::medians(&runs))).collect())
 }
 
-async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Value> {
+/// The figures of a command, or why it has none.
+async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Result<Value, String>> {
     let mut command = Command::new(std::env::current_exe().map_err(Failure::internal)?);
     // Gives the child its own process group, so that Ctrl-C reaches only this process, which then
     // ends the child.
@@ -142,9 +180,53 @@ async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Value> {
             return Err(Failure::interrupted());
         }
     };
-    if !output.status.success() {
-        return Err(Failure::internal(format!("`{command_line}` ended with {}", output.status)));
+    Ok(if output.status.success() { parse(&output.stdout) } else { Err(format!("ended with {}", output.status)) })
+}
+
+fn parse(printed: &[u8]) -> Result<Value, String> {
+    let figures: Value = serde_json::from_slice(printed).map_err(|error| format!("printed no JSON: {error}"))?;
+    // Without records, a benchmark still prints latencies.
+    if figures["records"] == 0 {
+        return Err("completed no record".to_owned());
     }
-    serde_json::from_slice(&output.stdout)
-        .map_err(|error| Failure::internal(format!("`{command_line}` printed no JSON: {error}")))
+    if let Some(errors @ 1..) = figures["errors"].as_u64() {
+        return Err(format!("had {errors} clients that failed"));
+    }
+    Ok(figures)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_records_or_with_errors_has_failed() {
+        assert!(parse(br#"{"records":5,"errors":0}"#).is_ok());
+        for printed in [r#"{"records":0,"p50_us":1}"#, r#"{"records":5,"errors":1}"#, ""] {
+            assert!(parse(printed.as_bytes()).is_err(), "{printed}");
+        }
+    }
+
+    #[test]
+    fn the_page_shows_shares_failures_warnings_and_the_disk() {
+        let dir = crate::scratch::Scratch::create(&std::env::temp_dir()).expect("a directory");
+        let report = Report { output: dir.path.clone(), quick: true, only: String::new() };
+        let disk =
+            json!({ "raw": [{ "batch_bytes": 512, "p50_us": 100, "p99_us": 200, "p999_us": 300, "max_us": 400 }] });
+        let found = Found::from([
+            (rows::DISK, disk),
+            (rows::QUIC, json!({ "settings": [{ "p50_us": 50 }] })),
+            (ROWS[0].command, json!({ "p50_us": 800 })),
+            (ROWS[1].command, json!({ "records_per_second": 0.0 })),
+        ]);
+        let figures: Vec<Figure> = ROWS[..3].iter().map(|row| Figure::of(&report, row, &found)).collect();
+        assert_eq!(Vec::from_iter(figures.iter().map(Figure::has_failed)), [false, true, true]);
+        assert_eq!((figures[0].ratio(), figures[0].share()), (Some(4.0), Some(0.25)));
+
+        let page = page::write(&report, &figures, &found, &["it is busy".to_owned()]).expect("written");
+        let page = std::fs::read_to_string(page).expect("a page");
+        assert_eq!(page.matches("| failed | failed: ").count(), 2, "{page}");
+        assert!(page.contains("| 0.25 |") && page.contains("Warning: it is busy."), "{page}");
+        assert!(page.contains("(disk.svg)") && dir.path.join("disk.svg").exists(), "{page}");
+    }
 }

@@ -6,23 +6,31 @@ use std::path::{Path, PathBuf};
 use graven_net::tls::UnixTime;
 
 use super::plots::{self, QUANTILES};
-use super::rows::Limit;
+use super::rows::{DISK, Limit, number};
 use super::{Figure, Found, Report};
 use crate::bench::fsync::medium;
 use crate::error::{CliResult, Failure};
+use crate::out::human_size;
 
 /// Writes the page and its charts. Returns the path of the page.
-pub(super) fn write(report: &Report, figures: &[Figure], found: &Found) -> CliResult<PathBuf> {
-    let mut text = format!("# What graven does on this machine\n\n{}\n", machine(report));
+pub(super) fn write(report: &Report, figures: &[Figure], found: &Found, warnings: &[String]) -> CliResult<PathBuf> {
+    let mut text = format!("# What graven does on this machine\n\n{}\n", machine(report, warnings));
     text.push_str(
-        "| what (records of 256 B unless noted) | graven | limit | graven / limit | command |\n|---|---|---|---|---|\n",
+        "| what (records of 256 B unless noted) | graven | limit | share of the limit | command |\n|---|---|---|---|---|\n",
     );
     for figure in figures {
         let _ = writeln!(text, "{}", line(figure));
     }
+    text.push_str("\nA higher share is always better: it is graven / limit for rates, and limit / graven for times.\n");
     text.push_str("\nThe limits, measured in the same run:\n\n");
-    for command in found.keys().filter(|command| !figures.iter().any(|figure| figure.row.command == **command)) {
+    for command in found
+        .keys()
+        .filter(|command| **command != DISK && !figures.iter().any(|figure| figure.row.command == **command))
+    {
         let _ = writeln!(text, "- `{}`: {}", report.command_line(command), numbers(&found[command]));
+    }
+    if found.contains_key(DISK) {
+        let _ = writeln!(text, "- `{}`: see the chart of the disk", report.command_line(DISK));
     }
     for (file, title) in charts(&report.output, figures, found)? {
         let _ = write!(text, "\n![{title}]({file})\n");
@@ -36,10 +44,10 @@ fn cannot(file: &Path, error: &dyn std::fmt::Display) -> Failure {
     Failure::usage(format!("cannot write {}: {error}", file.display()))
 }
 
-fn machine(report: &Report) -> String {
+fn machine(report: &Report, warnings: &[String]) -> String {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let (disk, warnings) = medium(Path::new("."));
+    let (disk, disk_warnings) = medium(Path::new("."));
     let rounds = if report.quick { "one short round (`--quick`)" } else { "medians of three rounds" };
     let mut text = format!(
         "graven {}, {}; {cores} cores, {} {}; {disk}. Nodes and clients share the machine; {rounds}, default configuration.\n",
@@ -48,27 +56,27 @@ fn machine(report: &Report) -> String {
         std::env::consts::OS,
         kernel.trim(),
     );
-    for warning in warnings {
+    for warning in disk_warnings.iter().chain(warnings) {
         let _ = write!(text, "\nWarning: {warning}.\n");
     }
     text
 }
 
 fn line(figure: &Figure) -> String {
-    let unit = figure.row.unit;
+    let show = |value: Option<f64>| value.map_or("failed".to_owned(), |value| figure.row.unit.show(value));
     let beside = match figure.row.limit {
         Limit::None => "-".to_owned(),
         Limit::Fixed(what, _) | Limit::Measured(what, _) => {
-            format!("{}: {what}", unit.show(figure.limit.unwrap_or_default()))
+            format!("{}: {what}", show(figure.limit))
         }
     };
-    let ratio = figure.ratio().map_or("-".to_owned(), |ratio| format!("{ratio:.2}"));
-    format!("| {} | {} | {beside} | {ratio} | `{}` |", figure.row.what, unit.show(figure.figure), figure.command)
+    let share = figure.share().map_or("-".to_owned(), |share| format!("{share:.2}"));
+    format!("| {} | {} | {beside} | {share} | `{}` |", figure.row.what, show(figure.figure), figure.command)
 }
 
 /// Formats the numeric fields of a benchmark's JSON output as `key value, ..`. Omits per-node data.
 fn numbers(found: &serde_json::Value) -> String {
-    let rows = ["raw", "settings"].iter().find_map(|list| found[list].as_array());
+    let rows = found["settings"].as_array();
     let all = rows.map_or(vec![found], |rows| rows.iter().collect());
     let of_row = |row: &serde_json::Value| {
         let keys = row.as_object().into_iter().flatten();
@@ -84,7 +92,7 @@ fn numbers(found: &serde_json::Value) -> String {
 fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'static str, &'static str)>> {
     let mut drawn = Vec::new();
     let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());
-    let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.ratio()?))).collect();
+    let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.share()?))).collect();
     if !shares.is_empty() {
         let (file, title) = ("shares.svg", "Share of what QUIC and disk alone would allow");
         plots::shares(&dir.join(file), title, &shares).map_err(|error| cannot(&dir.join(file), &error))?;
@@ -93,13 +101,12 @@ fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'sta
     let mut lines: Vec<(&str, [f64; 4])> = Vec::new();
     for figure in figures {
         let command = figure.row.command;
-        let points = QUANTILES.map(|(_, pointer)| found[command].pointer(pointer).and_then(serde_json::Value::as_f64));
         let (what, _) = figure.row.what.split_once(':').unwrap_or((figure.row.what, ""));
         let seen = figures.iter().take_while(|other| other.row.what != figure.row.what);
-        if let [Some(a), Some(b), Some(c), Some(d)] = points
+        if let Some(points) = found.get(command).and_then(quantiles_ms)
             && !seen.into_iter().any(|other| other.row.command == command)
         {
-            lines.push((what, [a, b, c, d].map(|us| us / 1000.0)));
+            lines.push((what, points));
         }
     }
     if !lines.is_empty() {
@@ -107,5 +114,19 @@ fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'sta
         plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
         drawn.push((file, title));
     }
+    let batches = found.get(DISK).and_then(|disk| disk["raw"].as_array()).into_iter().flatten();
+    let line = |row: &serde_json::Value| Some((human_size(row["batch_bytes"].as_u64()?), quantiles_ms(row)?));
+    let syncs: Vec<_> = batches.filter_map(line).collect();
+    if !syncs.is_empty() {
+        let (file, title) = ("disk.svg", "The disk: time to write and sync a batch of each size, with three writers");
+        let lines: Vec<_> = syncs.iter().map(|(size, points)| (size.as_str(), *points)).collect();
+        plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
+        drawn.push((file, title));
+    }
     Ok(drawn)
+}
+
+fn quantiles_ms(found: &serde_json::Value) -> Option<[f64; 4]> {
+    let [p50, p99, p999, max] = QUANTILES.map(|(_, pointer)| number(found, pointer));
+    Some([p50?, p99?, p999?, max?].map(|us| us / 1000.0))
 }

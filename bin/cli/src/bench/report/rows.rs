@@ -3,15 +3,13 @@
 
 use serde_json::Value;
 
-use crate::bench::number;
-
 pub(super) struct Row {
     pub(super) what: &'static str,
     /// The arguments of `graven bench`. `TIME` stands for the measured seconds, `MISSED` for the
     /// bytes that a follower misses.
     pub(super) command: &'static str,
     pub(super) unit: Unit,
-    pub(super) figure: fn(&Value) -> f64,
+    pub(super) figure: fn(&Value) -> Option<f64>,
     pub(super) limit: Limit,
 }
 
@@ -36,41 +34,48 @@ pub(super) enum Limit {
 
 /// The arguments of a `graven bench` command, and a function that extracts one number from its JSON
 /// output.
-type Part = (&'static str, fn(&Value) -> f64);
+type Part = (&'static str, fn(&Value) -> Option<f64>);
 
-const DISK: &str = "fsync --writers 3 --size 192M --seconds 0.5";
-const QUIC: &str = "quic --mtu 65000 --window 1M --rounds 1";
+pub(super) const DISK: &str = "fsync --writers 3 --size 192M --seconds 0.5";
+pub(super) const QUIC: &str = "quic --mtu 65000 --window 1M --rounds 1";
 
-fn p50(found: &Value) -> f64 {
+/// The number at a JSON pointer. `None` if it is missing or 0, which no valid measurement gives.
+pub(super) fn number(found: &Value, pointer: &str) -> Option<f64> {
+    found.pointer(pointer)?.as_f64().filter(|number| *number > 0.0)
+}
+
+fn p50(found: &Value) -> Option<f64> {
     number(found, "/p50_us")
 }
 
-fn records(found: &Value) -> f64 {
+fn records(found: &Value) -> Option<f64> {
     number(found, "/records_per_second")
 }
 
-fn megabytes(found: &Value) -> f64 {
+fn megabytes(found: &Value) -> Option<f64> {
     number(found, "/mb_per_second")
 }
 
 /// Extracts the median sync latency of the smallest batch from the output of `graven bench fsync`.
-const SYNC: fn(&Value) -> f64 = |found| number(found, "/raw/0/p50_us");
-const SYNC_P99: fn(&Value) -> f64 = |found| number(found, "/raw/0/p99_us");
+const SYNC: fn(&Value) -> Option<f64> = |found| number(found, "/raw/0/p50_us");
+const SYNC_P99: fn(&Value) -> Option<f64> = |found| number(found, "/raw/0/p99_us");
 
 /// The lower bound of append latency: a round trip from client to leader, a round trip from leader
 /// to follower, and one sync.
 const APPEND: Limit = Limit::Measured(
     "2 QUIC round trips and a sync, three writers on the disk",
-    &[(QUIC, |found| 2.0 * number(found, "/settings/0/p50_us")), (DISK, SYNC)],
+    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
 );
 /// The lower bound of the time from an append to its arrival at a subscriber. It equals that of an
 /// append, because the record and the acknowledgement travel at the same time.
 const ARRIVAL: Limit = Limit::Measured(
     "the same: a record goes to the subscriber while the acknowledgement returns",
-    &[(QUIC, |found| 2.0 * number(found, "/settings/0/p50_us")), (DISK, SYNC)],
+    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
 );
-const ARRIVAL_P99: Limit =
-    Limit::Measured("the same of p99", &[(QUIC, |found| 2.0 * number(found, "/settings/0/p99_us")), (DISK, SYNC_P99)]);
+const ARRIVAL_P99: Limit = Limit::Measured(
+    "the same of p99",
+    &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p99_us")?)), (DISK, SYNC_P99)],
+);
 
 const FLOOR: &str = "the same bytes through QUIC and three logs, without Raft";
 
@@ -183,9 +188,9 @@ pub(super) const ROWS: &[Row] = &[
     },
 ];
 
-fn largest_node(found: &Value) -> f64 {
+fn largest_node(found: &Value) -> Option<f64> {
     let nodes = found["nodes"].as_array().into_iter().flatten();
-    nodes.map(|node| number(node, "/rss_anon_bytes")).fold(0.0, f64::max)
+    nodes.filter_map(|node| number(node, "/rss_anon_bytes")).reduce(f64::max)
 }
 
 impl Row {
