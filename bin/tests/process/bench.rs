@@ -69,6 +69,7 @@ fn fsync_says_everything_its_interface_names() {
     for list in ["raw", "wal"] {
         assert_eq!(rows(&report, list, "pwrite+fdatasync", "zero-fill").len(), 4, "{report}");
     }
+    positive(&report["verdict"], ["synced_appends_per_second", "bulk_mb_per_second"]);
     assert!(is_empty(temp.path()), "nothing stays behind");
 }
 
@@ -95,6 +96,10 @@ fn fsync_is_tables_and_histograms_for_people() {
     let text = run(fsync(temp.path(), &["--quick"])).expect(0).text();
     assert!(text.contains("SYNCS/S") && text.contains("SHARE") && text.contains("P99.9"), "{text}");
     assert!(text.lines().any(|line| line.starts_with("log pwrite+fdatasync") && line.contains('|')), "{text}");
+    let (tables, verdict) = text.split_once("\nverdict\n").expect("a verdict");
+    assert!(tables.contains("\nWAL.SYNC ") && verdict.contains("synced appends a second"), "{text}");
+    let names = |setting| verdict.contains(&format!("wal.sync = \"{setting}\""));
+    assert!(["fdatasync", "dsync", "direct"].into_iter().any(names), "{text}");
 }
 
 #[test]
@@ -108,6 +113,7 @@ fn fsync_says_plainly_that_memory_is_no_disk() {
     assert_eq!(report["filesystem"], "tmpfs");
     let warnings = report["warnings"].to_string();
     assert!(warnings.contains("tmpfs"), "{warnings}");
+    assert_eq!(report["verdict"]["durability"], "implausible");
 }
 
 #[test]
@@ -310,10 +316,11 @@ fn report_is_a_page_with_each_figure_beside_its_limit() {
     // On a busy machine, the measured second may pass without an acknowledgement.
     let (temp, report) = wait_for("a figure above zero", || {
         let temp = tempdir().expect("a directory");
-        let done = finish(graven().current_dir(temp.path()).args(args), b"").expect(0);
+        let done = finish(graven().current_dir(temp.path()).args(args), b"");
         assert!(done.stderr.contains("1 of 2: graven bench floor --size 16K"), "{}", done.stderr);
         let report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
-        (report["rows"][0]["figure"] != 0.0).then_some((temp, report))
+        assert_eq!(done.code() == 0, report["rows"][0]["share"].is_f64(), "{report}");
+        (done.code() == 0).then_some((temp, report))
     });
     let rows = report["rows"].as_array().expect("rows");
     // The latency of a call, and the memory of the same run, which has no limit.

@@ -1,7 +1,7 @@
 //! Latency of appends at a fixed rate, with and without concurrent snapshots of gigabytes that are
 //! written, uploaded, or sent to a follower.
 //!
-//! With GRAVEN_LONG=1 the tests print the figures of `docs/performance.md`, medians of alternating
+//! With GRAVEN_LONG=1 the tests print their figures, medians of alternating
 //! slices. Otherwise they only check that appends continue and memory stays bounded. Run one test
 //! at a time on an idle machine.
 

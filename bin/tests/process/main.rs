@@ -38,6 +38,7 @@ mod member;
 mod names;
 mod packages;
 mod page;
+mod readme;
 mod recover;
 mod restore;
 mod retention;

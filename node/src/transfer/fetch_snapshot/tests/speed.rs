@@ -1,5 +1,5 @@
 //! Measures the speed of a snapshot transfer to another process, compared with QUIC alone and with
-//! the disk alone. Asserts no limits; `docs/performance.md` has the figures.
+//! the disk alone. Asserts no limits.
 
 use std::io::BufRead;
 use std::path::PathBuf;
