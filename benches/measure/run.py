@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the figures of docs/performance.md, and rewrites its tables and the README's chart.
 
-Needs Linux, Python 3.11, and 15 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
+Needs Linux, Python 3.11, and about 10 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
 and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
 benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
 measurement has failed.
@@ -37,7 +37,11 @@ from peers import Peers  # noqa: E402
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
 PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/measure/results.json"
-BUILD = "cargo build --release --locked --workspace --bin graven --bin beside-nats --bin pipeline"
+# Not `--workspace`, which would build graven with the features of the tests.
+BUILD = (
+    "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline"
+    " --bin graven --bin beside-nats --bin pipeline"
+)
 
 # Each section's measurement, and the peers that it needs.
 SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable[[Peers], object]]]] = {
