@@ -46,6 +46,10 @@ impl ExactlyOnce {
                     if let Entry::Vacant(vacant) = self.landed.entry((session, sequence)) {
                         vacant.insert(first);
                         history.append_landed((session, sequence), first);
+                    } else {
+                        // A retry after its key has expired is a new append.
+                        history.append_called((u64::MAX, first), 0, header.count.into());
+                        history.append_landed((u64::MAX, first), first);
                     }
                     first += u64::from(header.count);
                     continue;
