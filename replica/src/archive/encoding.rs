@@ -50,7 +50,8 @@ pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
     wire::encode::<DECODED_BYTES_MAX>(&stored).unwrap_or_default()
 }
 
-/// Decodes a command. The flag is set if the [`ONLY_STREAMS`] marker follows it.
+/// Decodes an archive command. The returned flag tells whether the [`ONLY_STREAMS`] marker follows
+/// the command.
 pub(super) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
     let decode = |bytes| wire::decode::<DECODED_BYTES_MAX, Stored>(bytes).ok();
     let Some(stored) = decode(bytes) else {

@@ -18,13 +18,14 @@ use super::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
 const TRAILER_BYTES: usize = 8;
 const POINT_BYTES: usize = 24;
-/// Bytes between two entries of a file's sparse index. A lookup scans at most about this much.
+/// Bytes between two entries of a file's sparse index. A lookup scans at most about this many
+/// bytes.
 const POINT_SPACING: u64 = 8 << 10;
 /// Temporary name of an archive file while it is being written.
 pub(super) const UNFINISHED: &str = "archive.new";
 /// Maximum size of one write, so that a sync of the log is not delayed for long.
 const WRITE_BYTES: usize = 1 << 20;
-/// Maximum size of one [`read_range`]: the largest chunk.
+/// Maximum size of one [`read_range`]: the size of the largest chunk of an archive file.
 pub const READ_BYTES_MAX: u64 = CHUNK_BYTES_MAX;
 
 impl FileId {
@@ -51,11 +52,11 @@ pub(super) struct Point {
     pub(super) position: u64,
 }
 
-/// The frames of a new file.
+/// The frames collected for a new archive file of format 1.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     bytes: Vec<u8>,
-    /// Whether any record is outside of streams.
+    /// Whether any record belongs to no stream.
     pub(super) has_plain: bool,
 }
 
@@ -98,7 +99,8 @@ impl Frames {
         head.copy_from_slice(&header.encode());
     }
 
-    /// The description and the bytes of the file; `None` if there are no frames.
+    /// Builds the archive file, and returns its metadata and contents; `None` if there are no
+    /// frames.
     pub(super) fn into_file(self, serial: u64) -> Option<(ArchiveFile, Vec<u8>)> {
         let first = decode_header(&self.bytes).ok()?;
         let (mut bytes, mut index) = (self.bytes, Vec::new());
@@ -160,7 +162,8 @@ pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -
     disk.sync_dir()
 }
 
-/// Reads up to [`READ_BYTES_MAX`] of a file, without verifying them; `None` if they cannot be read.
+/// Reads a range of an archive file, at most [`READ_BYTES_MAX`] bytes, without verifying it; `None`
+/// if the read fails.
 pub fn read_range<D: Disk>(disk: &D, id: FileId, range: Range<u64>) -> Option<Vec<u8>> {
     let len =
         range.end.checked_sub(range.start).filter(|len| *len <= READ_BYTES_MAX && range.end <= PACKED_BYTES_MAX)?;
@@ -169,8 +172,8 @@ pub fn read_range<D: Disk>(disk: &D, id: FileId, range: Range<u64>) -> Option<Ve
     Some(bytes)
 }
 
-/// Reads a whole file chunk by chunk, and verifies each. A chunk that is missing or damaged on
-/// `disk` is requested from the callback `elsewhere`, by its range and checksum.
+/// Reads a whole file chunk by chunk, and verifies each chunk. A chunk that is missing or damaged
+/// on `disk` is requested from the callback `elsewhere`, by its range and checksum.
 ///
 /// # Errors
 /// The range of the first chunk that was found nowhere.
@@ -203,7 +206,8 @@ pub fn checked_chunks(file: &ArchiveFile, root: &[u8]) -> Option<Vec<(Range<u64>
     (chunks.len() == checksums.len()).then(|| chunks.into_iter().zip(checksums).collect())
 }
 
-/// Whether a file matches the checksum in its name. This check needs no list of files.
+/// Whether a file matches the checksum in its name. The check does not need the archive's file
+/// list.
 pub fn is_intact<D: Disk>(disk: &D, id: FileId) -> bool {
     let read = || {
         let len = disk.open(&id.name(), None).and_then(|file| file.len()).ok()?;
@@ -253,11 +257,12 @@ fn index_position(len: u64, trailer: &[u8; TRAILER_BYTES]) -> Option<u64> {
     len.checked_sub(u64::from(count) * POINT_BYTES as u64 + TRAILER_BYTES as u64)
 }
 
-/// A file that is open for reading. Its methods return `None` if it is damaged.
+/// An archive file of format 1 that is open for reading. Its methods return `None` if the file is
+/// damaged.
 pub(super) struct MappedFile {
     map: Arc<dyn DiskMap>,
     len: u64,
-    /// The position after the last frame.
+    /// The byte position after the last frame.
     frames_end: u64,
     points: Vec<Point>,
 }

@@ -1,7 +1,9 @@
-//! The replica's side of the archive: which nodes have which files, and when a step is completed.
+//! The replica's side of the archive: which nodes have which files, and when an archive step can be
+//! completed.
 //!
 //! Each node reports one number to the leader: the [fingerprint](FileList::fingerprint) of its file
-//! list plus the count of its missing files. The number is sent along with its snapshot ids.
+//! list plus the count of its missing files. The node sends this number along with its snapshot
+//! ids.
 
 use std::sync::Arc;
 
@@ -39,25 +41,25 @@ pub struct ArchiveTask {
 
 #[derive(Debug)]
 pub(super) struct Survey {
-    /// The log index as of which the other fields are valid.
+    /// The index of the log entry whose state the other fields describe.
     pub(super) as_of: u64,
     pub(super) streams: Vec<Arc<Stream>>,
     pub(super) last_id: u64,
     pub(super) first_offset: u64,
-    /// Upper limits for the archive's front: `until` for automatic steps, `end` for requested
-    /// steps.
+    /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
+    /// archiving, `end` for archiving on request.
     pub(super) until: u64,
     pub(super) end: u64,
     /// All records from this log offset on must be kept, because a named snapshot needs them.
     pub(super) keeps_from: u64,
     /// The timestamp of the entry `as_of`.
     pub(super) timestamp_ms: u64,
-    /// Whether the feature level allows packed files.
+    /// Whether the feature level allows archive files in the packed format.
     pub(super) packs: bool,
-    /// Whether to look for dead records whose space a step could reclaim.
+    /// Whether to look for dead records (trimmed or dropped), whose space archiving could reclaim.
     pub(super) frees_space: bool,
     pub(super) has_room: bool,
-    /// The offset of the slowest cursor of each compacted stream that has cursors.
+    /// For each compacted stream that has cursors, the offset of its slowest cursor.
     pub(super) slowest: IdMap<u64>,
 }
 
@@ -66,22 +68,25 @@ pub(super) struct Survey {
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.
     pub(crate) held: Vec<u64>,
-    /// This node no longer needs its log before this offset.
+    /// The log offset up to which this node has the archive, so that it no longer needs the log
+    /// before that offset.
     pub(crate) front: u64,
-    /// A new step, whose file is durable on this node.
+    /// A new archive step for the leader to propose. The step's file is already durable on this
+    /// node.
     pub step: Option<Step>,
-    /// Whether the file of `step` has only records of streams.
+    /// Whether all records in the archive file written for `step` belong to streams.
     pub(crate) has_only_streams: bool,
 }
 
 impl ArchiveTask {
-    /// Builds the task from the committed state. If `until` is set, a leader may plan a step that
-    /// archives the log up to that offset.
+    /// Builds the archive keeper's task from the committed state. If `until` is set, a leader may
+    /// plan a step that archives the log up to that offset.
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let (streams, readable) = (&tables.streams, ctx.log.readable());
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
-        // Entries for keys, locks and cursors are garbage too. They trigger archiving only on a
-        // full disk, because archiving limits how far back a backup can be restored.
+        // Log entries for keys, locks and cursors also take space that archiving can free. But they
+        // trigger archiving only on a full disk, because archiving limits how far back a backup can
+        // be restored.
         let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
         let (frees_space, packs) = (until.is_some() && is_worth_a_survey(), ctx.feature_level() >= PACKED_LEVEL);
@@ -150,7 +155,7 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
 }
 
 /// The log entry that completes the pending archive step; `None` until a majority of the voters has
-/// all its files.
+/// all archive files, including the step's new files.
 pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     let archive = tables.archive.latest();
     let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;
@@ -159,7 +164,7 @@ pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: 
         .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
 }
 
-/// The files of the archive, and the leader's knowledge of who has them.
+/// The archive's files, and the leader's knowledge of which nodes have them.
 #[derive(Clone, Copy)]
 pub(crate) struct Holders<'a> {
     reports: &'a FollowerReports,
@@ -171,7 +176,8 @@ impl<'a> Holders<'a> {
         Holders { reports, list: tables.archive.latest().list() }
     }
 
-    /// Checks that a change of voters keeps the archive on a majority, and that new voters have it.
+    /// Checks that a majority still has all archive files after a change of voters, and that each
+    /// new voter has them.
     pub(crate) fn check_voters(self, ctx: &Context, next: &Members) -> Result<(), ChangeRefused> {
         let Holders { reports, list } = self;
         let voters = next.membership().voters;

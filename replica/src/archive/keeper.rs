@@ -1,6 +1,6 @@
 //! Maintains a node's archive files: fetches missing files, repairs damaged files and deletes
-//! replaced files. On the leader it also writes new files. It blocks on the disk and on other
-//! nodes, so the daemon gives it a thread.
+//! replaced files. On the leader it also writes new files. The keeper blocks on the disk and on
+//! other nodes, so the daemon runs it on its own thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,19 +24,20 @@ use crate::streams::trim::PlannedTrims;
 /// file. There are three, because segments are deleted only up to a checkpoint: it may take three
 /// archive steps to free the first segment.
 const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
-/// The reserve files are created when the log has this many segments, and deleted when it has half
-/// as many. They are also kept while the archive is at least as large as one of them, because
-/// rewrites need room too.
+/// The reserve files are created when the log has this many segments, and deleted when the log
+/// shrinks to half as many. They are also kept while the archive is at least as large as one
+/// reserve file, because rewriting an archive file needs free space too.
 const RESERVE_SEGMENTS: u64 = 8;
-/// Maximum number of files that one round fetches.
+/// Maximum number of archive files that the keeper fetches from other nodes in one round.
 const FETCHES_MAX: usize = 4;
 /// Number of archive files sampled in one search for dead records.
 const SURVEYED_MAX: usize = 8;
 
-/// The keeper's access to other nodes, and its disk rate limiter. A grant of 0 bytes cancels the
-/// disk access.
+/// The keeper's access to other nodes, and its disk rate limiter. If the rate limiter grants 0
+/// bytes, the disk access is cancelled.
 pub trait Peers: Pace {
-    /// Fetches a range of a file from any node on which it has the checksum `crc`.
+    /// Fetches a byte range of an archive file from any node whose copy of the range has the
+    /// checksum `crc`.
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>>;
 }
 
@@ -45,7 +46,7 @@ pub trait Peers: Pace {
 pub struct Round {
     /// The report to pass to [`Replica::archive_kept`](crate::Replica::archive_kept).
     pub report: ArchiveReport,
-    /// Number of files in the list that this node lacks, or that are damaged here.
+    /// Number of listed archive files that are missing or damaged on this node.
     pub missing: usize,
     /// Number of files that were fetched or repaired.
     pub fetched: usize,
@@ -59,7 +60,7 @@ pub struct Round {
     pub step_in_use: u64,
     /// Whether a compaction pass is in progress and needs another round.
     pub is_busy: bool,
-    /// The last `graven archive now` request that this leader has completed.
+    /// The last `graven archive now` request that this node has completed as leader.
     pub served: Option<Demand>,
     /// Commands that update the streams' sizes after compaction. The caller must submit them.
     pub trims: PlannedTrims,
@@ -80,26 +81,28 @@ pub struct ArchiveKeeper<D> {
     /// Number of reserve files that were deleted to make room and are not recreated yet.
     spent: usize,
     has_permanent_reserve: bool,
-    /// This node no longer needs its log before this offset.
+    /// The log offset up to which this node has the archive, so that it no longer needs the log
+    /// before that offset.
     front: u64,
     rounds: usize,
     sampling: Sampling,
     steps: Steps,
 }
 
-/// The progress of the search for dead records.
+/// The progress of the search for dead (trimmed or dropped) records, which samples a few archive
+/// files at a time.
 #[derive(Debug, Default)]
 struct Sampling {
     /// Position in the file list of the next file to sample.
     next_surveyed: usize,
-    /// The state that the last search for dead records saw, and the number of files sampled since
-    /// that state changed.
+    /// Identifies the replica state that the last search for dead records examined. Also counts the
+    /// files sampled since that state last changed.
     surveyed: ((u64, u64), usize),
 }
 
 impl Sampling {
-    /// Plans a step that reclaims the space of dead records; `None` if too little would be freed.
-    /// If no packer is given, the step writes format 1.
+    /// Plans an archive step that reclaims the space of dead records; `None` if too little would be
+    /// freed. Without a `Packer`, the step writes a file of format 1.
     fn next<D: Disk>(
         &mut self,
         (planner, mut packing): (&Planner<'_, D>, Option<(&Packer<'_, D>, &mut Steps)>),
@@ -156,7 +159,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         }
     }
 
-    /// Keeps the reserve files for a full disk at all times, even while the log is short.
+    /// Makes the keeper maintain its reserve files at all times, even while the log is short.
+    /// Reserve files are deleted to make room on a full disk.
     pub fn reserve_permanently(&mut self) {
         self.has_permanent_reserve = true;
     }
@@ -175,8 +179,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.steps.is_compacting()
     }
 
-    /// Verifies the file at position `at` of the file list. If it is damaged, the next round
-    /// repairs it. Returns its size, or `None` if `at` is past the end of the list.
+    /// Verifies the file at position `at` of the file list. A damaged file is repaired in the next
+    /// round. Returns the file's size, or `None` if `at` is past the end of the list.
     pub fn scrub(&mut self, at: usize) -> Option<u64> {
         let list = self.records.list();
         let file = list.files.get(at)?;
@@ -207,8 +211,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         if round.missing == 0 && !lacks_offered {
             round.report.held.extend(task.archive.offered_fingerprint());
         }
-        // Readers keep the old file list until all files of the new list are here, unless the old
-        // list no longer covers everything before the log.
+        // Readers keep using the old file list until this node has all files of the new list. They
+        // switch earlier only if the old list no longer reaches the start of the log.
         let old = self.records.list();
         let old_suffices =
             old.front >= self.records.log().base().next_offset && old.files.iter().all(|it| self.has(it));
@@ -220,15 +224,16 @@ impl<D: Disk> ArchiveKeeper<D> {
         if (round.missing == 0 && (!task.is_backed_up || task.is_full)) || lacks_room {
             self.front = self.front.max(list.front);
             let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
-            // Keep files with a higher serial number: a log entry that has not arrived yet may list
-            // them.
+            // Keep files with a higher serial number than the file list's: a log entry that has not
+            // arrived yet may list them.
             self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
             self.refill_reserve()?;
         }
         round.report.front = self.front;
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
         match &task.survey {
-            // An earlier leader offered a step, but no node can supply its file. Cancel the step.
+            // An earlier leader announced an archive step, but no node can supply the step's file.
+            // Cancel the step.
             Some(_) if lacks_offered && round.fetched == 0 => {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
@@ -239,8 +244,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.keep_reserve(task)
     }
 
-    /// Plans a step that drops an unfetchable file from the archive, if none of its records is
-    /// live.
+    /// Plans an archive step that drops a file which no node can supply, provided that none of the
+    /// file's records is live.
     fn maybe_forget(&self, task: &ArchiveTask, survey: &Survey, round: &mut Round) {
         let (list, mut needed) = (task.archive.list(), None);
         for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file)) {
@@ -284,7 +289,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.stored.as_ref().is_some_and(|stored| stored.contains(&file.id)) && !self.unsound.contains(&file.id)
     }
 
-    /// Fetches or repairs some of the files. Returns whether the disk was too full for one.
+    /// Fetches or repairs some of `files`. Returns whether any file could not be stored because the
+    /// disk is full.
     fn fetch(&mut self, mut files: Vec<&ArchiveFile>, peers: &mut impl Peers, round: &mut Round) -> bool {
         // Start at a different file each round, so that unavailable files do not block the others.
         let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
@@ -346,8 +352,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         round: &mut Round,
     ) -> io::Result<()> {
         let list = task.archive.list();
-        // A leader has all committed entries, so files with a higher serial number are leftovers
-        // that it wrote and never offered.
+        // A leader has all committed entries, so a file with a higher serial number than the file
+        // list's is a leftover: this node wrote it but never announced it in the log.
         self.remove(|id| id.serial > list.serial)?;
         let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
             Ok(Some(built)) => built,
@@ -389,7 +395,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset).keeping(survey.keeps_from),
             first_offset: survey.first_offset,
             segment_bytes: self.segment_bytes,
-            // Leaves room for the file's index, so that the file fits into the reserve.
+            // The file size limit. It leaves room for the index, so that a new archive file fits
+            // into the space of one reserve file.
             file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
         };
         let compacted = survey.streams.iter().filter(|it| it.may_have_gaps()).map(|it| (it.info.id, ()));

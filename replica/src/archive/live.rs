@@ -20,8 +20,8 @@ pub(super) struct LiveRecords {
     last_id: u64,
     /// The live offsets of each stream, by its id.
     ranges: HashMap<u64, Vec<Range<u64>>>,
-    /// For each fork, maps the log offset of its link into the source stream to the stream offset
-    /// at which its inherited records end.
+    /// For each fork: the log offset of the source stream's append that the fork links to, and the
+    /// stream offset at which the fork's inherited records end.
     links: BTreeMap<u64, u64>,
     /// All records from this log offset on count as live, because a named snapshot needs them.
     keeps_from: u64,
@@ -33,8 +33,8 @@ impl LiveRecords {
     pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: u64) -> LiveRecords {
         let mut ranges: HashMap<u64, Vec<Range<u64>>> = HashMap::new();
         for stream in streams.iter().filter(|stream| !stream.info.is_dropped) {
-            // Start at the mark, not at the first offset: after a client's trim, the leader still
-            // reads the trimmed records to count their bytes.
+            // Start at the stream's `Mark`, which may lag behind its first offset: after a client's
+            // trim, the leader still reads the trimmed records to count their bytes.
             let first = stream.mark().offset;
             ranges.entry(stream.info.id).or_default().push(first..u64::MAX);
             for source in stream.sources() {
@@ -55,7 +55,7 @@ impl LiveRecords {
         LiveRecords { keeps_from, ..self }
     }
 
-    /// The appends in `frame` that the archive needs, each with its log offset.
+    /// The appends in `frame` that must be archived, each with its log offset.
     pub(super) fn appends(&self, frame: &Frame) -> Vec<(u64, Group)> {
         let placed = frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
             Some((std::mem::replace(next, *next + u64::from(group.header().count)), group))
@@ -67,7 +67,8 @@ impl LiveRecords {
         appends
     }
 
-    /// The log offsets from a fork's link to the last live append that the fork inherits.
+    /// The range of log offsets from the append that a fork links to, up to the last live append
+    /// that the fork inherits.
     ///
     /// A fork created by an older release links to the source's first append in the entry, not to
     /// the append at the fork point. Readers find the later appends only within the same frame, so
@@ -97,7 +98,8 @@ impl LiveRecords {
         log_end > self.first_offset && (stream == PLAIN || log_end > self.keeps_from || is_kept())
     }
 
-    /// An estimate of the bytes that a rewrite would remove from a row.
+    /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
+    /// them.
     pub(super) fn dead_bytes(&self, row: &Row) -> u64 {
         if !self.has_any(row.stream, row.offsets.clone(), row.log_end) {
             return row.stored_bytes;

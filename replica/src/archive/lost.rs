@@ -1,4 +1,4 @@
-//! Decides whether a file that cannot be read is still needed.
+//! Decides whether an archive file that cannot be read is still needed.
 //!
 //! A stream has records in the file if the back links of its appends lead into the file. Records
 //! outside of streams have no such links, so a file that may contain them is needed until the log
@@ -12,7 +12,7 @@ use super::table::{ArchiveFile, Lane};
 use crate::streams::reader::StreamCursor;
 use crate::streams::table::Stream;
 
-/// A stream that may have live records in `file`.
+/// Returns a stream that may still have live records in `file`, if there is one.
 pub(super) fn stream_in<'a>(records: &RecordReader, survey: &'a Survey, file: &ArchiveFile) -> Option<&'a Stream> {
     let from = file.first_offset.max(survey.first_offset);
     let may_have_records = |stream: &&Stream| {

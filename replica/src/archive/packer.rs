@@ -21,9 +21,11 @@ const RAW_FACTOR: u64 = 4;
 /// Builds the packed files of one archive step.
 pub(super) struct Packer<'a, D> {
     pub(super) planner: &'a Planner<'a, D>,
-    /// The streams whose new records go to the compacted lane.
+    /// The ids of the streams whose new records are archived in the compacted lane, a separate
+    /// sequence of files.
     pub(super) compacted: IdMap<()>,
-    /// The log offset after the last record that the step has omitted so far.
+    /// The log offset after the last record that this archive step has left out of its files so
+    /// far.
     pub(super) omits_before: Cell<u64>,
 }
 
@@ -44,8 +46,8 @@ impl<'a> Paced<'a> {
         Paced { pace, left: None }
     }
 
-    /// Charges `bytes` of work, and pauses if necessary. If the node is stopping, fails with the
-    /// error for a missing file.
+    /// Charges `bytes` of work, and pauses if necessary. If the node is stopping, returns the same
+    /// error as for a missing file, to abort the work.
     pub(super) fn spend(&mut self, bytes: u64) -> Result<(), RecordReadError> {
         if self.left == Some(0) {
             self.pace.written();
@@ -62,8 +64,8 @@ impl<'a> Paced<'a> {
 }
 
 impl<D: Disk> Packer<'_, D> {
-    /// Builds a step that archives the log towards the offset `target`, as far as one step's limits
-    /// allow.
+    /// Builds an archive step that archives the log up to the offset `target`, or less if the step
+    /// reaches its size limits first.
     pub(super) fn advance(&self, target: u64, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let (log, from) = (records.log(), self.planner.from());
@@ -92,7 +94,8 @@ impl<D: Disk> Packer<'_, D> {
             return Ok(None);
         }
         let [main, compacted] = lanes;
-        // Both files together must fit into the reserve for a full disk.
+        // The new files of both lanes together must fit into the space that is reserved for a full
+        // disk.
         let [main, compacted] =
             [(main, Lane::Main), (compacted, Lane::Compacted)].map(|(it, lane)| self.finish(it, lane));
         let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
@@ -117,7 +120,7 @@ impl<D: Disk> Packer<'_, D> {
         self.omit(reached..entry.next_offset());
     }
 
-    /// Notes that the step omits the records at these log offsets.
+    /// Records that the archive step leaves out the records at these log offsets.
     pub(super) fn omit(&self, offsets: Range<u64>) {
         if !offsets.is_empty() {
             self.omits_before.set(self.omits_before.get().max(offsets.end));
@@ -150,10 +153,11 @@ impl<D: Disk> Packer<'_, D> {
         Ok(self.built(lanes))
     }
 
-    /// Merges the file `new` with the preceding files, which begin before offset `from`, as long as
-    /// each is at most twice as large as the result so far. This keeps the number of small files
-    /// and of rewrites per record logarithmic. Returns the first replaced offset and the merged
-    /// file, of at most about `room` bytes.
+    /// Merges the file `new` with the archive files that precede it (those that begin before the
+    /// offset `from`). Merging continues while the next file is at most twice as large as the
+    /// result so far. This keeps both the number of small files and the number of rewrites per
+    /// record logarithmic. Returns the first replaced offset, and the merged file of at most about
+    /// `room` bytes.
     fn absorb(
         &self,
         new: Option<NewFile>,
@@ -186,7 +190,7 @@ impl<D: Disk> Packer<'_, D> {
         Ok((start, self.finish(builder, new.lane())))
     }
 
-    /// Adds the live rows of `file` to `builder`.
+    /// Adds the index rows of `file` that have live records, with their appends, to `builder`.
     fn copy(
         &self,
         file: &PackedFile,
@@ -214,11 +218,13 @@ impl<D: Disk> Packer<'_, D> {
         Ok(())
     }
 
-    /// Removes the dead appends at both ends of a row. Those in the middle are rare, and stay.
+    /// Removes the dead appends at both ends of an index row. Dead appends in the middle are rare,
+    /// and are kept.
     fn without_dead_ends(&self, mut row: Row, mut pieces: Vec<Piece>) -> (Row, Vec<Piece>) {
         let is_live =
             |piece: &Piece| self.planner.live.has_any(piece.stream, piece.number..piece.end(), piece.log_end());
-        // Only the source of a fork has dead appends after live ones, and it is never compacted.
+        // Dead appends follow live ones only in a stream that has been forked, and such a stream is
+        // never compacted.
         if let Some(last) = pieces.iter().rposition(is_live).filter(|last| last + 1 < pieces.len() && !row.has_gaps()) {
             self.omit(0..row.log_end);
             row.end_like(&Row::of(&pieces[last]));
@@ -246,7 +252,8 @@ impl<D: Disk> Packer<'_, D> {
         builder.finish(self.planner.list.serial + 1, lane)
     }
 
-    /// Assembles a step from each lane's replaced range and new file.
+    /// Builds an archive step from the replaced offset range and the new file of each of the two
+    /// lanes.
     fn built(&self, lanes: [(Range<u64>, Option<NewFile>); 2]) -> Built {
         let mut bytes = Vec::new();
         let [(main_range, main), (replaces, file)] = lanes.map(|(range, new)| {

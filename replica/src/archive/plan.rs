@@ -18,17 +18,18 @@ use super::table::{ArchiveFile, FILES_MAX, FileList, Step};
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;
 /// A prefix of the log is archived if at least this fraction of it is dead, after subtracting the
-/// sampling error. For the whole log, the samples must then show about 50 %.
+/// sampling error. For the whole log, this means that about 50 % of the samples must be dead.
 const DEAD_SHARE: f64 = 0.4;
 /// Minimum number of segments that an archive step must be expected to free.
 const GAIN_SEGMENTS: u64 = 2;
 /// Limit on the log bytes that one archive step reads, as a multiple of the file size limit.
 const READ_FACTOR: u64 = 8;
-/// Lower bound of a step's read limit, so that small segments do not cause many small steps.
+/// Lower bound of the limit on the log bytes that one archive step reads, so that small segments do
+/// not cause many small steps.
 const READ_BYTES_LEAST: u64 = 256 << 20;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// Only files from the same day are merged, because after a restart `[retention]` can remove only
-/// whole files.
+/// One day. Archive files are merged only if they end on the same day, because after a restart the
+/// log's retention can remove only whole files.
 pub(super) const DAY_MS: u64 = 86_400_000;
 
 /// Plans the next archive step.
@@ -40,7 +41,8 @@ pub(super) struct Planner<'a, D> {
     /// The log's first offset at the time when `live` was computed.
     pub(super) first_offset: u64,
     pub(super) segment_bytes: u64,
-    /// The size limit of a file's frames. Only a single entry may exceed it.
+    /// Limit on the total size of the frames in one archive file. A file may exceed the limit only
+    /// if it holds a single entry.
     pub(super) file_bytes: u64,
 }
 
@@ -66,13 +68,13 @@ impl<D: Disk> Planner<'_, D> {
         self.list.front.max(self.first_offset)
     }
 
-    /// Maximum size of the log that one step reads.
+    /// Maximum number of log bytes that one archive step reads.
     pub(super) fn read_bytes_max(&self) -> u64 {
         (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST)
     }
 
-    /// Builds a step that archives the log towards the offset `target`, as far as one step's limits
-    /// allow.
+    /// Builds an archive step that archives the log up to the offset `target`, or less if the step
+    /// reaches its size limits first.
     pub(super) fn advance(&self, target: u64, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
         let (log, from) = (self.records.log(), self.from());
         if self.list.files.len() >= FILES_MAX {
@@ -102,8 +104,9 @@ impl<D: Disk> Planner<'_, D> {
         if front == from {
             return Ok(None);
         }
-        // Merge with the newest files while they are at most twice as large. This keeps the number
-        // of small files and of rewrites per record logarithmic.
+        // Merge the new file with the newest archive files, as long as each is at most twice as
+        // large as the result so far. This keeps both the number of small files and the number of
+        // rewrites per record logarithmic.
         let (files, today) = (&self.list.files, log.header(index - 1)?.timestamp_ms / DAY_MS);
         let (mut first, mut bytes) = (files.len(), frames.len());
         while let Some(file) = files[..first].last()
@@ -125,8 +128,8 @@ impl<D: Disk> Planner<'_, D> {
         Built { step: Step { replaces, file, ..Step::default() }, bytes: Vec::from_iter(bytes), has_only_streams }
     }
 
-    /// Finds the mostly dead prefix of the log that is most worth archiving, and returns its end
-    /// offset, at most `until`.
+    /// Finds the prefix of the log that is most worth archiving because its records are mostly
+    /// dead. Returns the prefix's end offset, which is at most `until`.
     pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
@@ -160,16 +163,16 @@ impl<D: Disk> Planner<'_, D> {
         Ok((file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64)
     }
 
-    /// Rewrites the file at position `at` of the list with its small neighbours, if it is at least
-    /// half dead.
+    /// If at least half of the archive file at position `at` of the file list is dead, rewrites the
+    /// file, merging it with small neighbouring files.
     pub(super) fn rewrite(&self, at: usize) -> Result<Option<Built>, RecordReadError> {
         let (files, file) = (&self.list.files, &self.list.files[at]);
         let freed = self.sampled_dead_bytes(file)?;
         if 2 * freed < file.bytes {
             return Ok(None);
         }
-        // Merge in neighbouring files only up to the size that the rewrite frees. This keeps write
-        // amplification at about one.
+        // Merge neighbouring files only while their total size is at most the space that the
+        // rewrite frees. This keeps write amplification at about one.
         let mut frames = self.live_in(std::slice::from_ref(file))?;
         let mut room = freed.min(self.file_bytes.saturating_sub(frames.len()));
         let mut takes = |other: &&ArchiveFile| {

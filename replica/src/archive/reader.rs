@@ -27,8 +27,9 @@ pub enum RecordReadError {
         /// Log index of the damaged entry.
         index: u64,
     },
-    /// The record is before this node's log, and is not known to be trimmed. The archive file that
-    /// may have it is damaged or not fetched yet, or this node is still catching up.
+    /// The record precedes the start of this node's log, and is not known to be trimmed. Either the
+    /// archive file that should hold the record is damaged or not fetched yet, or this node is
+    /// still catching up.
     Missing {
         /// Log offset of the record.
         offset: u64,
@@ -52,7 +53,8 @@ struct Shared {
     open: Box<Open>,
     /// The log's first offset, which the replica raises before it deletes any segment.
     first_offset: Arc<AtomicU64>,
-    /// A copy of the current file list's front, readable without a lock.
+    /// The offset up to which the log is archived: a copy of the file list's `front` that can be
+    /// read without a lock.
     front: AtomicU64,
     shelf: Mutex<Shelf>,
     directories: Directories,
@@ -70,10 +72,11 @@ enum Opened {
 
 /// The result of [`RecordReader::find`].
 pub(crate) enum InArchive {
-    /// The append with its adjacent live appends, from a format 1 file.
+    /// A frame from a format 1 file. It holds the requested append and the live appends adjacent to
+    /// it.
     Frame(Frame),
     Row(Row, Arc<PackedFile>),
-    /// The append is dead.
+    /// The archive does not have the requested append, because it was trimmed or dropped.
     Nothing,
 }
 
@@ -90,7 +93,7 @@ struct Shelf {
 pub(crate) struct Archived {
     pub(crate) frames: Arc<[Frame]>,
     pub(crate) end: u64,
-    /// Keeps the frames charged to the readers' shared memory limit until this is dropped.
+    /// The frames' reservation in the memory budget that all readers share; released on drop.
     _room: Option<Arc<Room>>,
 }
 
@@ -135,8 +138,7 @@ impl RecordReader {
         &self.shared.cache
     }
 
-    /// The offset up to which this node can read the log's live records from its archive. Never
-    /// blocks.
+    /// The log offset up to which this node's archive holds all live records. Never blocks.
     #[must_use]
     pub fn front(&self) -> u64 {
         self.shared.front.load(Ordering::Acquire)
@@ -148,9 +150,9 @@ impl RecordReader {
         self.shared.first_offset.load(Ordering::Acquire)
     }
 
-    /// The verified entry with the record at `offset`. If it comes from the archive, it has only
-    /// the run of live appends around that record. `None` if the record is not written yet, or was
-    /// trimmed and is deleted.
+    /// The verified entry with the record at `offset`. An entry from the archive has only the run
+    /// of live appends around that record. `None` if the record is not written yet, or was trimmed
+    /// and is deleted.
     ///
     /// # Errors
     /// [`RecordReadError`].
@@ -167,7 +169,7 @@ impl RecordReader {
     }
 
     /// Like [`RecordReader::frame_at`], but reads from the archive even if a segment still has the
-    /// record. `offset` must be before the front.
+    /// record. `offset` must be in the archived part of the log.
     ///
     /// # Errors
     /// [`RecordReadError`].
@@ -217,11 +219,12 @@ impl RecordReader {
         if missing { Err(RecordReadError::Missing { offset }) } else { Ok(InArchive::Nothing) }
     }
 
-    /// The first offset of the archive files that cover `offset`: a lower bound for the start of
-    /// the append with that record.
+    /// A lower bound for the log offset at which the append containing `offset` begins: the first
+    /// offset of the archive files that cover `offset`.
     pub(crate) fn file_begins(&self, offset: u64) -> u64 {
         let list = self.list();
-        // A node that catches up may not know the file yet. Its search must then fail, not skip.
+        // A node that is catching up may not know the archive file yet. Return 0 then, so that a
+        // search fails instead of skipping records.
         let bound = if offset < list.front { offset } else { 0 };
         files_at(&list, offset).map(|file| file.first_offset).fold(bound, u64::min)
     }
@@ -283,7 +286,7 @@ impl RecordReader {
         if offset >= list.front {
             return Err(RecordReadError::Missing { offset });
         }
-        // Stop at the next file boundary in either lane.
+        // Stop reading at the next offset where an archive file of either lane begins or ends.
         let edges =
             next_files(&list, offset).map(|it| if it.first_offset > offset { it.first_offset } else { it.next_offset });
         let (end, mut packed) = (edges.fold(offsets.end.min(list.front), u64::min), Vec::new());
@@ -321,15 +324,16 @@ impl RecordReader {
         Ok(frames.ok_or_else(|| self.damaged(file.id, file.first_offset))?.pop())
     }
 
-    /// Opens a packed file for the keeper.
+    /// Opens a packed archive file for the `ArchiveKeeper`.
     pub(super) fn packed(&self, file: &ArchiveFile) -> Result<Arc<PackedFile>, RecordReadError> {
         let opened = self.open(&mut self.shelf(), file);
         let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset)) };
         Ok(packed)
     }
 
-    /// Opens a file; `None` if it is damaged or missing. The caller must hold the lock on `shelf`
-    /// from reading the file list until this call, or the keeper could delete the file in between.
+    /// Opens a file; `None` if it is damaged or missing. The caller must keep `shelf` locked
+    /// between reading the file list and this call. Otherwise the archive keeper could delete the
+    /// file in between.
     fn open(&self, shelf: &mut Shelf, file: &ArchiveFile) -> Option<Opened> {
         if !shelf.open.contains_key(&file.id) {
             if shelf.open.len() >= OPEN_MAX {
@@ -354,14 +358,15 @@ impl RecordReader {
         std::mem::take(&mut self.shelf().damaged)
     }
 
-    /// Closes a file that was replaced on the disk.
+    /// Closes an archive file that was replaced on the disk, so that the next read opens the new
+    /// copy.
     pub(super) fn reopen(&self, id: FileId) {
         let mut shelf = self.shelf();
         shelf.open.remove(&id);
         shelf.damaged.remove(&id);
     }
 
-    /// The files from which records are read.
+    /// The list of archive files that this reader currently uses.
     pub(super) fn list(&self) -> Arc<FileList> {
         Arc::clone(&self.shelf().list)
     }
@@ -380,13 +385,13 @@ impl RecordReader {
     }
 }
 
-/// The first file of each lane that ends after `offset`.
+/// For each of the archive's two lanes, the first file that ends after `offset`.
 fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
     let lanes = [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane));
     lanes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
 }
 
-/// The files whose ranges include `offset`.
+/// The archive files whose offset ranges include `offset`.
 fn files_at(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
     next_files(list, offset).filter(move |file| file.first_offset <= offset)
 }

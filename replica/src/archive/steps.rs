@@ -12,8 +12,8 @@ use super::plan::{Built, Planner};
 use super::reader::RecordReadError;
 use super::table::{ArchiveFile, FileId};
 
-/// Records may exceed the archiving age by an eighth, so that they are archived in few, large
-/// batches.
+/// Archiving may be delayed by an eighth of the configured age, so that records are archived in a
+/// few large batches.
 const SLACK_PARTS: u64 = 8;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
@@ -52,7 +52,7 @@ impl Default for Timing {
 pub struct Demand {
     /// The log must be archived up to this offset.
     pub until: u64,
-    /// Time of the request. A later request needs another compaction pass.
+    /// The time of the request. A request with a later time triggers another compaction pass.
     pub since_ms: u64,
 }
 
@@ -62,7 +62,8 @@ pub(super) struct Steps {
     compaction: Compaction,
     /// Whether the last step archived more of the log. If so, compaction goes next.
     has_advanced: bool,
-    /// The files whose rewrite would have freed too little, each with its estimated dead bytes.
+    /// The archive files that were not rewritten because too little space would be freed, each with
+    /// its estimated dead bytes.
     declined: BTreeMap<FileId, u64>,
 }
 
@@ -71,8 +72,8 @@ impl Steps {
         self.compaction.is_under_way()
     }
 
-    /// Builds the next archive step that is due according to `timing`. If there is none, `round`
-    /// tells whether work is still in progress.
+    /// Builds the next archive step that is due according to `timing`. If no step is due, records
+    /// in `round` whether compaction is still in progress.
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -103,7 +104,7 @@ impl Steps {
         }
     }
 
-    /// Rewrites `file` if it is at least half dead.
+    /// Rewrites `file` if at least half of its bytes belong to dead records.
     pub(super) fn rewrite_dead<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -121,7 +122,8 @@ impl Steps {
             return Ok(None);
         }
         let built = packer.rewrite(file, &mut Some, pace)?;
-        // The estimate is too high if the dead records share their appends with live ones.
+        // Check how much the rewrite really frees. The estimate is too high if an append has both
+        // dead and live records.
         let after = list.after(&built.step);
         if after.raw_bytes() + file.raw_bytes() / 4 < list.raw_bytes() || after.files.len() < list.files.len() {
             return Ok(Some(built));

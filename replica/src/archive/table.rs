@@ -24,18 +24,19 @@ pub const ARCHIVE_LEVEL: u32 = 8;
 pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
-/// This many packed files count as one format 1 file towards [`FILES_MAX`]. They take less room in
-/// the file list, because they store their chunk checksums themselves.
+/// This many packed files count as one format 1 file towards [`FILES_MAX`]. A packed file takes
+/// less room in the file list, because its chunk checksums are stored in the file instead.
 const PACKED_PER_FILE: usize = 5;
 /// Maximum size of a new archive file, which is held in memory while it is built or fetched. A file
 /// of this size has chunks of 1 MiB.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum size of a packed file. It has headroom, because a rewrite cannot split a file and may
-/// compress it less well.
+/// Maximum size of a packed file. The limit has headroom, because a rewrite cannot split a file and
+/// may compress worse than before.
 pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
-/// Maximum size of a chunk, and of the root of a packed file.
+/// Maximum size of a checksummed chunk of an archive file, and of a packed file's footer (its
+/// root).
 pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
-/// Upper bound of the table's size in a checkpoint.
+/// Upper bound of the archive table's size in a checkpoint.
 pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 2 + 5 * CHUNKS as usize);
 /// A file of up to [`FILE_BYTES_MAX`] has at most this many chunks, each with a checksum.
 const CHUNKS: u64 = 64;
@@ -51,7 +52,7 @@ pub struct FileId {
     pub crc: u32,
 }
 
-/// The description of an archive file.
+/// The metadata of an archive file, as stored in the file list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ArchiveFile {
@@ -63,7 +64,7 @@ pub struct ArchiveFile {
     /// Timestamp of the last record.
     pub last_ms: u64,
     pub bytes: u64,
-    /// CRC-32 of each chunk. Empty for a packed file, which stores them in its root.
+    /// CRC-32 of each chunk. Empty for a packed file, which stores the checksums in its own footer.
     pub checksums: Vec<u32>,
     /// The additional fields of a packed file; `None` for format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -75,15 +76,16 @@ pub struct ArchiveFile {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Packed {
     pub lane: Lane,
-    /// Whether any record is outside of streams.
+    /// Whether any record in the file belongs to no stream.
     pub has_plain: bool,
     /// Size of the appends without compression.
     pub raw_bytes: u64,
-    /// Size of the index, including the root. The index is the last part of the file.
+    /// Size of the file's index, including the footer (root). The index is the last part of the
+    /// file.
     pub index_bytes: u64,
     pub root_bytes: u64,
     pub root_crc: u32,
-    /// Reserved for the number of a location in an object store; 0.
+    /// Reserved for identifying a location in an object store. Always 0 for now.
     pub prefix: u16,
 }
 
@@ -105,13 +107,15 @@ impl ArchiveFile {
         (0..bytes).step_by(size as usize).map(move |from| from..bytes.min(from + size))
     }
 
-    /// The byte range and the CRC-32 of a packed file's root, which follows its chunks.
+    /// The byte range and the CRC-32 of a packed file's footer (root), which follows the file's
+    /// chunks.
     #[must_use]
     pub fn root(&self) -> Option<(Range<u64>, u32)> {
         self.packed.map(|packed| (self.bytes.saturating_sub(packed.root_bytes)..self.bytes, packed.root_crc))
     }
 
-    /// The byte range of each chunk, followed by the range of the root.
+    /// The byte range of each chunk, followed by the range of the file's footer (root), if it has
+    /// one.
     pub fn parts(&self) -> impl Iterator<Item = Range<u64>> + use<> {
         let root = self.root().map(|(range, _)| range);
         ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
@@ -148,15 +152,16 @@ impl ArchiveFile {
 /// The list of archive files. Together they hold all live records before `front`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
-    /// Serial number of the last offered step; 0 if the log was never archived.
+    /// Serial number of the last archive step announced in the log; 0 if the log was never
+    /// archived.
     pub serial: u64,
     /// The offset up to which the log is archived.
     pub front: u64,
-    /// The log index as of which the files hold every live record. Records that were trimmed or
-    /// dropped up to that entry may be missing.
+    /// The index of the log entry at which the archived records were judged live. Records that were
+    /// trimmed or dropped up to that entry may be missing from the files.
     pub as_of: u64,
-    /// Length of the range just before `front` in which the archive has every record, even dead
-    /// ones.
+    /// The number of offsets just before `front` for which the archive has every record, including
+    /// trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub whole_offsets: u64,
     /// The files, sorted by lane and then by offset.
@@ -183,13 +188,14 @@ impl FileList {
         self.files.iter().map(|file| if file.packed.is_some() { 1 } else { PACKED_PER_FILE }).sum()
     }
 
-    /// The number of files as a percentage of the limit, rounded down.
+    /// The number of files as a percentage of the maximum number, rounded down.
     #[must_use]
     pub fn used_percent(&self) -> u64 {
         ((self.weight() + PACKED_PER_FILE - 1) * 100 / (FILES_MAX * PACKED_PER_FILE)) as u64
     }
 
-    /// Whether the list needs [`PACKED_LEVEL`](graven_protocol::archive::PACKED_LEVEL).
+    /// Whether this file list requires the feature level
+    /// [`PACKED_LEVEL`](graven_protocol::archive::PACKED_LEVEL).
     #[must_use]
     pub fn is_packed(&self) -> bool {
         self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())
@@ -210,8 +216,8 @@ impl FileList {
         })
     }
 
-    /// The offset from which the archive has every record. A named snapshot may be taken at or
-    /// after it.
+    /// The log offset from which the archive has every record, including trimmed and dropped ones.
+    /// A named snapshot may be taken at or after this offset.
     #[must_use]
     pub fn whole_from(&self) -> u64 {
         self.front.saturating_sub(self.whole_offsets)
@@ -229,7 +235,7 @@ impl FileList {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// The list after `step`.
+    /// The file list that results from applying `step`.
     #[must_use]
     pub fn after(&self, step: &Step) -> FileList {
         let second = step.packed.clone().unwrap_or_default();
@@ -246,7 +252,8 @@ impl FileList {
         FileList { serial: step.serial, front, as_of: self.as_of.max(step.as_of), whole_offsets, files }
     }
 
-    /// A hash of the file names. A node reports it to tell the leader that it has all these files.
+    /// A hash of the file names. A node reports this hash to tell the leader that it has all these
+    /// files.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let mix = |sum: u64, number: u64| (sum ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
@@ -258,12 +265,13 @@ impl FileList {
 /// lane.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// One more than [`FileList::serial`]; otherwise the step is ignored.
+    /// The step's serial number. The step is ignored unless this is one more than
+    /// [`FileList::serial`].
     pub serial: u64,
-    /// The offset range whose main-lane files are replaced. The archive then reaches at least to
-    /// the end of this range.
+    /// The step replaces the main lane's files in this range of log offsets. Afterwards the log is
+    /// archived at least up to the end of the range.
     pub replaces: Range<u64>,
-    /// The log index as of which the step's records were judged live.
+    /// The index of the log entry whose state decided which records the step keeps.
     pub as_of: u64,
     /// The new file of the main lane; `None` if no record in the range is live.
     pub file: Option<ArchiveFile>,
@@ -274,11 +282,12 @@ pub struct Step {
 /// The fields that a [`Step`] has only if it writes packed files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackedStep {
-    /// The offsets whose files in the compacted lane are replaced.
+    /// The step replaces the compacted lane's files in this range of log offsets.
     pub replaces: Range<u64>,
     /// The new file of the compacted lane.
     pub file: Option<ArchiveFile>,
-    /// The log offset after the last record that the step omits; 0 if it omits none.
+    /// The log offset after the last record that the step leaves out of its files; 0 if no record
+    /// is left out.
     pub omits_before: u64,
 }
 
@@ -288,7 +297,7 @@ impl Step {
         self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
     }
 
-    /// An offset from which the step keeps every record.
+    /// A log offset from which this step's files have every record, live or dead.
     pub(super) fn omits_before(&self) -> u64 {
         self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
     }
@@ -299,7 +308,8 @@ impl Step {
 pub enum ArchiveCommand {
     /// Announces a step, replacing any pending step. A step without a file takes effect at once.
     Offer(Step),
-    /// Completes the step with this number, because a majority has all files.
+    /// Completes the pending archive step with this serial number, after a majority of the voters
+    /// has all files.
     Complete(u64),
     /// Replaces the whole file list. Written when a backup is restored.
     Set(FileList),
@@ -315,7 +325,8 @@ impl ArchiveCommand {
         [ArchiveCommand::Offer(step).encode(), vec![ONLY_STREAMS]].concat()
     }
 
-    /// Decodes the command of an entry; `None` if it has none, or a malformed one.
+    /// Decodes the archive command in a log entry; `None` if the entry has no such command, or the
+    /// command is malformed.
     #[must_use]
     pub fn of(frame: &Frame) -> Option<ArchiveCommand> {
         match Change::of_archive(frame)? {
@@ -331,7 +342,7 @@ pub(crate) enum Change {
     /// An [`ArchiveCommand::Offer`] whose file has only records of streams.
     StreamOffer(Step),
     Command(ArchiveCommand),
-    /// The entry `index` trims the log.
+    /// A trim of the log, made by the entry `index`.
     Trim {
         before: u64,
         index: u64,
@@ -361,21 +372,22 @@ impl Change {
 #[derive(Debug, Clone, Default)]
 pub struct Archive {
     list: Arc<FileList>,
-    /// The pending step, which waits until a majority has its files, and the fingerprint of the
-    /// file list after that step.
+    /// The pending archive step, and the fingerprint that the file list will have after it. A step
+    /// is pending until a majority of the voters has its files.
     offered: Option<(Arc<Step>, u64)>,
-    /// The listed or offered files that are known to have only records of streams.
+    /// The files, in the file list or in the pending step, whose records are known to all belong to
+    /// streams.
     stream_files: Arc<BTreeSet<FileId>>,
 }
 
 impl Archive {
-    /// The current file list, without the pending step.
+    /// The current file list, before any pending archive step is applied.
     #[must_use]
     pub fn list(&self) -> &Arc<FileList> {
         &self.list
     }
 
-    /// The pending step: announced, but not completed yet.
+    /// The archive step that was announced in the log but is not completed yet, if any.
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
         self.offered.as_ref().map(|(step, _)| &**step)
@@ -387,17 +399,18 @@ impl Archive {
         file.packed.map_or_else(|| self.stream_files.contains(&file.id), |packed| !packed.has_plain)
     }
 
-    /// The fingerprint that the list will have after the offered step.
+    /// The fingerprint that the file list will have once the pending archive step is completed.
     pub(crate) fn offered_fingerprint(&self) -> Option<u64> {
         self.offered.as_ref().map(|(_, fingerprint)| *fingerprint)
     }
 
-    /// [`FileList::whole_from`] after the offered step.
+    /// The value that [`FileList::whole_from`] will have once the pending archive step is
+    /// completed.
     pub(crate) fn next_whole_from(&self) -> u64 {
         self.offered().map_or(0, Step::omits_before).max(self.list.whole_from())
     }
 
-    /// Stores `step` as the offered one, unless its result would be invalid.
+    /// Stores `step` as the pending archive step, unless it would result in an invalid file list.
     fn offer(&mut self, step: Option<Arc<Step>>) {
         self.offered = step.and_then(|step| {
             let after = self.list.after(&step);
@@ -416,7 +429,8 @@ impl Archive {
         }
     }
 
-    /// Removes the files that are neither listed nor offered from `stream_files`.
+    /// Removes from `stream_files` each file that is neither in the file list nor in the pending
+    /// step.
     fn prune(&mut self) {
         if !self.stream_files.is_empty() {
             let files = self.list.files.iter().chain(self.offered().and_then(|step| step.file.as_ref()));

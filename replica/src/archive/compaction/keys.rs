@@ -5,8 +5,8 @@ use std::hash::{BuildHasher, BuildHasherDefault, RandomState};
 
 use crate::id_map::IdHasher;
 
-/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. It is low
-/// enough that one more append does not make the hash tables double.
+/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. The limit
+/// leaves enough headroom that one more append does not make the hash tables double in size.
 pub(crate) const KEYS_MAX: usize = 6_400_000;
 /// The key map is sharded, so that growing it copies one shard at a time instead of the whole map.
 const SHARDS: u64 = 64;
@@ -43,7 +43,7 @@ impl Keys {
         self.len += shard.len() - before;
     }
 
-    /// Whether the key has a record after `offset`.
+    /// Whether a record with the same key exists at a higher offset than `offset`.
     pub(super) fn is_replaced(&self, stream: u64, key: &[u8], offset: u64) -> bool {
         let digest = self.digest(stream, key);
         let last = self.shards.get((digest.0 % SHARDS) as usize).and_then(|shard| shard.get(&digest));

@@ -1,18 +1,20 @@
 //! Compaction: the leader removes each archived record that has a newer record with the same key.
 //!
-//! A pass goes through the files three times, one or a few of them in each round:
+//! A compaction pass goes through the archive files three times, a few files per round:
 //!
-//! 1. It reads their indexes, to find the streams that are due.
+//! 1. It reads the files' indexes, to find the streams that are due for compaction.
 //! 2. It reads the keys of those streams' [dirty](DIRTY) appends into a map.
-//! 3. It rewrites the files that change, in the order of each stream, with one step each. That
-//!    removes the replaced records, and stamps the appends whose keys are in the map.
+//! 3. It rewrites the files that change, in the order of each stream, with one archive step per
+//!    file. A rewrite removes the replaced records, and stamps the appends whose keys are in the
+//!    map.
 //!
-//! Invariant: no record before a stamped append has one of its keys. So a stamped tombstone can go
-//! without bringing its key back. The stamps are in the files, so this holds for every list: also
-//! for that of a backup or a lagging node, and when a pass ends early.
+//! Invariant: no record before a stamped append has a key that the append has. So a stamped
+//! tombstone can be removed without bringing an old value back. The stamps are stored in the files,
+//! so the invariant holds for every file list, including that of a backup or a lagging node, and
+//! after a pass that ends early.
 //!
-//! Only records before the front replace others, because `recover` and `restore --until` may cut
-//! off later ones.
+//! Only archived records replace older records, because `recover` and `restore --until` may cut off
+//! records that are not archived yet.
 
 mod keys;
 mod policy;
@@ -63,22 +65,23 @@ pub(super) struct Compaction {
 #[derive(Debug)]
 struct Pass {
     phase: Phase,
-    /// The progress of the current phase: the lane and end offset of the last file that it
-    /// finished.
+    /// The progress of the compaction pass in its current phase: the lane and end offset of the
+    /// last archive file processed.
     position: (Lane, u64),
-    /// The file written by the last proposed step, and the value of `position` once that step
-    /// commits.
+    /// The archive file written by the last proposed rewrite, and the value that `position` gets
+    /// once that rewrite commits.
     proposed: Option<(FileId, (Lane, u64))>,
     time_ms: u64,
-    /// Start time of the previous pass.
+    /// Start time of the previous compaction pass.
     last_ms: u64,
-    /// Whether to compact every stream that has work, however small its share of dirty bytes.
+    /// Whether to compact every stream that has uncompacted records, even if they are only a small
+    /// share of its size.
     is_thorough: bool,
     demand: Option<Demand>,
     /// Appends that end after this log offset are not compacted. It never increases during a pass.
     limit: u64,
-    /// The streams that this pass compacts. No stream is added later, because the pass has already
-    /// gone past its earlier files.
+    /// The streams that this pass compacts. No stream can join a running pass, because the pass
+    /// would have skipped that stream's earlier files.
     members: IdMap<Member>,
     keys: Keys,
     is_partial: bool,
@@ -90,7 +93,7 @@ enum Phase {
     Counting,
     Mapping,
     Rewriting,
-    /// Reports the streams' sizes after compaction to the stream table.
+    /// The phase that reports each stream's size after compaction to the stream table.
     Recounting,
 }
 
@@ -104,13 +107,14 @@ struct Member {
     is_overdue: bool,
     /// The stream offset after its last archived record.
     archived_end: u64,
-    /// The keys of all dirty appends before this stream offset are in the key map.
+    /// The stream offset up to which the keys of uncompacted appends have been read into the key
+    /// map.
     horizon: u64,
     /// Whether this stream's keys are all read, so that `horizon` no longer moves.
     is_mapped: bool,
 }
 
-/// The inputs of a round.
+/// The inputs of one round of compaction.
 type Inputs<'a> = (&'a Survey, &'a Timing, &'a Policies<'a>);
 
 impl Compaction {
@@ -170,7 +174,8 @@ impl Compaction {
 }
 
 impl Pass {
-    /// Runs one round of the pass. The pass is over when `members` is empty.
+    /// Runs one round of the compaction pass. The pass is over when it has no streams left
+    /// (`members` is empty).
     fn go_on<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -179,8 +184,9 @@ impl Pass {
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
         let (records, list) = (packer.planner.records, packer.planner.list);
-        // Move on only if the last rewrite took effect. Otherwise repeat it, or later files would
-        // be marked as compacted while an earlier file still has their keys.
+        // Advance to the next file only if the last rewrite was committed. Otherwise repeat the
+        // rewrite, or later files would be marked as compacted while an earlier file still has old
+        // records of their keys.
         if let Some((id, position)) = self.proposed.take()
             && list.files.iter().any(|file| file.id == id)
         {
@@ -227,8 +233,8 @@ impl Pass {
         Ok(None)
     }
 
-    /// The next file to process in this phase. The main lane comes first, because it has a stream's
-    /// older records.
+    /// The next archive file that the compaction pass processes in its current phase. Files of the
+    /// main lane come first, because they hold a stream's older records.
     fn next_file<'a>(&self, list: &'a FileList, main_lane_end: u64) -> Option<&'a ArchiveFile> {
         let next = |(lane, end): (Lane, u64)| {
             let files = list.lane(lane);
@@ -278,8 +284,8 @@ impl Pass {
         }
     }
 
-    /// Adds the keys of a row's dirty appends to the key map. Stops at the first append that is too
-    /// new, or when the map is full.
+    /// Adds the keys of an index row's uncompacted appends to the key map. Stops at the first
+    /// append that is too new, or when the map is full.
     fn map(&mut self, pieces: &[Piece], policy: &Policy<'_>, keys_max: usize) {
         for piece in pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY) {
             let member = self.members.entry(piece.stream).or_default();
@@ -320,8 +326,8 @@ impl Pass {
         Ok(built)
     }
 
-    /// Compacts one append; `None` if no record remains. If tombstones remain in a dirty append,
-    /// their retention starts at `now_ms`.
+    /// Compacts one append; `None` if no record remains. If tombstones remain in an append that is
+    /// compacted for the first time, their retention period starts at `now_ms`.
     fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64) -> Option<Piece> {
         let is_in_pass = |member: &&Member| piece.cleaned_ms != DIRTY || piece.number < member.horizon;
         let Some(member) = self.members.get(&piece.stream).filter(is_in_pass).filter(|_| piece.log_end() <= self.limit)
@@ -334,8 +340,8 @@ impl Pass {
         for record in piece.records() {
             let RecordFields { key, is_null, .. } = RecordFields::of(record.meta);
             let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
-            // A tombstone that is the last archived record stays, or a consumer would never reach
-            // the stream's end.
+            // Keep a tombstone that is the stream's last archived record. Otherwise a consumer
+            // would never reach the stream's end.
             let may_go = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
             let is_replaced = key.is_some_and(|key| self.keys.is_replaced(piece.stream, &key, record.offset));
             if is_replaced || (is_tombstone && has_expired && may_go) {
@@ -358,7 +364,7 @@ impl Pass {
     }
 }
 
-/// Reads the remaining pieces of a row.
+/// Reads the appends of an index row that compaction has not removed.
 fn pieces(
     records: &RecordReader,
     (file, row): (&ArchiveFile, &Row),

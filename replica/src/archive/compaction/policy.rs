@@ -20,7 +20,7 @@ pub(super) struct Policy<'a> {
     pub(super) max_lag_ms: Option<u64>,
     /// How long a tombstone is kept after compaction has removed the older records of its key.
     pub(super) tombstone_ms: u64,
-    /// All cursors have passed the records before this offset.
+    /// The offset of the stream's slowest cursor. All cursors have passed the records before it.
     pub(super) slowest: u64,
 }
 
@@ -61,14 +61,15 @@ impl<'a> Policies<'a> {
         self.0.is_empty()
     }
 
-    /// The lowest maximum compaction lag among the streams with records at or after log offset
-    /// `from`.
+    /// The smallest `max.compaction.lag.ms` among the compacted streams that have records at or
+    /// after the log offset `from`.
     pub(crate) fn lag_ms_max(&self, from: u64) -> u64 {
         let waiting = self.0.values().filter(|policy| policy.stream.newest() > from);
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset from which all records of compacted streams are in the compacted lane.
+    /// The log offset after which the main lane has no records of compacted streams. Their later
+    /// records are all archived in the compacted lane.
     pub(super) fn main_lane_end(&self) -> u64 {
         self.0.values().map(|policy| policy.stream.compacted_since()).max().unwrap_or(0)
     }

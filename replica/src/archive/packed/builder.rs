@@ -15,8 +15,8 @@ use crate::codec::put_varint;
 /// Target size of a block before compression. Blocks four times as large would compress only 5 %
 /// better.
 const BLOCK_BYTES: u64 = 64 << 10;
-/// A stream with less than 1/`SHARED_PARTS` of a block of data shares a block with other streams.
-/// Shared blocks are filled to half the target size.
+/// A stream whose data fills less than 1/`SHARED_PARTS` of a block shares a block with other
+/// streams. Shared blocks are filled to half the target size.
 const SHARED_PARTS: usize = 8;
 /// Generous estimates of the encoded size of an index row and of a log entry's metadata.
 const ROW_BYTES: u64 = 64;
@@ -43,7 +43,7 @@ struct Section {
     count: u64,
     rows: Vec<Row>,
     base: [u64; 5],
-    /// Log index of the last append added.
+    /// Log index of the last append that was added to this section.
     index: u64,
 }
 
@@ -85,8 +85,8 @@ impl Builder {
         self.raw_bytes
     }
 
-    /// Adds a stream's next index row and its appends. `chain_of` maps a log index to that entry's
-    /// chain value.
+    /// Adds a stream's next index row with the row's appends. `chain_of` returns the hash chain
+    /// value of the log entry with a given index.
     pub(crate) fn add(&mut self, row: Row, pieces: &[Piece], chain_of: &dyn Fn(u64) -> Chain) {
         let row = row.summing(pieces);
         let section = self.streams.entry(row.stream).or_default();
@@ -116,7 +116,8 @@ impl Builder {
         }
     }
 
-    /// The description and the bytes of the file; `None` if it has no rows.
+    /// Completes the packed file, and returns its metadata and contents; `None` if nothing was
+    /// added.
     pub(crate) fn finish(mut self, serial: u64, lane: Lane) -> Option<(ArchiveFile, Vec<u8>)> {
         let mut out = HEAD.to_vec();
         let rows = self.write_blocks(&mut out);
@@ -163,7 +164,7 @@ impl Builder {
         Some((file, out))
     }
 
-    /// Writes the blocks of all streams. Returns the rows in the order of the index.
+    /// Writes the blocks of all streams. Returns their index rows, sorted as in the file's index.
     fn write_blocks(&mut self, out: &mut Vec<u8>) -> Vec<Row> {
         let (mut all, mut shared, mut sharing) = (Vec::new(), Vec::new(), Vec::new());
         let mut streams = std::mem::take(&mut self.streams).into_iter().peekable();

@@ -6,21 +6,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::archive::table::FileId;
 
-/// Maximum size of the cache. It speeds up seeks, and readers at nearby positions. Each reader also
-/// keeps its current block, regardless of eviction.
+/// Maximum size of the cache. The cache speeds up seeks, and lets readers at nearby positions share
+/// decoded blocks. A reader keeps its current block in memory even after the block is evicted.
 const CACHE_BYTES: usize = 32 << 20;
 
 /// A cache key: the file's id, and the byte position of a block or index page in it.
 type Key = (FileId, u64);
 
-/// Decoded parts of files. When the cache is full, those that were added first are evicted.
+/// A cache of decoded blocks and index pages of archive files. When it is full, the oldest items
+/// are evicted first.
 #[derive(Debug, Default)]
 pub(crate) struct Cache(Mutex<Cached>);
 
 #[derive(Debug, Default)]
 struct Cached {
     parts: BTreeMap<Key, Arc<dyn Any + Send + Sync>>,
-    /// The key and the size of each part, oldest first.
+    /// The key and the size of each cached block or index page, oldest first.
     added: VecDeque<(Key, usize)>,
     bytes: usize,
 }

@@ -31,7 +31,7 @@ use crate::codec::{Fields, put_varint};
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x02\0\0\0\0\0\0\0";
 
-/// A packed file that is open for reading. Its methods return `None` if it is damaged.
+/// A packed file that is open for reading. Its methods return `None` if the file is damaged.
 pub(crate) struct PackedFile {
     pub(crate) id: FileId,
     pub(crate) first_offset: u64,
@@ -43,7 +43,7 @@ pub(crate) struct PackedFile {
 /// Reads a range of a file's bytes.
 type Read = dyn Fn(Range<u64>) -> Option<Bytes> + Send + Sync;
 
-/// The footer of a packed file, which locates and checksums its other parts.
+/// The footer of a packed file, which stores the locations and checksums of the file's other parts.
 #[derive(Debug, Default)]
 struct Root {
     /// The location of each block of log entry metadata, with its first log index and last
@@ -51,7 +51,7 @@ struct Root {
     entries: Vec<Located>,
     /// The location of each index page, with the stream id and log position of its first row.
     pages: Vec<Located>,
-    /// CRC-32 of each chunk before the root.
+    /// CRC-32 of each chunk of the file, not including the footer (`Root`).
     checksums: Vec<u32>,
 }
 
@@ -99,7 +99,7 @@ impl Root {
     }
 }
 
-/// The checksums of a file's chunks, from its verified root.
+/// Extracts the checksums of a file's chunks from `root`, the file's verified footer.
 pub(super) fn checksums_in(root: &[u8]) -> Option<Vec<u32>> {
     Some(Root::decode(root)?.checksums)
 }
@@ -145,7 +145,7 @@ impl PackedFile {
         Some(rows)
     }
 
-    /// All rows, sorted by stream and place.
+    /// All rows of the file's index, sorted by stream id and log position.
     pub(crate) fn rows(&self) -> Option<Vec<Row>> {
         let pages = self.root.pages.iter().map(|page| self.page(&page.extent));
         Some(pages.collect::<Option<Vec<_>>>()?.concat())
@@ -167,7 +167,7 @@ impl PackedFile {
         cache.items((self.id, block.at), block.raw_bytes, || piece::pieces_in(&self.load(block)?))
     }
 
-    /// The appends of a row that compaction has not removed.
+    /// The appends that an index row describes, without those that compaction has removed.
     pub(crate) fn pieces(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
         if row.records == 0 {
             return Some(Vec::new());

@@ -46,7 +46,8 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// Compresses `raw`. The extent's position is 0.
+    /// Compresses `raw`. Returns the compressed bytes, and their `Extent` with the file position
+    /// set to 0.
     pub(super) fn compress(raw: &[u8]) -> (Extent, Vec<u8>) {
         let mut bytes = Vec::with_capacity(zstd_safe::compress_bound(raw.len()));
         let written = COMPRESSOR.with_borrow_mut(|context| context.compress(&mut bytes, raw, ZSTD_LEVEL));

@@ -9,8 +9,8 @@ use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use super::numbers::{put_numbers, read_numbers};
 use crate::codec::{Fields, put_varint};
 
-/// The pseudo stream id for records outside of streams. Their stream offsets equal their log
-/// offsets.
+/// The pseudo stream id for records outside of streams. These records' stream offsets equal their
+/// log offsets.
 pub(crate) const PLAIN: u64 = 0;
 /// The value of [`Piece::cleaned_ms`] for an append that has not been compacted yet.
 pub(crate) const DIRTY: u64 = 0;
@@ -30,8 +30,9 @@ pub(crate) struct Piece {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) timestamp_ms: u64,
-    /// The compaction state: [`DIRTY`], [`CLEAN`], or for an append with tombstones the time at
-    /// which it was first compacted. The tombstones' retention starts then.
+    /// The compaction state: [`DIRTY`], [`CLEAN`], or a timestamp. A compacted append with
+    /// tombstones stores the time of its first compaction, at which the tombstones' retention
+    /// period starts.
     pub(crate) cleaned_ms: u64,
     /// The ranges of records that survived compaction, relative to the append's first record. Empty
     /// if no record was removed.
@@ -74,12 +75,12 @@ impl Piece {
         self.log_offset + 1
     }
 
-    /// The stream offset after the append.
+    /// The stream offset after the append's last record.
     pub(crate) fn end(&self) -> u64 {
         self.number.saturating_add(self.count)
     }
 
-    /// The log offset after the append.
+    /// The log offset after the append's last record.
     pub(crate) fn log_end(&self) -> u64 {
         self.log_offset + self.count
     }
@@ -93,7 +94,7 @@ impl Piece {
         !self.runs.is_empty()
     }
 
-    /// The stream header; `None` outside of streams.
+    /// The append's stream header; `None` if the append belongs to no stream.
     pub(crate) fn head(&self) -> Option<StreamHeadRef<'_>> {
         (self.stream != PLAIN).then(|| StreamHeadRef::decode(first_meta(&self.bytes)?))?
     }
@@ -105,14 +106,15 @@ impl Piece {
         own.unwrap_or(self.timestamp_ms.cast_signed())
     }
 
-    /// The number of the remaining records, and the size of their metadata and payloads.
+    /// The number of records that compaction has not removed, and the size of their metadata and
+    /// payloads.
     pub(super) fn remaining(&self) -> (u64, u64) {
         let records = self.runs().map(|run| run.end - run.start).sum::<u64>();
         let headers = GROUP_HEADER_BYTES + self.head().map_or(0, |head| head.len);
         (records, self.stored_bytes().saturating_sub(headers as u64 + records * RECORD_HEADER_BYTES as u64))
     }
 
-    /// The stream offsets of each run of remaining records.
+    /// The stream offset range of each run of consecutive records that compaction has not removed.
     pub(crate) fn runs(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let runs = self.runs.iter().cloned().chain(self.runs.is_empty().then_some(0..self.count));
         runs.map(|run| self.number.saturating_add(run.start)..self.number.saturating_add(run.end))
@@ -178,8 +180,8 @@ impl Piece {
         Piece { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
-    /// Appends this piece's encoding to `out`. Its numbers are delta-encoded against `base`, which
-    /// holds those of the stream's previous piece.
+    /// Appends this piece's encoding to `out`. The numeric fields are delta-encoded against `base`,
+    /// which holds the fields of the stream's previous piece.
     pub(super) fn encode(&self, base: &mut [u64; 5], out: &mut Vec<u8>) {
         let numbers = [self.log_offset, self.index, self.term, self.timestamp_ms, self.cleaned_ms];
         put_numbers(out, numbers, std::mem::replace(base, numbers));

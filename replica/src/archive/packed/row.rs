@@ -9,14 +9,15 @@ use crate::codec::Fields;
 /// An index row: describes consecutive appends of one stream that are stored in one block.
 ///
 /// A row stays when compaction removes its records, so that the links between appends still lead
-/// through it. Only a row proves that a missing record was compacted.
+/// through it. A missing record counts as compacted, rather than lost, only if a row covers its
+/// offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) stream: u64,
-    /// The stream offsets, including those of removed records.
+    /// The stream offsets that this row covers, including those of records removed by compaction.
     pub(crate) offsets: Range<u64>,
-    /// Log positions (offset plus one) of the first and the last append. `first` is only a lower
-    /// bound if the first append was removed.
+    /// Log positions (offset plus one) of the first and the last append. If the first append was
+    /// removed, `first` is only a lower bound.
     pub(crate) first: u64,
     pub(crate) last: u64,
     /// The log offset after the last append.
@@ -25,16 +26,19 @@ pub(crate) struct Row {
     /// any of the row's appends links to.
     pub(crate) previous: u64,
     pub(crate) jump: u64,
-    /// The last append's entry timestamp, and its [`Piece::highest_ms`].
+    /// The timestamp of the log entry with the row's last append, and that append's
+    /// [`Piece::highest_ms`].
     pub(crate) last_ms: u64,
     pub(crate) highest_ms: i64,
-    /// The number of remaining records, and the size of their metadata and payloads.
+    /// The number of records that compaction has not removed, and the size of their metadata and
+    /// payloads.
     pub(crate) records: u64,
     pub(crate) record_bytes: u64,
-    /// Encoded size of the remaining appends, and of those that are still [`DIRTY`].
+    /// Encoded size of the row's stored appends, and the part of that size that is not compacted
+    /// yet ([`DIRTY`]).
     pub(crate) stored_bytes: u64,
     pub(crate) dirty_bytes: u64,
-    /// The time of the first dirty append, if there is one.
+    /// The timestamp of the row's first uncompacted append, if there is one.
     pub(crate) dirty_ms: u64,
     /// The lowest [`Piece::cleaned_ms`] of an append with tombstones; 0 if there is none.
     pub(crate) tombstones_ms: u64,
@@ -42,7 +46,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Creates the row for a single append. Counts and sizes are left to [`Row::summing`].
+    /// Creates the row for a single append. [`Row::summing`] fills in the counts and sizes later.
     pub(crate) fn of(piece: &Piece) -> Row {
         let (previous, jump) = piece.head().map_or((0, 0), |head| (head.previous, head.jump));
         Row {
@@ -85,14 +89,14 @@ impl Row {
         }
     }
 
-    /// Copies the fields that describe the row's end from `later`.
+    /// Makes this row end where `later` ends, by copying the fields that describe the last append.
     pub(crate) fn end_like(&mut self, later: &Row) {
         (self.offsets.end, self.last, self.log_end) = (later.offsets.end, later.last, later.log_end);
         (self.last_ms, self.highest_ms) = (later.last_ms, later.highest_ms);
     }
 
     /// Merges the stream's next row into this row if their offsets are contiguous. Returns whether
-    /// it did.
+    /// the rows were merged.
     pub(super) fn maybe_merge(&mut self, later: &Row) -> bool {
         if self.stream != PLAIN && self.offsets.end != later.offsets.start {
             return false;

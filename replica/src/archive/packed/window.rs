@@ -2,7 +2,7 @@
 //! and sorts their appends.
 //!
 //! Such a range is a *window*. A block that straddles two windows is decoded twice, and each active
-//! stream has one. So windows should grow with the number of active streams.
+//! stream has such a block. So windows should grow with the number of active streams.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -55,11 +55,11 @@ pub(crate) struct Window {
     pub(crate) room: Option<Room>,
 }
 
-/// A block with records, and the range of their log offsets.
+/// A block of a packed file, and the range of log offsets of its records.
 type Span = (Extent, Range<u64>);
 
-/// Reads about `max_bytes` or more from the start of `offsets`, or all of a shorter range. The
-/// error identifies a damaged file.
+/// Reads the archived records at the start of the range `offsets`, stopping after roughly
+/// `max_bytes` or at the end of the range. An error identifies the damaged file.
 pub(crate) fn read<'a>(
     files: &[&'a PackedFile],
     (cache, windows): (&Cache, &Windows),
@@ -129,8 +129,8 @@ fn cost(piece: &Piece) -> usize {
     piece.bytes.len() + size_of::<Piece>()
 }
 
-/// Sorts `pieces` by log offset and truncates them to about `target` bytes, keeping at least one.
-/// Lowers `end` to match, and returns the size kept.
+/// Sorts `pieces` by log offset and truncates them to about `target` bytes, keeping at least one
+/// piece. Lowers the window's `end` offset to match, and returns the size of the remaining pieces.
 fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
     pieces.sort_by_key(|(piece, _)| piece.log_offset);
     let (mut kept, mut bytes) = (0, 0);
