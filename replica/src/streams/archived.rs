@@ -15,7 +15,8 @@ use crate::archive::RecordReadError;
 use crate::archive::packed::{PackedFile, Piece, Row};
 use crate::archive::table::FileId;
 
-/// An index row of the archive, cut off at the fork point if the reader's stream inherits it.
+/// An index row of the archive. If a fork inherits the row from its source stream, the row is cut
+/// off where the fork branched off.
 #[derive(Debug)]
 pub(super) struct RowPart {
     row: Row,
@@ -29,18 +30,19 @@ pub(super) struct OpenRow {
     block: Arc<Vec<Piece>>,
     /// The index range of the unread appends in `block`.
     unread: Range<usize>,
-    /// The stream offset after the row, and the log position of the row's last append.
+    /// The stream offset after the index row's last record, and the log position of its last
+    /// append.
     end: u64,
     last: u64,
     cut: (u64, u32),
-    /// The file, for reporting damage.
+    /// The archive file that contains the index row, for reporting damage.
     file: FileId,
 }
 
 impl RowPart {
-    /// Clips `row` to the fork point in `limit` and to the log's first offset. Returns `None`
-    /// unless the result includes the append at `place`. Reads the block only if the row must be
-    /// clipped.
+    /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
+    /// and before the log's first offset. Returns `None` unless the result includes the append at
+    /// the log position `place`. Reads the row's block only if records must be omitted.
     pub(super) fn part(
         entries: &Entries<'_>,
         (row, file): (Row, Arc<PackedFile>),
@@ -77,7 +79,8 @@ impl RowPart {
         }))
     }
 
-    /// The row's decoded block, and the index range of the row's appends before the fork point.
+    /// The index row's decoded block, and the range of the row's appends in that block. For a fork,
+    /// the range ends with the last inherited append.
     fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<Piece>>, Range<usize>), RecordReadError> {
         if self.row.records == 0 {
             return Ok((Arc::default(), 0..0));
@@ -106,13 +109,14 @@ impl RowPart {
         self.row.has_gaps()
     }
 
-    /// The size of the metadata and payloads of the row's remaining records.
+    /// The size of the metadata and payloads of the index row's records, without those removed by
+    /// compaction.
     pub(super) fn record_bytes(&self) -> u64 {
         self.row.record_bytes
     }
 
-    /// Implements [`Part::find`] for an archived row. The offset found may be that of a record
-    /// removed by compaction.
+    /// Implements [`Part::find`] for an index row of the archive. The offset found may be that of a
+    /// record removed by compaction.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
@@ -142,7 +146,7 @@ impl RowPart {
         Ok(Found { next, place: piece.place(), reach: reach_of(piece, part.offsets.end), before })
     }
 
-    /// Opens the row for reading from the stream offset `next` on.
+    /// Opens the index row for reading from the stream offset `next` on.
     pub(super) fn open(&self, entries: &Entries<'_>, part: &Part, next: u64) -> Result<OpenRow, RecordReadError> {
         let (block, Range { start, end }) = self.pieces(entries)?;
         let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
@@ -173,7 +177,7 @@ impl RowPart {
 /// A run of consecutive records: their stream offsets, and the log offset after the last.
 pub(super) type Run = (Range<u64>, u64);
 
-/// The [`Reach`] of an archived append, clipped to the stream offset `end`.
+/// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
 fn reach_of(piece: &Piece, end: u64) -> Reach {
     let end = end.min(piece.end());
     let log_end = piece.log_offset + end.saturating_sub(piece.number);
@@ -181,15 +185,15 @@ fn reach_of(piece: &Piece, end: u64) -> Reach {
 }
 
 impl OpenRow {
-    /// The log position of the next unread append; `None` if compaction removed the rest of the
-    /// row.
+    /// The log position of the next unread append; `None` if compaction removed all further appends
+    /// of the index row.
     pub(super) fn next_place(&self) -> Option<u64> {
         self.block[self.unread.clone()].first().map(Piece::place)
     }
 
-    /// Reads the row's appends from the next log entry into `out`. Advances past them and past
-    /// adjacent compaction gaps, but not beyond `stream_end`. Returns the new stream offset, and
-    /// the log position of the last append passed.
+    /// Reads the index row's next appends, those of one log entry, into `out`. Advances past these
+    /// appends and past adjacent offsets removed by compaction, but not beyond `stream_end`.
+    /// Returns the new stream offset, and the log position of the last append passed.
     pub(super) fn take(
         &mut self,
         entries: &Entries<'_>,

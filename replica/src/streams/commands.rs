@@ -47,7 +47,8 @@ pub struct StreamQueue {
     on_full_disk: FullDiskBudgets,
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
-    /// The highest stream id before the log entry being built. Streams with higher ids are new.
+    /// The highest stream id that was assigned before the log entry now being built. Streams with
+    /// higher ids are created by that entry.
     last_id: u64,
 }
 
@@ -125,7 +126,8 @@ impl StreamQueue {
         self.waiting.push(request, (by, command), "streams")
     }
 
-    /// Charges a command to the budget that limits commands on a full disk.
+    /// Counts a command against the limited number of stream commands that are allowed on a full
+    /// disk.
     fn spend(
         &mut self,
         ctx: &Context,
@@ -142,8 +144,9 @@ impl StreamQueue {
         self.on_full_disk.spend(by, (command, partitions), ctx.config.checkpoint_bytes)
     }
 
-    /// Adds the requests about topics to `commands`. Call it last: the other commands are checked
-    /// against the partitions that exist before the entry.
+    /// Adds the requests about topics to `commands`. These must be the last commands of the log
+    /// entry, because the other commands are validated against the partitions that existed before
+    /// the entry.
     fn draft_topics(
         &mut self,
         ctx: &Context,
@@ -183,8 +186,9 @@ impl StreamQueue {
         }
     }
 
-    /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
-    /// an earlier command in the same entry could change the retention that a trim is based on.
+    /// Adds the next batch of retention trims to `commands`, skipping outdated ones. These must be
+    /// the first commands of the log entry, because an earlier command could change the retention
+    /// that a trim is based on.
     fn draft_planned(&mut self, leader: &Leader<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
         let Leader { ctx, tables, time_ms, .. } = leader;
@@ -242,8 +246,8 @@ impl Queue for StreamQueue {
         let mut judge = Judge { cursors, ..Judge::new(streams) };
         ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
         self.last_id = streams.last_id();
-        // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
-        // understand that.
+        // On a full disk, stream commands are logged in `Trim` entries. Refuse them until the
+        // feature level shows that all nodes understand such entries.
         let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
         for _ in 0..COMMANDS_MAX {
             let Some((request, (by, command))) = self.waiting.pop() else { break };
@@ -317,10 +321,12 @@ fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
         && (has_batches(command) || topics::for_partitions(&tables.streams, command).iter().any(has_batches))
 }
 
-/// Validates commands that share an entry against the stream table before that entry.
+/// Validates the stream commands of one log entry against the stream table as it was before that
+/// entry.
 struct Judge<'a> {
     streams: &'a Streams,
-    /// The cursors of streams; `None` unless the feature level allows compaction.
+    /// The cursor table, needed to check whether a stream may be compacted. `None` unless the
+    /// feature level allows compaction.
     cursors: Option<&'a StreamCursors>,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
@@ -409,7 +415,8 @@ impl Judge<'_> {
                 _ => {}
             }
         }
-        // The checks above do not see the earlier commands of this entry. The client retries.
+        // Refuse the request if an earlier command in the same log entry changes one of these
+        // streams, because validation does not see that change. The client retries.
         if names.iter().any(|name| self.changed.contains(name)) {
             return Err(busy("topics"));
         }
@@ -448,8 +455,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Validates a stream command. Returns `None` if it must be logged, or its answer if it changes
-    /// nothing.
+    /// Validates a stream command. Returns `None` if the command must be logged. If the command
+    /// would change nothing, returns the answer for the client.
     fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
         match command {
             StreamCommand::Create(NewStream { name, source, .. }) => {
@@ -485,8 +492,8 @@ impl Judge<'_> {
                 }
                 let head = StreamHead { producer: producer.clone(), closes: true, ..StreamHead::default() };
                 found.judge(&head).map_err(Rejection::Stream)?;
-                // The check above does not see an earlier close of this stream in the same entry.
-                // So refuse a second one; the client retries.
+                // Refuse a second close of this stream in the same log entry, because validation
+                // does not see the first close. The client retries.
                 if !self.closed.insert(*id) {
                     return Err(busy("streams"));
                 }

@@ -2,8 +2,8 @@
 //!
 //! An entry may hold appends to hundreds of streams. The first reader verifies it and lists these
 //! appends, each with its links, its byte range and its own CRC. Later readers follow links without
-//! touching the entry, and verify only the appends that they deliver. They must verify those,
-//! because a page may have been read from the disk again.
+//! touching the entry, and verify only the appends that they deliver. These appends must be
+//! verified again, because a page may have been read from the disk again.
 //!
 //! Only committed entries are listed, and those never change. The cache holds no mapped bytes, so
 //! it keeps no deleted segment open. Entries of the archive are not cached, because the archive
@@ -29,13 +29,13 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Fixed memory cost of a cached directory, including the cache's bookkeeping.
 const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
 
-/// An index of the stream appends in one verified log entry.
+/// An index of one verified log entry, which lists the entry's appends to streams.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) header: Header,
     /// The appends, sorted by stream id and then by log position.
     pub(super) appends: Box<[Listed]>,
-    /// The entry itself, if it is from the archive.
+    /// The log entry itself, kept only if it was read from the archive.
     archived: Option<Frame>,
 }
 
@@ -112,7 +112,7 @@ impl Directory {
     }
 }
 
-/// A node's cache of directories. When it is full, those that were added first are evicted.
+/// A node's cache of `Directory` indexes. When the cache is full, the oldest are evicted first.
 #[derive(Debug, Default)]
 pub(crate) struct Directories(RwLock<Cached>);
 
@@ -151,14 +151,14 @@ impl Directories {
 #[derive(Debug)]
 pub struct Entries<'a> {
     pub(super) reader: &'a RecordReader,
-    /// The oldest offset that the whole log still has.
+    /// The log's first offset. A trim of the log has removed all earlier records.
     pub(super) first_offset: u64,
-    /// The offset at which the segments begin. Earlier records are in the archive, or gone.
+    /// The offset at which the oldest log segment begins. Earlier records are archived or deleted.
     segments_begin: u64,
     directory: Option<Arc<Directory>>,
     /// The entry last read from a log segment; not verified.
     frame: Option<Frame>,
-    /// The number of entries that this read has verified as a whole.
+    /// The number of log entries whose full checksum was verified during the current read.
     pub(super) verified: usize,
 }
 
@@ -176,8 +176,8 @@ impl<'a> Entries<'a> {
         self.first_offset
     }
 
-    /// The directory of the entry with the committed record at `offset`; `None` if that record is
-    /// deleted.
+    /// The `Directory` of the log entry that contains the committed record at `offset`; `None` if
+    /// that record is deleted.
     pub(super) fn directory(&mut self, offset: u64) -> Result<Option<Arc<Directory>>, RecordReadError> {
         match self.in_segments(offset)? {
             Some(found) => Ok(found),
@@ -185,7 +185,8 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Whether the segments no longer have the record at `offset`.
+    /// Whether the record at `offset` precedes the oldest log segment, so that only the archive can
+    /// have it.
     pub(super) fn is_archived(&self, offset: u64) -> bool {
         offset < self.segments_begin
     }
@@ -251,8 +252,9 @@ impl<'a> Entries<'a> {
         Directory::of(frame).ok_or(RecordReadError::Damaged { index: frame.header().index })
     }
 
-    /// Loads the entry of `directory`. `None` if its segment was deleted meanwhile: the caller must
-    /// look it up again, and then finds it in the archive or not at all.
+    /// Loads the log entry that `directory` describes. Returns `None` if the entry's segment was
+    /// deleted meanwhile. The caller must then look the entry up again, because it may be in the
+    /// archive now.
     pub(super) fn load<'b>(&'b mut self, directory: &'b Arc<Directory>) -> Result<Option<&'b Frame>, RecordReadError> {
         if self.directory.as_ref().is_none_or(|last| !Arc::ptr_eq(last, directory)) {
             self.directory = Some(Arc::clone(directory));

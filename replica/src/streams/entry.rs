@@ -1,7 +1,7 @@
 //! Commands that change the [stream table](super::table), and their encoding in log entries.
 //!
-//! They are stored in `Cursor` entries, or in `Trim` entries while a disk is full. The body,
-//! little-endian: version (4: 4), number of commands (4), and for each command its type (1),
+//! The commands are stored in `Cursor` entries, or in `Trim` entries while a disk is full. The
+//! body, little-endian: version (4: 4), number of commands (4), and for each command its type (1),
 //! followed by:
 //!
 //! 1. Create, unless the name exists: whether the stream is created closed (1), whether it is a
@@ -50,7 +50,7 @@ pub struct NewStream {
     /// The source stream and position, if the new stream is a fork.
     pub source: Option<StreamSource>,
     pub retention: StreamRetention,
-    /// The client whose quota the stream counts against. The leader fills it in.
+    /// The client whose quota the stream counts against. The leader sets this field.
     pub owner: Owner,
 }
 
@@ -62,8 +62,8 @@ pub enum StreamCommand {
     Create(NewStream),
     Close {
         id: u64,
-        /// Set if a producer with sequence numbers closes the stream. The close then uses up a
-        /// sequence number, like an append.
+        /// The producer that closes the stream, if it uses sequence numbers. The close then uses up
+        /// a sequence number, like an append.
         producer: Option<Producer>,
     },
     /// Drop a stream. Its records stay in the log.
@@ -71,7 +71,7 @@ pub enum StreamCommand {
     /// Restart a stream's time to live.
     Touch(u64),
     /// Exclude this many milliseconds from the idle time of streams and idempotency keys, because
-    /// the cluster was unavailable. Only leaders propose it ([`crate::idle_time`]).
+    /// the cluster was unavailable. Only the leader proposes this command ([`crate::idle_time`]).
     Exclude(u64),
     Set {
         id: u64,
@@ -82,26 +82,29 @@ pub enum StreamCommand {
         id: u64,
         before: u64,
     },
-    /// Trim the stream `id` up to `mark` to enforce its retention. Only leaders propose it
-    /// ([`super::trim`]).
+    /// Trim the stream `id` up to `mark` to enforce its retention. Only the leader proposes this
+    /// command ([`super::trim`]).
     Advance {
         id: u64,
         mark: Mark,
     },
-    /// Note that all cursors of the stream `id` have reached `offset`. Only leaders propose it.
+    /// Note that all cursors of the stream `id` have reached `offset`. Only the leader proposes
+    /// this command.
     Read {
         id: u64,
         offset: u64,
     },
-    /// Set the partitions and settings of the named stream. Only leaders propose it, after the
-    /// commands that create the partitions.
+    /// Set the partitions and settings of the named stream. Only the leader proposes this command,
+    /// after the commands that create the partitions.
     Topic(String, Topic),
-    /// Set the schedule of a hidden stream. Only leaders propose it, in a transaction.
+    /// Set the delivery state of a hidden stream, which holds scheduled records. Only the leader
+    /// proposes this command, as part of a transaction.
     Schedule {
         id: u64,
         schedule: Schedule,
     },
-    /// Turn the compaction of the named stream on or off. Only leaders propose it, with a `Topic`.
+    /// Turn the compaction of the named stream on or off. Only the leader proposes this command,
+    /// together with a `Topic` command.
     Compact(String, bool),
 }
 
@@ -113,7 +116,7 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// The size of the encoding.
+    /// The encoded size in bytes.
     pub(crate) fn cost(&self) -> usize {
         8 + self.settings.iter().map(|(name, value)| 4 + name.len() + value.len()).sum::<usize>()
     }
@@ -327,7 +330,7 @@ pub(super) fn read_text(from: &mut Fields<'_>) -> Option<String> {
     std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
 }
 
-/// Reads the name of a stream, which may be a hidden one.
+/// Reads a stream name. Also accepts the name of a hidden stream, which holds scheduled records.
 pub(super) fn read_name(from: &mut Fields<'_>) -> Option<String> {
     read_text(from).filter(|name| is_stream_name(name) || target_of(name).is_some())
 }

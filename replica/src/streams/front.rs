@@ -1,9 +1,9 @@
 //! A stream's retention state: its limits, its first offset, and the time and size of its oldest
 //! record.
 //!
-//! The stream table cannot read the log, so the leader [stores](super::trim) that time and
-//! size with each trim. They tell when the next trim is due. No record has to be read until then,
-//! even by a new leader.
+//! The stream table cannot read the log, so the leader [stores](super::trim) that time and size
+//! with each trim. These values determine when the next trim is due, so that even a new leader need
+//! not read any record until then.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ use crate::codec::{Fields, put_varint};
 const SLACK_PARTS: u64 = 16;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
-/// The position, time and size of a stream's oldest kept record. They tell when retention must trim
-/// the stream next.
+/// The position, time and size of a stream's oldest kept record. These values determine when
+/// retention must trim the stream next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
     pub(crate) offset: u64,
     /// Total size of the stream's records before `offset`.
     pub(crate) bytes_before: u64,
-    /// A lower bound of the record's position in the log, as log offset plus one.
+    /// A lower bound of the oldest kept record's position in the log, as log offset plus one.
     pub(crate) place: u64,
-    /// The record's timestamp; 0 if the record has not been looked up.
+    /// The timestamp of the oldest kept record; 0 if the leader has not read that record yet.
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
 }
@@ -47,8 +47,8 @@ impl Mark {
 pub(super) struct Front {
     pub(super) retention: StreamRetention,
     pub(super) first_offset: u64,
-    /// The position, time and size of the record at `first_offset`. After a client's trim they are
-    /// outdated, until the leader has looked up the new first record.
+    /// The position, time and size of the record at `first_offset`. After a client's trim the mark
+    /// is outdated, until the leader has read the new first record.
     pub(super) mark: Mark,
     /// For [`Keep::AfterRead`]: samples of the slowest cursor's offset, each with its time.
     /// Ascending, and at most [`SAMPLES_MAX`].
@@ -60,7 +60,8 @@ pub(super) struct Front {
 pub(crate) struct Reading {
     /// The records before this offset may be trimmed.
     pub(crate) floor: u64,
-    /// Whether the leader should log the position of the slowest cursor.
+    /// Whether the leader should write the slowest cursor's current offset to the log, as a new
+    /// sample.
     pub(crate) needs_sample: bool,
 }
 
@@ -101,14 +102,15 @@ impl Front {
         }
     }
 
-    /// The time at which the oldest cursor sample becomes older than the [`Keep::AfterRead`]
-    /// period.
+    /// The time at which the oldest sample of the slowest cursor's offset becomes older than the
+    /// [`Keep::AfterRead`] period. The records before that offset may then be trimmed.
     pub(super) fn replay_end_ms(&self) -> Option<u64> {
         let Keep::AfterRead(age) = self.retention.keep else { return None };
         Some(self.samples.first()?.1.saturating_add(millis(age)))
     }
 
-    /// Subtracts an outage of `ms` milliseconds from the age of the samples.
+    /// Subtracts an outage of `ms` milliseconds from the age of each stored sample of the slowest
+    /// cursor's offset.
     pub(super) fn exclude_time(&mut self, ms: u64, now_ms: u64) {
         for (_, at) in &mut self.samples {
             *at = at.saturating_add(ms).min(now_ms.max(*at));
@@ -124,8 +126,8 @@ impl Front {
     }
 
     /// The log position (offset plus one) from which the log must be kept for this stream, if any.
-    /// That is needed if the stream has its own retention, or the bytes of a client's trim are not
-    /// counted yet.
+    /// A stream pins the log if it has its own retention, or if the leader has yet to count the
+    /// bytes that a client's trim removed.
     pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
         (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)

@@ -1,8 +1,8 @@
-//! The budgets of stream commands on a full disk.
+//! Limits (budgets) on the number of stream commands that are logged while the disk is full.
 //!
 //! Such commands use the segment that is reserved for votes and trims, so each leader logs only a
 //! limited number. Each kind of command has a budget of its own, so that routine commands cannot
-//! use up what an operator needs to free space.
+//! use up the budget that an operator needs to free space.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::table::{Stream, StreamCommand, Streams};
 use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::shares::{Capacity, Submitter};
 
-/// A budget allows one command per this many bytes of segment size. A command takes about 200
-/// bytes.
+/// On a full disk, each command budget allows one command for every this many bytes in a log
+/// segment. A command takes about 200 bytes.
 const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;
 const COMMANDS_MIN: usize = 32;
 const COMMANDS_MAX: usize = 1024;
@@ -22,8 +22,8 @@ const COMMANDS_MAX: usize = 1024;
 const PARTITIONS_PER_COMMAND: usize = 8;
 /// Maximum number of retention trims on a full disk that free less than a segment.
 const SMALL_TRIMS_MAX: usize = 64;
-/// The budget for larger trims allows one per this many bytes of segment size. A trim takes about
-/// 50 bytes.
+/// On a full disk, large retention trims are limited to one for every this many bytes in a log
+/// segment. A trim takes about 50 bytes.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 /// Number of expired streams that one round of retention drops.
 const EXPIRED_AT_ONCE: usize = 16;
@@ -38,15 +38,15 @@ enum Budget {
 /// Counts of the commands that this leader has logged since the disk became full.
 #[derive(Debug, Default)]
 pub(super) struct FullDiskBudgets {
-    /// Number of commands by each caller.
+    /// For each budget, the number of commands that each client has used.
     commands: HashMap<Budget, HashMap<Arc<str>, usize>>,
     small_trims: usize,
     large_trims: usize,
 }
 
 impl FullDiskBudgets {
-    /// Charges a client's command to its budget. `partitions` is the number of streams that it
-    /// affects.
+    /// Charges a client's command to the budget for that kind of command. `partitions` is the
+    /// number of streams that the command affects.
     ///
     /// # Errors
     /// `disk_full`, if its budget or the caller's share of it is used up.
@@ -82,14 +82,15 @@ impl FullDiskBudgets {
         let freed = |trim: &PlannedTrim| {
             streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
         };
-        // A full batch of small trims may hide a large one.
+        // Treat a full batch of trims as large even if it frees little, because a large trim may be
+        // waiting behind the batch.
         let is_large = trims.iter().map(freed).sum::<u64>() >= segment_bytes || trims.len() >= STREAMS_AT_ONCE;
         let mut large_left = count(segment_bytes / SEGMENT_BYTES_PER_TRIM).saturating_sub(self.large_trims);
         trims.sort_by_key(|trim| std::cmp::Reverse(freed(trim)));
         for trim in std::mem::take(trims) {
             let Some(row) = streams.latest(trim.id) else { continue };
-            // A client's trim frees space only after the leader has advanced the stream's mark to
-            // it.
+            // A client's trim frees no space until the leader has moved the stream's `Mark` up to
+            // the new first offset.
             let is_requested = row.mark().offset < row.first_offset();
             let pins_log = Some(row.mark().place.saturating_sub(1)) <= streams.first_kept();
             if is_large && large_left > 0 {

@@ -22,9 +22,9 @@ pub struct Merge {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Merged {
     /// The cursor has read its stream's appends in one log entry. The first append may begin before
-    /// `from`. Records that the cursor skipped were removed by compaction.
+    /// `from`. If the cursor skipped any offsets, compaction has removed their records.
     Read {
-        /// The stream offset of the first new record.
+        /// The stream offset of the first record that the cursor had not read before.
         from: u64,
     },
     /// The cursor has moved past the trimmed records `from..to`.
@@ -59,7 +59,8 @@ impl Merge {
     }
 
     /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`. Reads nothing if
-    /// they are later in the log than the position at which the cursor was queued.
+    /// those appends turn out to be later in the log than the cursor's position in the heap,
+    /// because another cursor may then come first.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -87,7 +88,8 @@ impl Merge {
     }
 }
 
-/// A cursor's number and queued log position, passed from [`Merge::pop`] to [`Merge::step`].
+/// A cursor's number and the log position that it had in the heap. Passed from [`Merge::pop`] to
+/// [`Merge::step`].
 #[derive(Debug)]
 pub struct Turn {
     place: u64,

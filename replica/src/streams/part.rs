@@ -1,5 +1,5 @@
-//! One stream's appends within one log entry or archive row, and their conversion to frames for
-//! readers.
+//! One stream's appends within one log entry or one index row of the archive. Also converts appends
+//! to frames for readers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,13 +21,13 @@ pub(super) struct Part {
     pub(super) records: Records,
     /// The stream offsets of the records.
     pub(super) offsets: Range<u64>,
-    /// The stream offset of the first record that no trim of the log has removed.
+    /// The stream offset of the part's first record that survives all trims of the whole log.
     pub(super) begins: u64,
     /// Log positions (offset plus one) of the first and the last append.
     pub(super) first: u64,
     pub(super) last: u64,
     /// The log position of the stream's last append before this part. `jump` is a skip-list link to
-    /// one further back.
+    /// an even earlier append.
     pub(super) previous: u64,
     pub(super) jump: u64,
     pub(super) reach: Reach,
@@ -43,9 +43,10 @@ pub(super) enum Records {
 #[derive(Debug, Clone)]
 pub(super) struct EntryPart {
     directory: Arc<Directory>,
-    /// The index range of the appends in the directory; never empty.
+    /// The range of this part's appends in the log entry's `Directory`; never empty.
     appends: Range<usize>,
-    /// The fork point, at which the last append may be cut off; see [`Limit::end`].
+    /// For appends that a fork inherits: the position where the fork branched off, which may be
+    /// inside the last append. See [`Limit::end`].
     cut: (u64, u32),
     /// The stream offset after the last record.
     end: u64,
@@ -58,7 +59,8 @@ pub(super) struct Reach {
     /// The stream offset and the log offset after the last record.
     pub(super) end: u64,
     pub(super) log_end: u64,
-    /// The last append's entry timestamp, and its [`Listed::highest_ms`].
+    /// The timestamp of the log entry with the last append, and that append's
+    /// [`Listed::highest_ms`].
     pub(super) last_ms: u64,
     pub(super) highest_ms: i64,
 }
@@ -76,16 +78,16 @@ pub(super) struct Found {
 /// The location of the record that precedes [`Found::next`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Before {
-    /// The record is at this log offset.
+    /// The preceding record is at this log offset.
     Record(u64),
-    /// The record is in the append at this log position; 0 if there is no such record.
+    /// The preceding record is in the append at this log position; 0 if there is no such record.
     Append(u64),
 }
 
 impl Part {
     /// Selects the appends in `directory` that belong to the same stream as the append at `place`.
-    /// Omits records beyond a fork point in `limits`, and appends that end before the log's
-    /// `first_offset`.
+    /// Omits records that a fork does not inherit according to `limits`, and appends that end
+    /// before the log's `first_offset`.
     pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
         let (all, limit) = limits.iter().find_map(|limit| {
             let all = directory.of_stream(limit.id);
@@ -98,14 +100,16 @@ impl Part {
         let (&Listed { place: first, number, previous, jump, .. }, last) = (kept.first()?, kept.last()?);
         let (offsets, last) = (number..end.min(last.number + u64::from(last.count)), last.place);
         // The append at `place` itself may be trimmed. Accept that, because forks created by older
-        // releases reach the entry's later appends only through it.
+        // releases reach the entry's later appends only through that append.
         if place > last {
             return None;
         }
-        // Clear the back links if earlier appends are trimmed; following them could loop back here.
+        // Clear the back links if earlier appends are trimmed; following the links could lead back
+        // to this same entry.
         let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
         let begins = number + first_offset.saturating_sub(first - 1);
-        // The log may be trimmed within an append, past the fork point.
+        // A trim of the log may end inside an append, and remove all records that the fork inherits
+        // from that append.
         if begins >= offsets.end {
             return None;
         }
@@ -117,8 +121,9 @@ impl Part {
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
 
-    /// Finds the first record in this part at or after `from`, a stream offset and a log offset,
-    /// whose append satisfies `is_wanted`. The part must contain such a record.
+    /// Finds the first record in this part that is at or after `from` and whose append satisfies
+    /// `is_wanted`. `from` is a stream offset and a log offset. The part must contain such a
+    /// record.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
@@ -174,12 +179,13 @@ impl EntryPart {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
 
-    /// The place of [the append](EntryPart::append_of) with the record at `offset`.
+    /// The log position of [the append](EntryPart::append_of) that contains the stream offset
+    /// `offset`.
     fn place_of(&self, offset: u64) -> u64 {
         self.append_of(offset).place
     }
 
-    /// The stream offset after the append at `place`.
+    /// The stream offset after the append at the log position `place`.
     fn end_of(&self, place: u64) -> u64 {
         let later = self.listed().iter().find(|append| append.place > place);
         later.map_or(self.end, |append| append.number)
@@ -199,8 +205,8 @@ impl EntryPart {
         offset.unwrap_or(u64::MAX).min(self.end)
     }
 
-    /// The stream offset and the verified records of the append at `place`. `None` if its segment
-    /// was deleted.
+    /// The stream offset and the verified records of the append at the log position `place`. `None`
+    /// if the append's segment was deleted.
     pub(super) fn group_at(
         &self,
         entries: &mut Entries<'_>,
@@ -223,8 +229,8 @@ impl EntryPart {
     }
 }
 
-/// Cuts an append off at a fork point: after `bytes` bytes of the record at `offset`. `number` is
-/// the stream offset of the append's first record, which must be before that point.
+/// Truncates an append where a fork branched off: after `bytes` bytes of the record at `offset`.
+/// `number` is the stream offset of the append's first record, which must be before the cut.
 pub(super) fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
     if number + u64::from(group.header().count) <= offset {
         return group;
@@ -250,7 +256,7 @@ pub struct Append {
     pub timestamp_ms: u64,
     pub(super) term: u64,
     pub(super) index: u64,
-    /// The first record's metadata begins with the stream header.
+    /// The append's records. The first record's metadata begins with the stream header.
     pub(super) group: Group,
 }
 

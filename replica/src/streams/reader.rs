@@ -2,8 +2,9 @@
 //!
 //! The log has no index by stream. Instead, each append to a stream stores the log positions of the
 //! previous append and of an earlier one, like a skip list. A cursor follows these links back from
-//! the newest append to the next one to read, and remembers the positions that it passes, because
-//! they are read next. In the archive, a [row](super::archived) stands for many appends.
+//! the newest append to the first unread append. It remembers the positions that it passes, because
+//! it will read those appends next. In the archive, one [index row](super::archived) covers many
+//! appends.
 //!
 //! A *place* is the log offset of an append's first record plus one; 0 means none.
 
@@ -23,8 +24,8 @@ use crate::archive::{RecordReadError, RecordReader};
 /// between its appends.
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
-    /// The streams whose records this cursor returns: the stream itself and, for a fork, its
-    /// ancestors up to each fork point.
+    /// The streams whose records this cursor returns: the stream itself and, for a fork, each
+    /// ancestor, up to the position where it was forked.
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
     next: u64,
@@ -35,10 +36,10 @@ pub struct StreamCursor {
     /// The log position of the next unread append, as found by [`StreamCursor::peek`]; 0 if
     /// unknown.
     pub(super) found: u64,
-    /// The parts most recently read from format 1 archive files. The node's cache does not cover
-    /// those files, and a search usually needs the parts again.
+    /// A cache of the `Part`s most recently read from format 1 archive files. The node's shared
+    /// cache does not cover those files, and a search usually reads the same part more than once.
     recent: VecDeque<Part>,
-    /// The archive row that contains the next record, if its block has been decoded.
+    /// The archive's index row that contains the next record, if its block has been decoded.
     open_row: Option<OpenRow>,
     may_have_gaps: bool,
 }
@@ -51,7 +52,7 @@ pub enum StreamStep {
     /// Like `Frames`, but with gaps: records before the offset `to` that are not in `frames` were
     /// removed by compaction.
     Compacted {
-        /// The remaining records, if any.
+        /// The records that compaction has not removed, if any.
         frames: Vec<Frame>,
         /// The cursor's new offset.
         to: u64,
@@ -67,14 +68,15 @@ pub enum StreamStep {
 
 /// The result of [`StreamCursor::peek`].
 pub(super) enum Peeked {
-    /// The part with the next records; `None` if they are in the cursor's `open_row`.
+    /// The `Part` that contains the next records; `None` if the cursor already has them in
+    /// `open_row`.
     Part(Option<Part>),
     /// The records before this offset were trimmed.
     Trimmed(u64),
     End,
 }
 
-/// Number of archived parts that a cursor caches.
+/// Number of `Part`s from archive files that a cursor caches.
 const RECENT: usize = 8;
 
 impl StreamCursor {
@@ -86,8 +88,7 @@ impl StreamCursor {
     }
 
     /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
-    /// record at or after `start`. `first_offset` is the oldest offset that the whole log still
-    /// has.
+    /// record at or after `start`. `first_offset` is the log's first untrimmed offset.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -100,7 +101,7 @@ impl StreamCursor {
         StreamCursor::open_in(&mut Entries::new(reader, first_offset), stream, start)
     }
 
-    /// [`StreamCursor::open`] as part of a read of several streams.
+    /// Like [`StreamCursor::open`], but shares `entries` with the cursors of other streams.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -207,10 +208,10 @@ impl StreamCursor {
         self.passed > reader.front() && reader.log().age_at(self.passed - 1) == Age::Current
     }
 
-    /// Follows the back links to the earliest append that satisfies the monotonic predicate
-    /// `is_wanted`. Pushes the log positions that it visits onto `ahead`, the earliest on top.
-    /// Ignores records before the stream offset `from` or before `log_offset`, and appends at log
-    /// positions up to `after`.
+    /// Follows the links between appends backwards, to the earliest append that satisfies the
+    /// monotonic predicate `is_wanted`. Pushes each visited log position onto the stack `ahead`,
+    /// the earliest on top. Ignores records before the stream offset `from` or before `log_offset`,
+    /// and appends at log positions up to `after`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
@@ -233,8 +234,8 @@ impl StreamCursor {
         let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
         while at.offsets.start > from {
             let further = match wanted_at(self, at.jump) {
-                // A skip link may overshoot into a lost archive file that this search does not
-                // need.
+                // Ignore this error: a skip-list link may jump too far back, into a lost archive
+                // file that the search does not need.
                 Err(RecordReadError::Missing { .. }) => None,
                 further => further?,
             };
@@ -246,7 +247,8 @@ impl StreamCursor {
             self.ahead.push(std::mem::replace(&mut at, earlier).first);
         }
         let found = at.find(entries, (from, log_offset), &is_wanted)?;
-        // An archive row may contain appends that are newer than this snapshot of the stream.
+        // An index row of the archive may cover appends that are newer than this snapshot of the
+        // stream.
         if found.next >= stream.info.next_offset {
             return Ok(None);
         }
@@ -321,9 +323,9 @@ impl StreamCursor {
         })
     }
 
-    /// Moves to the stream's end, and returns the size of the metadata and payloads passed; `None`
-    /// if any record is trimmed. Whole archive rows are counted from the index alone. Must not be
-    /// used for forks.
+    /// Moves the cursor to the stream's end, and returns the total size of the skipped records'
+    /// metadata and payloads; `None` if any of them is trimmed. Where possible, archived records
+    /// are counted from the file's index alone. Must not be used for forks.
     pub(super) fn count_bytes(
         &mut self,
         entries: &mut Entries<'_>,
@@ -365,7 +367,7 @@ impl StreamCursor {
         }
     }
 
-    /// Finds the part with the next record, without reading any record.
+    /// Finds the `Part` that contains the next record, without reading any record.
     fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
         (self.found, self.may_have_gaps) = (0, stream.may_have_gaps());
         if self.next >= stream.info.next_offset {
@@ -373,8 +375,8 @@ impl StreamCursor {
             self.recent.clear();
             return Ok(Peeked::End);
         }
-        // Keep reading the open archive row, unless a trim of the log has cut into it. Then look it
-        // up again.
+        // Keep reading the archive's open index row. If a trim of the log has removed the row's
+        // next append, look the row up again.
         match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
             Some(place) => {
                 self.found = place;
@@ -394,7 +396,8 @@ impl StreamCursor {
                 return Ok(Peeked::Trimmed(stream.info.next_offset));
             };
             let Some(part) = self.part(entries, place)? else {
-                // The log was trimmed past this append after the cursor noted its position.
+                // A trim of the log removed this append after the cursor had stored the append's
+                // position.
                 self.passed = place;
                 continue;
             };
@@ -418,7 +421,8 @@ impl StreamCursor {
 
     /// Reads and verifies the appends of one log entry from the part returned by
     /// [`StreamCursor::peek`], adds them to `out`, and advances the cursor. Does nothing if their
-    /// segment was deleted meanwhile. Any records skipped were removed by compaction.
+    /// segment was deleted meanwhile. If the cursor skips offsets, compaction has removed their
+    /// records.
     pub(super) fn take(
         &mut self,
         entries: &mut Entries<'_>,
@@ -446,8 +450,8 @@ impl StreamCursor {
         Ok(())
     }
 
-    /// Follows the back links of `part`. Returns the place of an earlier append that still has to
-    /// be read, if there is one.
+    /// Follows the back links of `part`. Returns the log position of an earlier append that still
+    /// has to be read, if there is one.
     fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<u64>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(entries, place)?.is_some() {

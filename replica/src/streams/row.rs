@@ -18,7 +18,8 @@ use crate::codec::{Fields, put_varint};
 use crate::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
-/// Maximum number of producers of a stream. New ones are then refused; none is evicted.
+/// Maximum number of producers of a stream. Further producers are refused; existing producers are
+/// never evicted.
 pub const PRODUCERS_MAX: usize = 1024;
 /// Maximum length of a chain of forks: a fork of a fork of a stream has length 2.
 pub const SOURCES_MAX: usize = 64;
@@ -37,8 +38,8 @@ const HAS_COMPACTION: u8 = 4;
 pub struct Limit {
     /// Id of the stream from which the records are inherited.
     pub id: u64,
-    /// The fork point. The fork inherits all records before the offset `end.0`, and the first
-    /// `end.1` bytes of the record at that offset.
+    /// The position in the source stream where the fork branched off. The fork inherits all records
+    /// before the offset `end.0`, and the first `end.1` bytes of the record at that offset.
     pub end: (u64, u32),
 }
 
@@ -64,17 +65,17 @@ type Producers = BTreeMap<String, (u64, u64)>;
 pub struct Stream {
     /// The stream's name, shared with the table's indexes.
     pub(super) name: Arc<str>,
-    /// The information that clients can query.
+    /// The stream's public metadata, which clients can query.
     pub info: StreamInfo,
     groups: u64,
     /// Skip-list state: the serial number and log position of each append that a future append may
-    /// link to, oldest first. These are the newest append, number n, and those numbered n with its
-    /// lowest set bits cleared.
+    /// link to, oldest first. If the newest append has the number n, the list holds n and each
+    /// number that results from clearing the lowest set bits of n one by one.
     places: Vec<(u64, u64)>,
-    /// The highest timestamp in the header of the newest append, if that has one. A new fork
-    /// inherits it from its source.
+    /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
+    /// inherits the value from its source.
     pub(super) highest_ms: Option<i64>,
-    /// The client that created the stream, whose quota it counts against.
+    /// The client that created the stream. The stream counts against this client's quota.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
     pub(super) forks: u32,
@@ -88,17 +89,18 @@ pub struct Stream {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Rare {
     producers: Option<Arc<Producers>>,
-    /// Size of the producers in a checkpoint.
+    /// Size of the stream's producer state in a checkpoint.
     producer_bytes: usize,
     /// The producer whose append closed the stream.
     closed_by: Option<Producer>,
-    /// The last ordering key given by an append. The next one must be greater.
+    /// The last ordering key given by an append. The next ordering key must be greater.
     order: String,
     sources: Vec<Limit>,
     /// The topic's partition count and settings. Set only in partition 0, and only if the topic has
     /// several partitions or any settings.
     topic: Option<Arc<Topic>>,
-    /// The state of the scheduled records. Set only in a hidden stream that has some waiting.
+    /// The delivery state of scheduled records. Set only in a hidden stream in which scheduled
+    /// records are waiting.
     schedule: Option<Arc<Schedule>>,
     compaction: Option<Compaction>,
 }
@@ -131,7 +133,7 @@ impl Stream {
         Stream { name, info, groups: 0, places, highest_ms: None, owner, forks: 0, rare: None, front: None }
     }
 
-    /// The stream's name, without a copy.
+    /// The stream's name, as a shared string.
     #[must_use]
     pub fn name(&self) -> Arc<str> {
         Arc::clone(&self.name)
@@ -204,13 +206,14 @@ impl Stream {
         self.rare().compaction.is_some()
     }
 
-    /// The log position after which this stream's appends are archived in the compacted lane.
+    /// The log position at which compaction was first enabled. Later appends to this stream are
+    /// archived in the compacted lane, a separate sequence of files.
     pub(crate) fn compacted_since(&self) -> u64 {
         self.rare().compaction.map_or(0, |compaction| compaction.since)
     }
 
-    /// Whether the stream is a fork or has forks. Compacting it would remove records from the other
-    /// stream too.
+    /// Whether the stream is a fork or has forks. Such a stream cannot be compacted, because a fork
+    /// shares records with its source.
     pub(crate) fn is_forked(&self) -> bool {
         self.forks > 0 || self.info.source.is_some()
     }
@@ -219,8 +222,8 @@ impl Stream {
         if is_on != self.is_compacted() && !self.is_forked() {
             let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
             self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since });
-            // A compacted stream needs a mark, which keeps trims of the log from cutting into its
-            // gaps.
+            // Give a compacted stream a `Mark`. The mark stops a trim of the log from removing
+            // offsets that compaction has emptied.
             self.front.get_or_insert_default();
         }
     }
@@ -241,7 +244,8 @@ impl Stream {
         self.front.as_ref()?.replay_end_ms()
     }
 
-    /// Keeps read records for replays `ms` milliseconds longer, because of an outage.
+    /// Extends the time for which already read records are kept by `ms` milliseconds, to make up
+    /// for an outage.
     pub(super) fn extend_replays(&mut self, ms: u64, now_ms: u64) {
         if let Some(front) = &mut self.front {
             front.exclude_time(ms, now_ms);
@@ -271,7 +275,8 @@ impl Stream {
         self.info.bytes.saturating_sub(self.mark().bytes_before)
     }
 
-    /// The caller that created this stream, for commands that the leader submits on its behalf.
+    /// The client that created this stream. The leader uses this identity for commands that it
+    /// submits on the client's behalf.
     #[must_use]
     pub fn creator(&self) -> Submitter {
         Submitter { name: format!("the creator of stream {}", self.name).into(), owner: self.owner }
@@ -328,7 +333,7 @@ impl Stream {
         }
     }
 
-    /// Makes this new stream a fork of `parent`, starting with its records.
+    /// Makes this new stream a fork of `parent`, so that it begins with the parent's records.
     pub(crate) fn fork(&mut self, source: StreamSource, parent: &Stream) {
         let end = (source.offset, source.bytes);
         let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
@@ -337,8 +342,8 @@ impl Stream {
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
         self.highest_ms = parent.highest_ms;
-        // Enter the source's append at the fork point as append number 0, so that the fork's
-        // appends link back into the source.
+        // Put the source's last inherited append into the skip list as append number 0, so that the
+        // fork's appends link back into the source.
         self.places.extend((source.place > 0).then_some((0, source.place)));
         self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
     }
@@ -359,13 +364,13 @@ impl Stream {
     }
 
     /// The minimum value for the highest timestamp in the next append's header. Searches by time
-    /// need these values to ascend.
+    /// require that the highest timestamp never decreases along the stream.
     pub(super) fn timestamp_floor(&self) -> i64 {
         if self.first_offset() == self.info.next_offset {
             return NO_TIMESTAMP;
         }
-        // Without a stored timestamp, an append counts with its entry's time, which is at most
-        // `used_ms`.
+        // An append whose header has no highest timestamp is treated as having the timestamp of its
+        // log entry, which is at most `used_ms`.
         self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
     }
 
@@ -380,8 +385,8 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// The stream after an append that starts at the log offset `at`. `sizes` has its number of
-    /// records, their total bytes, and the bytes of the first record.
+    /// Returns the stream's new state after an append that starts at the log offset `at`. `sizes`
+    /// has the append's number of records, their total bytes, and the bytes of the first record.
     pub(super) fn appended(
         &self,
         head: &StreamHeadRef<'_>,
@@ -444,7 +449,7 @@ impl Stream {
     }
 
     /// The two skip-list links for the next append: the log positions of the newest append, and of
-    /// one further back.
+    /// an earlier append.
     pub(super) fn next_places(&self) -> (u64, u64) {
         let next = self.groups + 1;
         let further = next & (next - 1);
@@ -452,9 +457,9 @@ impl Stream {
         (self.newest(), jump)
     }
 
-    /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
-    /// owner, the highest timestamp, compaction and the trim state, so that no trim or plain append
-    /// fails because the table is full.
+    /// Approximate size in a checkpoint, charged against the stream table's limit. The size omits
+    /// the owner, the highest timestamp, compaction and the trim state, so that no trim or plain
+    /// append fails because the table is full.
     pub(super) fn cost(&self) -> usize {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
@@ -549,8 +554,8 @@ impl Stream {
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
         let mut places = Vec::new();
         let (mut number, mut later) = (groups, 0u64);
-        // Only the skip list's log positions are stored, newest first. Each append's serial number
-        // is the previous one with its lowest set bit cleared.
+        // Only the skip list's log positions are stored, newest first. The serial numbers are
+        // implied: clearing the lowest set bit of one number gives the next.
         while number > 0 {
             let behind = from.varint_u64()?;
             later = if places.is_empty() { behind } else { later.checked_sub(behind)? };

@@ -1,11 +1,12 @@
-//! A reader's position in a set of streams, such as a topic: one offset of the log.
+//! A reader's position in a set of streams, such as a topic. The position is a single log offset.
 //!
 //! The reader gets the set's appends in the order of the log, as frames with log offsets and stream
 //! headers. A stream has a cursor only while it has unread records, so idle streams cost nothing.
 //!
-//! The owner passes in the streams that have changed, and a *horizon*: a log offset before which it
-//! has reported every append. A stream's state may be newer than the horizon, but nothing is read
-//! beyond the horizon, or an append to another stream of the set could be skipped.
+//! The caller passes in the streams that have changed, and a *horizon*: a log offset before which
+//! the caller has reported every append. A stream's state may be newer than the horizon, but
+//! nothing is read beyond the horizon. Otherwise an append to another stream of the set could be
+//! skipped.
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use super::reader::StreamCursor;
 use super::table::Stream;
 use crate::archive::RecordReadError;
 
-/// Minimum read size per stream with unread records. Every read visits all those streams, so a
-/// smaller read would not be worth its cost.
+/// Minimum number of bytes that one read covers for each stream with unread records. Every read
+/// visits all those streams, so a smaller read would not be worth the overhead.
 const BYTES_A_STREAM: usize = 64;
 /// Maximum number of appends that one [`LastRecords::step`] counts. Each may need a disk read.
 const APPENDS_A_STEP: usize = 256;
@@ -33,11 +34,12 @@ pub struct SetCursor {
     next: u64,
     /// The streams that may have unread records.
     members: Vec<Member>,
-    /// Lost records that have not been reported to the reader yet.
+    /// Ranges of records that were trimmed or dropped before the reader got them, and that are not
+    /// reported to the reader yet.
     losses: VecDeque<Loss>,
 }
 
-/// A stream to add to a [`SetCursor`], with the reader's start in it.
+/// A stream to add to a [`SetCursor`], with the offset at which the reader starts in that stream.
 #[derive(Debug, Clone)]
 pub struct Joined {
     /// The stream's current state.
@@ -48,14 +50,14 @@ pub struct Joined {
     pub misses: Misses,
 }
 
-/// The trimmed records of a stream that count as lost for a reader.
+/// Selects which of a stream's already trimmed records are reported to a reader as lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Misses {
-    /// No records: the reader starts at the oldest untrimmed record.
+    /// No trimmed record counts as lost, because the reader starts at the oldest untrimmed record.
     Nothing,
-    /// The records at or after the set cursor's log offset.
+    /// Trimmed records count as lost if they are at or after the log offset of the `SetCursor`.
     FromPosition,
-    /// The records at or after the stream offset [`Joined::floor`].
+    /// Trimmed records count as lost if they are at or after the stream offset [`Joined::floor`].
     FromFloor,
 }
 
@@ -100,8 +102,8 @@ impl SetCursor {
         self.members.len()
     }
 
-    /// Adds streams to the set, or updates their state. `horizon` may be older than the current
-    /// horizon.
+    /// Adds streams to the set, or updates their state. `horizon` is a log offset before which the
+    /// caller has reported every append; it may lag behind the latest such offset.
     pub fn update(&mut self, streams: Vec<Joined>, horizon: u64) {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
@@ -109,8 +111,9 @@ impl SetCursor {
             match self.members[..known].binary_search_by_key(&joined.stream.info.id, |it| it.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
                 Err(_) if joined.floor >= joined.stream.info.next_offset => {}
-                // A cursor that has not reached the horizon may stand inside the stream's newest
-                // append.
+                // Skip a new stream that has nothing to read. This is safe only if the cursor has
+                // reached `horizon`; otherwise the cursor may be in the middle of the stream's
+                // newest append.
                 Err(_)
                     if self.next == horizon
                         && joined.stream.newest() <= horizon
@@ -149,7 +152,7 @@ impl SetCursor {
         self.losses.pop_front()
     }
 
-    /// Finds the next record of each stream that has joined since the last read.
+    /// Finds the next record of each stream that was added to the set since the last read.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -160,7 +163,8 @@ impl SetCursor {
         let may_miss = |Member { joined, cursor }: &Member| {
             cursor.is_none() && joined.misses == Misses::FromPosition && joined.stream.first_offset() > joined.floor
         };
-        // Locating an offset in the archive may require decoding a block of every stream.
+        // Use an approximate position where possible, because finding the exact position in the
+        // archive may require decoding a block of every stream.
         let position = if entries.is_archived(self.next) && !self.members.iter().any(may_miss) {
             Position::before_file(entries, self.next)
         } else {
@@ -206,7 +210,7 @@ impl SetCursor {
         }
         let max_bytes = max_bytes.max(self.members.len() * BYTES_A_STREAM);
         // `end` is the log offset after the last record that was read. Appends of other streams may
-        // lie before it, and must be returned too.
+        // lie before `end`, and must be returned too.
         let (mut read, mut found, mut bytes, mut end) = (Vec::new(), Vec::new(), 0, 0);
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
             && let Some((number, turn)) = merge.pop()
@@ -236,9 +240,9 @@ fn log_end(append: &Append) -> u64 {
     append.log_offset + (append.end() - append.offset)
 }
 
-/// Copies the records of `append` from the stream offset `from` on, and puts the name of `stream`
-/// in their header, even if they are inherited from a fork's source. `None` if there are no such
-/// records.
+/// Copies the records of `append` from the stream offset `from` on, and writes the name of `stream`
+/// into their stream header. A fork's name is used even for records that it inherited. `None` if
+/// there are no such records.
 fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     let fence = Some(STREAM_BIT | stream.info.id);
     if from <= append.offset && append.group.header().fence == fence {
@@ -260,7 +264,7 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     Some(append)
 }
 
-/// Describes the log entry at a set cursor's offset.
+/// Describes the log entry that contains the current log offset of a `SetCursor`.
 struct Position {
     log_offset: u64,
     /// The first log offset of the entry, or of the archive file, that contains the cursor's
@@ -269,7 +273,7 @@ struct Position {
     /// The log position of the stream append that contains the cursor's offset, if any.
     append: Option<u64>,
     /// Whether the records at and just before the cursor's offset are both missing from the
-    /// archive. The offset may then be inside any earlier append.
+    /// archive. The cursor could then be in the middle of any earlier append.
     is_in_gap: bool,
 }
 
@@ -303,8 +307,9 @@ impl Position {
         Ok(position)
     }
 
-    /// Whether the reader may have missed a record of `stream`: the record before `found` may be at
-    /// or after this position. Without `found`, the stream's last record is checked.
+    /// Whether the reader may have lost a record of `stream` to a trim. That is the case if the
+    /// record before `found` may be at or after this position. If `found` is `None`, the stream's
+    /// last record is checked instead.
     fn misses(&self, stream: &Stream, found: Option<Found>) -> bool {
         match found.map_or(Before::Append(stream.newest()), |found| found.before) {
             Before::Record(log_offset) => log_offset >= self.log_offset,
@@ -330,7 +335,7 @@ pub struct LastRecords {
 }
 
 impl LastRecords {
-    /// A search for the last `count` records before `horizon`.
+    /// Starts a search for the last `count` records before the log offset `horizon`.
     #[must_use]
     pub fn new(streams: Vec<Joined>, count: u64, horizon: u64) -> LastRecords {
         let newest = streams.iter().enumerate().map(|(at, it)| (it.stream.newest(), at)).collect();
@@ -338,7 +343,8 @@ impl LastRecords {
         LastRecords { streams, newest, left: count, horizon, found: horizon }
     }
 
-    /// Counts a bounded number of appends. Returns the log offset once it is found.
+    /// Counts a bounded number of appends. Once enough records are counted, returns the log offset
+    /// at which they begin.
     ///
     /// # Errors
     /// The log cannot be read.

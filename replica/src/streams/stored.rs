@@ -18,7 +18,7 @@ pub(crate) struct Stored {
 }
 
 impl StreamCursor {
-    /// Reads the stream's unread appends in its next log entry; the result may be empty. Skips
+    /// Reads the cursor's next appends, all from one log entry; the result may be empty. Skips
     /// appends that a trim of the log has removed.
     pub(crate) fn next_stored(
         &mut self,
@@ -37,7 +37,8 @@ impl StreamCursor {
 }
 
 impl Entries<'_> {
-    /// The append of the stream `id` at `place`; `None` if a trim of the log has removed it.
+    /// The append of the stream `id` at the log position `place`; `None` if a trim of the log has
+    /// removed it.
     pub(crate) fn stored_at(&mut self, id: u64, place: u64) -> Result<Option<Stored>, RecordReadError> {
         if place <= self.first_offset {
             return Ok(None);

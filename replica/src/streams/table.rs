@@ -1,14 +1,14 @@
 //! Streams: named, independently numbered sequences of records within the log.
 //!
 //! A stream consists of a row in this table and of the append groups in the log that contain its
-//! id; see [`graven_protocol::streams`] for their format. The row contains the next record
-//! number and the positions of a few groups. Each group links to the previous one and to an earlier
-//! one, like a skip list, so that any group is reachable in a few steps. There is no other index of
-//! streams.
+//! id; see [`graven_protocol::streams`] for their format. The row contains the next record number
+//! and the positions of a few groups. Each group links to the previous group and to an earlier
+//! group, like a skip list, so that any group is reachable in a few steps. There is no other index
+//! of streams.
 //!
-//! Appends are validated before they are written, like those of sessions, because record numbers
-//! must be contiguous. So the table exists in two versions: at the end of the log, and at the last
-//! readable entry. They share unchanged rows.
+//! Appends are validated before they are written, because record numbers must be contiguous. So the
+//! table exists in two versions: at the end of the log, and at the last readable entry. The two
+//! versions share unchanged rows.
 //!
 //! Commands: [`super::entry`]. Checkpoint format: `snapshot/FORMAT.md`.
 
@@ -41,7 +41,7 @@ use crate::work::slowest::Slowest;
 use crate::work::table::outage_ms;
 
 const SECTION: u32 = 7;
-/// Maximum number of streams, including dropped ones with forks.
+/// Maximum number of streams, including dropped streams that still have forks.
 pub const STREAMS_MAX: usize = 100_000;
 /// Maximum size of all streams in a checkpoint, including names and producers.
 pub const STREAMS_BYTES_MAX: usize = 12 << 20;
@@ -119,7 +119,8 @@ pub(crate) struct Summary {
     pins: BTreeSet<(u64, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
     until_read: BTreeSet<(u64, u64)>,
-    /// [`Stream::replay_end_ms`] and id of the streams that keep read records for replays.
+    /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
+    /// are read.
     replays: BTreeSet<(u64, u64)>,
     pub(crate) schedules: hidden::Schedules,
 }
@@ -164,8 +165,8 @@ pub struct Streams {
     /// Changes that readers cannot see yet, in log order: the entry's index, the stream's id, and
     /// its new state (`None` if removed).
     pending: VecDeque<(u64, u64, Option<Arc<Stream>>)>,
-    /// Jumps of the stream id counter that readers cannot see yet: the entry's index, and the
-    /// counter's new value.
+    /// Changes of the stream id counter that skip ids and are not visible to readers yet. Each has
+    /// the log entry's index and the counter's new value.
     lifted: VecDeque<(u64, u64)>,
     pub(crate) summary: Summary,
     /// Index of the last log entry applied to `latest`.
@@ -180,13 +181,14 @@ pub struct Streams {
 /// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
-    /// Name and expiry time of each stream, the latter in milliseconds since the epoch.
+    /// Name and expiry time of each dropped stream. Times are in milliseconds since the epoch.
     pub(crate) streams: Vec<(Arc<str>, Option<u64>)>,
     /// Number of dropped streams that are not listed, because the list had reached [`DROPPED_MAX`].
     pub(crate) more: usize,
 }
 
-/// Maximum number of dropped streams remembered by name: twice as many as can expire in one entry.
+/// Maximum number of dropped streams remembered by name: twice the number of streams that one log
+/// entry can expire.
 const DROPPED_MAX: usize = 2 * ENDED_AT_ONCE;
 
 impl Default for Streams {
@@ -228,8 +230,8 @@ impl Streams {
     }
 
     /// The offset ranges of stream `id` that must stay in the log, because the stream or one of its
-    /// forks can still return them. For a stream whose creation is not committed yet, that is
-    /// everything.
+    /// forks can still return them. If the stream's creation is not committed yet, all offsets must
+    /// stay.
     #[must_use]
     pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
         if id > self.visible.last_id {
@@ -266,15 +268,15 @@ impl Streams {
     }
 
     /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
-    /// beyond it.
+    /// beyond this offset.
     #[must_use]
     pub fn first_kept(&self) -> Option<u64> {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
     /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also
-    /// keep the gaps in compacted streams, or a consumer positioned in a gap would be out of range.
-    /// Takes time linear in the number of streams.
+    /// keep the offsets that compaction has emptied, or a consumer at such an offset would get an
+    /// out-of-range error. Takes time linear in the number of streams.
     #[must_use]
     pub fn first_in_use(&self) -> Option<u64> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
@@ -343,7 +345,8 @@ impl Streams {
         self.summary.ending.first().map(|(end, _)| *end)
     }
 
-    /// The first time after `after_ms` at which records that are kept for replays may be trimmed.
+    /// The next time after `after_ms` at which a stream's retention period for already read records
+    /// ends, so that some records may be trimmed.
     pub(crate) fn next_replay_end(&self, after_ms: u64) -> Option<u64> {
         self.summary.replays.range((after_ms.saturating_add(1), 0)..).next().map(|(end, _)| *end)
     }
@@ -495,7 +498,8 @@ impl LogTable for Streams {
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let header = frame.header();
         let (index, now_ms) = (header.index, header.timestamp_ms);
-        // The leader already applied its own appends when it validated them.
+        // Skip an entry that is already applied. The leader applies its own appends when it
+        // validates them.
         if index <= self.noted {
             return Ok(());
         }
@@ -507,8 +511,9 @@ impl LogTable for Streams {
             for (_, id) in self.summary.replays.clone() {
                 self.update(index, id, |row| row.extend_replays(ms, now_ms));
             }
-            // Exclude the outage from the other partitions' idle time too. `Exclude` covers only
-            // partition 0, whose last use is compared with theirs.
+            // Subtract the outage from the idle time of each topic's other partitions too. The
+            // `Exclude` command covers only partition 0, but a topic's expiry compares the last use
+            // of all its partitions.
             for id in Vec::from_iter(topics::expiring_partitions(self)) {
                 self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
             }

@@ -1,10 +1,10 @@
-//! Finds a stream's record by its timestamp, which its producer may have set in any order.
+//! Finds a record in a stream by timestamp. Producers may set timestamps in any order.
 //!
 //! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
 //! Bounds never decrease, so the links lead to the first append whose bound reaches a given time.
-//! That append usually has the record. Otherwise a scan continues from there. This happens if the
-//! bound comes from a trimmed record, from a fork's source after the fork point, or from an append
-//! written before feature level
+//! That append usually has the record. Otherwise a scan continues from there. A scan is needed if
+//! the bound comes from a trimmed record, from a fork's source after the fork point, or from an
+//! append written before feature level
 //! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
 //! of its entry.
 
@@ -32,7 +32,7 @@ pub struct TimeSearch {
 pub enum TimeQuery {
     /// The first record with this timestamp or a higher one.
     Since(i64),
-    /// The first record with the highest timestamp, unless that is negative.
+    /// The first record with the highest timestamp, unless that timestamp is negative.
     Highest,
 }
 
@@ -48,8 +48,8 @@ pub struct TimedOffset {
 #[derive(Debug, Clone, Copy)]
 enum Goal {
     Since(i64),
-    /// Looking for a record whose timestamp equals `bound`, the stream's highest. The scan began at
-    /// the offset `from`.
+    /// The search looks for a record whose timestamp equals `bound`, the highest timestamp of the
+    /// stream. The scan began at the offset `from`.
     Bound {
         bound: i64,
         from: u64,
@@ -116,7 +116,7 @@ impl TimeSearch {
         Ok(false)
     }
 
-    /// The record, once the search has ended; `None` if the stream has none.
+    /// The record that was found. Valid once the search has ended; `None` if no record matches.
     #[must_use]
     pub fn found(&self) -> Option<TimedOffset> {
         self.found

@@ -1,8 +1,8 @@
 //! Plans the trims that the retention of streams requires.
 //!
 //! The leader asks for the [`DueStreams`], reads their oldest records on a thread that may block,
-//! and submits the resulting [`PlannedTrims`], which share one entry. Followers only apply it, so
-//! their clocks do not matter.
+//! and submits the resulting [`PlannedTrims`], which share one entry. Followers only apply that
+//! entry, so their clocks do not matter.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -17,7 +17,8 @@ use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
 use crate::archive::{RecordReadError, RecordReader};
 
-/// Maximum number of streams trimmed by one log entry, which then has about 200 KB.
+/// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
+/// KB.
 pub const STREAMS_AT_ONCE: usize = 4096;
 /// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
 const PLAN_BYTES: u64 = 256 << 20;
@@ -40,7 +41,7 @@ pub struct DueStreams {
     /// [`Keep::AfterRead`](graven_protocol::stream_retention::Keep::AfterRead). This clock stops
     /// during an outage.
     pub(crate) replay_ms: u64,
-    /// The oldest offset that the whole log still has.
+    /// The log's first offset. A trim of the log has removed all earlier records.
     pub log_first: u64,
     pub(crate) expired: Vec<u64>,
 }
@@ -52,11 +53,12 @@ pub struct PlannedTrims(pub(crate) Vec<PlannedTrim>);
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedTrim {
     pub(crate) id: u64,
-    /// The retention on which this trim is based. The trim is discarded if the retention has
-    /// changed since.
+    /// The retention settings on which this trim is based. The trim is discarded if the settings
+    /// have changed since it was planned.
     pub(crate) retention: StreamRetention,
-    /// For a stream that keeps records until they are read: the offset up to which they may go,
-    /// else 0. The trim is discarded if a cursor has since moved below this offset.
+    /// For a stream that keeps records until they are read: the offset up to which the cursors
+    /// allow trimming. For other streams, 0. The trim is discarded if a cursor has moved back below
+    /// this offset in the meantime.
     pub(crate) read: u64,
     pub(crate) mark: Mark,
     /// Whether the position of the stream's slowest cursor is logged with the trim.
@@ -65,8 +67,8 @@ pub(crate) struct PlannedTrim {
 
 impl PlannedTrims {
     /// Builds commands that update the sizes of `streams` after compaction, without trimming them.
-    /// Removed records are accounted as trimmed. Skips streams that are unreadable or have a trim
-    /// pending.
+    /// The bytes that compaction removed are counted as trimmed bytes. Skips streams that are
+    /// unreadable or have a trim pending.
     pub(crate) fn recounting<'a>(
         reader: &RecordReader,
         streams: impl Iterator<Item = &'a Stream>,
@@ -142,7 +144,8 @@ impl DueStreams {
         let old = stream.mark();
         let mut mark = self.first_kept_from(reader, stream, old.offset, budget)?;
         if mark.is_none() && old.offset < stream.first_offset() {
-            // Records that a client has trimmed may have been in an archive file that was lost.
+            // The scan may have failed on records that a client has already trimmed, if their
+            // archive file is lost. Retry from the stream's first offset.
             mark = self.first_kept_from(reader, stream, stream.first_offset(), budget)?;
         }
         Ok(mark.unwrap_or(old))
@@ -171,8 +174,9 @@ impl DueStreams {
             let left = cursor.clone().count_bytes(&mut Entries::new(reader, self.log_first), stream)?;
             (bytes_before, is_whole) = (stream.info.bytes.saturating_sub(left.unwrap_or(0)), left.is_some());
         } else if begins > old.offset.max(own) {
-            // Some of this stream's records are gone, as by a trim of the whole log, and their size
-            // is unknown. It is the stream's total size minus that of the remaining records.
+            // Some of this stream's records were removed, for example by a trim of the whole log,
+            // so their size cannot be read. Compute it as the stream's total size minus the size of
+            // the remaining records.
             bytes_before = stream.info.bytes;
             is_whole = self.walk(reader, stream, cursor.clone(), |record| {
                 bytes_before = bytes_before.saturating_sub(counted(&record));
@@ -189,8 +193,8 @@ impl DueStreams {
             if !goes || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
-                // Keep the compaction gap before the record, or a consumer positioned in it would
-                // be out of range.
+                // Do not trim the offsets that compaction has emptied just before this record.
+                // Otherwise a consumer at such an offset would get an out-of-range error.
                 let offset = record.gap_begins.max(floor).min(record.offset);
                 mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
@@ -203,8 +207,8 @@ impl DueStreams {
         Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), ..mark }))
     }
 
-    /// Calls `visit` for each record from `cursor` onwards, until it breaks. Returns `false` if a
-    /// concurrent trim of the log removed some of them.
+    /// Calls `visit` for each record from `cursor` onwards, until `visit` returns `Break`. Returns
+    /// `false` if a concurrent trim of the log removed some of the records.
     fn walk(
         &self,
         reader: &RecordReader,
@@ -245,8 +249,8 @@ const RECORD_COST: u64 = 64;
 
 struct Record {
     offset: u64,
-    /// The start of the compaction gap before this record: the offset after the previous surviving
-    /// record.
+    /// The stream offset after the previous surviving record. Compaction has removed all records
+    /// between that offset and this record.
     gap_begins: u64,
     timestamp_ms: u64,
     bytes: u64,

@@ -1,4 +1,4 @@
-//! Estimates the disk space used by a caller's streams, to enforce its disk quota.
+//! Estimates the disk space used by a client's streams, to enforce the client's disk quota.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -8,8 +8,9 @@ use graven_frame::{GROUP_HEADER_BYTES, RECORD_HEADER_BYTES};
 
 use super::table::{Stream, Streams};
 
-/// An estimate of the bytes that the streams `own` keep on disk: their records with their headers,
-/// and the records of dropped or trimmed sources that their forks still return.
+/// Estimates the disk space used by the streams in `own`. This includes their records with headers.
+/// For a fork, it also includes the inherited records that the source stream has trimmed or
+/// dropped.
 ///
 /// The table has no sizes of single records, so inherited records are counted at an upper bound.
 /// `record_bytes_max` is the size limit of a record.
@@ -17,7 +18,8 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     let (mut bytes, mut inherited) = (0_u64, HashMap::<u64, Range<u64>>::new());
     for stream in own {
         bytes += with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes());
-        // Scheduled records take space a second time when they are moved into their stream.
+        // Count scheduled records twice, because delivery copies them from the hidden stream into
+        // this stream.
         bytes += streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
         for source in stream.sources() {
             let (first, end) = (stream.first_offset(), source.end.0 + u64::from(source.end.1 > 0));
@@ -41,7 +43,8 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
 }
 
-/// Total size of the dead letters charged to the creator of `source`; 0 if the creator is an admin.
+/// Total size of the dead letter streams that count against the quota of the client that created
+/// `source`; 0 if that client is an admin.
 #[must_use]
 pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
@@ -49,13 +52,14 @@ pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     letters.map(|it| with_headers(it, it.first_offset()..it.info.next_offset, |_| it.kept_bytes())).sum()
 }
 
-/// Estimated size, with headers, of the records in `offsets` that `stream` did not inherit.
-/// `payload` maps a record count to its size without headers.
+/// Estimates the size, including headers, of the records in `offsets`. Records that `stream`
+/// inherited as a fork are not counted. `payload` returns the size of a given number of records
+/// without headers.
 fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
     let own_first = stream.info.source.map_or(0, |source| source.next_offset());
     let records = offsets.end.saturating_sub(offsets.start.max(own_first));
     let all = stream.info.next_offset.saturating_sub(own_first).max(1);
-    // Assumes that these records were batched like all of the stream's.
+    // Assume that this range has the same average number of records per append as the whole stream.
     let appends = u128::from(stream.appends()) * u128::from(records) / u128::from(all);
     let append_bytes = u64::try_from(appends).unwrap_or(records) * (GROUP_HEADER_BYTES + stream.info.name.len()) as u64;
     payload(records) + records * RECORD_HEADER_BYTES as u64 + append_bytes

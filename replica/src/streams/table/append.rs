@@ -1,6 +1,6 @@
 //! Validation of appends to streams, and their effect on the table.
 //!
-//! Every node does this for each append, so the append's header is decoded once and borrowed.
+//! Every node processes each append, so the append's header is decoded once and borrowed.
 
 use std::sync::Arc;
 
@@ -20,18 +20,19 @@ pub(crate) struct StreamAppend<'a> {
     pub(crate) id: u64,
     pub(crate) head: StreamHeadRef<'a>,
     pub(crate) count: u32,
-    /// Bytes of all records, and of the first one: payloads and metadata, without `head`.
+    /// The size of all records, and the size of the first record. Both count payloads and metadata,
+    /// but not the stream header `head`.
     bytes: usize,
     first_bytes: usize,
-    /// The first record's metadata after `head`.
+    /// The first record's metadata, without the stream header `head`.
     meta: &'a [u8],
     /// See [`StreamHead::highest_timestamp`].
     highest_ms: Option<i64>,
 }
 
 impl<'a> StreamAppend<'a> {
-    /// Decodes the append whose first record is `first`, with the metadata `meta`. `None` if it
-    /// does not go to a stream, or lacks a header.
+    /// Decodes the append whose first record is `first`, with the metadata `meta`. `None` if the
+    /// append belongs to no stream, or lacks a stream header.
     pub(crate) fn decode(header: &GroupHeader, first: &RecordRef<'_>, meta: &'a [u8]) -> Option<StreamAppend<'a>> {
         let (id, head) = (stream_of(header.fence)?, StreamHeadRef::decode(meta)?);
         let headers = GROUP_HEADER_BYTES + header.count as usize * RECORD_HEADER_BYTES + head.len;
@@ -68,9 +69,9 @@ pub(crate) fn each_append(frame: &Frame, visit: &mut dyn FnMut(u64, &StreamAppen
 }
 
 impl Streams {
-    /// Validates `append`, which was decoded from `group`. Returns the group to log, with its
-    /// stream offset and its links to earlier appends filled in. If the feature level allows it,
-    /// the group and `append` also get the stream's highest timestamp.
+    /// Validates `append`, which was decoded from `group`. Returns the group to write to the log,
+    /// with the stream offset and the links to earlier appends filled in. If the feature level
+    /// allows it, the group and `append` also get the stream's highest timestamp.
     ///
     /// # Errors
     /// Why the append is refused.
@@ -117,8 +118,8 @@ impl Streams {
         Ok(group.with_first_meta(&meta, group.header().fence))
     }
 
-    /// Applies an append to its stream. `index` is its log entry, and `at` the log offset of its
-    /// first record.
+    /// Applies an append to its stream. `index` is the index of the append's log entry, and `at` is
+    /// the log offset of the append's first record.
     pub(crate) fn append(&mut self, index: u64, append: &StreamAppend<'_>, at: u64, now_ms: u64) {
         self.noted = self.noted.max(index);
         let StreamAppend { id, count, bytes, first_bytes, .. } = *append;

@@ -1,5 +1,5 @@
-//! The hidden streams in which [scheduled](crate::scheduled) records wait. The lookups for readers
-//! and clients leave them out.
+//! The hidden streams in which [scheduled](crate::scheduled) records wait. Stream lookups for
+//! readers and clients do not return hidden streams.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,9 +13,11 @@ use crate::shares::Usage;
 pub(crate) struct Schedules {
     pub(crate) records: usize,
     pub(crate) bytes: u64,
-    /// Number of scheduled records, by the creator of their hidden stream.
+    /// Number of scheduled records, grouped by the client that created the hidden stream in which
+    /// they wait.
     pub(crate) by_owner: Usage,
-    /// The next due time and the id of each hidden stream in which records wait.
+    /// For each hidden stream with waiting scheduled records: the earliest due time, and the
+    /// stream's id.
     waiting: BTreeSet<(u64, u64)>,
 }
 
@@ -40,7 +42,8 @@ impl Schedules {
 }
 
 impl Streams {
-    /// The hidden stream of the stream `target`, including uncommitted changes.
+    /// The hidden stream that holds the scheduled records for the stream `target`, including
+    /// uncommitted changes.
     pub(crate) fn hidden_of(&self, target: u64) -> Option<&Arc<Stream>> {
         self.latest.named(&hidden_name(target))
     }
@@ -54,12 +57,14 @@ impl Streams {
         self.visible.by_id.get(&id)
     }
 
-    /// The hidden streams in which records wait, soonest first, including uncommitted changes.
+    /// The hidden streams that have waiting scheduled records, ordered by their earliest due time.
+    /// Includes uncommitted changes.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.summary.schedules.waiting.iter().filter_map(|(_, id)| self.latest(*id))
     }
 
-    /// Allows another command to be applied at `index`, although that entry was already applied.
+    /// Marks the log entry `index` as not applied yet, so that a further command of the same entry
+    /// can be applied.
     pub(crate) fn reopen(&mut self, index: u64) {
         self.noted = self.noted.min(index.saturating_sub(1));
     }
