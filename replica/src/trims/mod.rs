@@ -1,4 +1,4 @@
-//! Trims of the log, and the retention that makes them.
+//! Trims of the log, and the retention policy that triggers automatic trims.
 
 pub mod retention;
 pub(crate) mod table;

@@ -15,16 +15,15 @@
 //!   [`CLOCKS_APART_MS`] above it.
 //! - A record is trimmed only if it is too old by the leader's clock and by the cluster time, and a
 //!   majority of the clocks is within [`CLOCKS_APART_MS`] of the leader's. One trim removes at most
-//!   a share of the records, followed by a pause.
+//!   a configured share of the records, followed by a pause.
 //!
 //! A new leader writes no records until it has received the clocks of a majority, one round trip
 //! after its election ([`cluster_time`]). Otherwise a clock that is an hour ahead would make
 //! everything that depends on the log's time expire early.
 //!
-//! Retention stops at the first record that a named snapshot needs, or a stream with a retention of
-//! its own.
-//! It is disabled on nodes with an
-//! embedded state machine, whose snapshots determine the trims.
+//! Retention stops at the first record that is needed by a named snapshot or by a stream with its
+//! own retention. Retention is disabled on nodes with an embedded state machine, whose snapshots
+//! determine the trims.
 
 use std::collections::VecDeque;
 
@@ -45,11 +44,12 @@ use crate::tables::Tables;
 /// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
 /// differ by milliseconds; an unsynchronized clock soon exceeds the limit.
 const CLOCKS_APART_MS: u64 = 5_000;
-/// Trims by age ignore a follower's clock if its last report is older than this: ten report
-/// intervals.
+/// Trims by age ignore a follower's clock if the follower has not reported its time for this long
+/// (ten report intervals).
 const CLOCK_HEARD_US: u64 = 10_000_000;
-/// Maximum number of waypoints, the sampled log positions at which retention may trim. It is four
-/// times the usual number, for a log that cannot be trimmed for a while. They take 32 KiB.
+/// Maximum number of waypoints, the sampled log positions at which retention may trim. The limit is
+/// four times the usual number, to allow for a log that cannot be trimmed for a while. This many
+/// waypoints take 32 KiB.
 const PLACES_MAX: usize = 1024;
 /// The retained size or age is divided into this many steps, with a possible trim position after
 /// each. So the log exceeds its limit by at most one step.
@@ -60,8 +60,9 @@ const STEP_BYTES_MIN: u64 = 16 << 10;
 const STEP_BYTES_AGE: u64 = 1 << 20;
 /// Interval at which the age of records is checked while nothing is appended.
 const LOOK_EVERY_US: u64 = 1_000_000;
-/// After a trim by age has removed as much as it may at once, retention pauses for the age limit
-/// divided by this number, at most an hour. That leaves time to notice a wrong clock or setting.
+/// A single trim by age removes a limited share of the log. After a trim that reaches this limit,
+/// retention pauses for the maximum record age divided by this number, but at most an hour. The
+/// pause leaves time to notice a wrong clock or setting.
 const PAUSE_PARTS: u64 = 16;
 const PAUSE_MAX_US: u64 = 3_600_000_000;
 
@@ -79,8 +80,8 @@ pub(crate) struct RetentionMarks {
     looked: Option<Tick>,
     /// No trims by age before this time.
     paused_until: Option<Tick>,
-    /// The offset up to which the last check wanted to trim, ignoring anything that still needs the
-    /// records.
+    /// The offset up to which the size and age limits would have trimmed the log at the last check,
+    /// had no snapshot or stream needed the records.
     wanted: u64,
 }
 
@@ -108,8 +109,8 @@ impl RetentionMarks {
         Some(marks)
     }
 
-    /// Accounts for the size and time of the newly committed entries up to `readable`. Call it
-    /// before `LogView::advance_readable`, while their frames are still in memory.
+    /// Accounts for the size and time of the newly committed entries up to `readable`. Must be
+    /// called before `LogView::advance_readable`, while the entries' frames are still in memory.
     pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: u64) {
         let Some(marks) = marks else { return };
         for index in log.readable().index + 1..=readable.min(log.last().index) {
@@ -126,8 +127,9 @@ impl RetentionMarks {
 
     fn extend(&mut self, mark: Mark, bytes: u64) {
         let last = self.places.back().copied().unwrap_or_default();
-        // After a gap in time, add a trim position before the new entry. Otherwise the older
-        // records could be trimmed only once this entry is old too.
+        // If much time has passed since the previous entry, add a possible trim position before the
+        // new entry. Otherwise the older records could not be trimmed until the new entry is too
+        // old as well.
         if self.step_ms().is_some_and(|step| mark.timestamp_ms.saturating_sub(last.timestamp_ms) >= step) {
             self.remember(self.end);
         }
@@ -203,7 +205,7 @@ impl RetentionMarks {
     }
 
     /// The offset up to which all records are too old at `time_ms`. Checks the archive files too,
-    /// because after a restart no waypoints cover them.
+    /// because after a restart no waypoints cover the archived part of the log.
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
@@ -214,8 +216,8 @@ impl RetentionMarks {
     }
 
     /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
-    /// removes at most the configured share of the records; the flag tells whether that cap
-    /// applied.
+    /// removes at most the configured share of the records; the returned flag tells whether that
+    /// share limited the trim.
     fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<(u64, bool)> {
         let before = self.too_old(archive, time_ms)?;
         let records = u128::from(self.end.next_offset.saturating_sub(first));
@@ -305,16 +307,17 @@ fn clock_of(ctx: &Context, reports: &FollowerReports, now: Now, node: NodeId, wi
 /// timestamp, and requests that need a correct timestamp have to wait.
 pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
     if ctx.feature_level() < NAMES_LEVEL {
-        // At this feature level, followers do not report their clocks.
+        // This cluster's feature level is too low for followers to report their clocks, so use the
+        // leader's clock.
         return Some(now.wall_ms);
     }
-    // Accept reports of any age: the time since a report is added from the monotonic clock, which
-    // runs at the same speed on all nodes.
+    // Accept clock reports of any age. The time elapsed since a report is measured with the
+    // monotonic clock, which runs at the same speed on all nodes.
     majority_time(ctx.core.membership(), |node| clock_of(ctx, reports, now, node, u64::MAX))
 }
 
-/// The time by which records count as too old; `None` while a majority of the clocks disagrees with
-/// this node's.
+/// The current time to use for trims by age; `None` unless a majority of the voters' clocks agrees
+/// with this node's clock.
 pub(crate) fn trim_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
     time_to_trim_by(ctx.core.membership(), now.wall_ms, |node| clock_of(ctx, reports, now, node, CLOCK_HEARD_US))
 }
@@ -527,7 +530,7 @@ mod tests {
         let key = crate::append::idempotency_keys::KEY_BIT | 7;
         let placed = Placed { sequence: 5, index: 1, first: 0, count: 1, term: 1, timestamp_ms: 100 };
         keys.append(key, placed);
-        // An outage of an hour, which the next leader excludes.
+        // Simulate an outage of an hour, which the next leader excludes from idle times.
         let hour = 3_600_000;
         assert_eq!(keys.judge(key, 5, 100 + hour), KeyVerdict::New);
         keys.exclude(2, hour, 100 + hour);

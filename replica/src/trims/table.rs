@@ -15,11 +15,12 @@ use crate::streams::entry::changes_streams;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
-/// The version field that marks a `Trim` entry as one of the [archive](crate::archive::table).
+/// The version field that marks a `Trim` entry as a command for the
+/// [archive](crate::archive::table).
 pub(crate) const ARCHIVE_VERSION: u32 = 8;
 
-/// The offset of the oldest record that is not trimmed. A checkpoint stores it in its header, not
-/// in a section.
+/// The offset of the oldest record that is not trimmed. This offset is stored in the checkpoint's
+/// header, not in a section.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Trims {
     pub(crate) first_offset: u64,
