@@ -28,7 +28,7 @@ pub enum TopicCommand {
     Compact(u64, bool),
 }
 
-/// The commands that create `first` and the rest of its topic.
+/// The commands that create a topic: the stream `first` as partition 0, and the other partitions.
 pub(crate) fn create(streams: &Streams, first: NewStream, topic: Topic) -> Result<Vec<StreamCommand>, Rejection> {
     if first.source.is_some() {
         return Err(Rejection::refused(ErrorCode::Usage, "a fork cannot have partitions"));
@@ -133,8 +133,9 @@ pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<
     }
 }
 
-/// The command for a stream whose time to live has expired. For a topic, the timer restarts instead
-/// if another partition was used after partition 0, or if scheduled records wait for the topic.
+/// The command that drops a stream whose time to live has expired. For a topic, the command
+/// restarts the time to live instead if another partition was used after partition 0, or if
+/// scheduled records wait for the topic.
 pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
     let is_used = streams.latest(id).is_some_and(|first| {
         let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);

@@ -1,7 +1,7 @@
 //! Turns the compaction of a topic's partitions on and off.
 //!
-//! Only a change of the setting `cleanup.policy` enables compaction, not a stored value. Earlier
-//! versions stored `compact` but promised to keep all records.
+//! Compaction is enabled only by a request that sets `cleanup.policy`, never by a value that is
+//! already stored. Earlier versions stored the value `compact` but promised to keep all records.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::archive::{CLEANUP_POLICY, asks_for_compaction, cleanup_policy};
@@ -11,7 +11,8 @@ use crate::effect::Rejection;
 use crate::streams::table::{Stream, StreamCommand, Streams};
 use crate::work::table::StreamCursors;
 
-/// The change that sets the `cleanup.policy` of the topic `first` according to `is_on`.
+/// The topic change that enables or disables compaction by setting `cleanup.policy`. `first` is the
+/// topic's partition 0.
 pub(crate) fn change_of(first: &Stream, is_on: bool) -> ChangeTopic {
     let mut settings = first.settings().clone();
     if !is_on {
@@ -46,8 +47,9 @@ pub(crate) fn commands_after(
     Ok(added)
 }
 
-/// Refuses to compact a fork or its parent, because the fork would lose values, or a stream with a
-/// work queue, which would hand out the missing offsets.
+/// Fails if `stream` cannot be compacted. A fork or its parent cannot, because the fork would lose
+/// values. Nor can a stream with a work queue, because the queue would hand out the offsets of
+/// removed records.
 fn check(stream: &Stream, cursors: &StreamCursors) -> Result<(), Rejection> {
     let queue = cursors.of_stream(stream.info.id, "").find(|(_, cursor)| cursor.has_workers);
     let why = match queue {

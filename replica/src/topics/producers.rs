@@ -18,9 +18,11 @@ use crate::streams::entry::{changes_streams, dropped_by};
 use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::tables::table::Table;
 
-/// Maximum number of pairs of a producer and a stream. The least recently used one is evicted.
+/// Maximum number of (producer, stream) pairs in the table. Beyond that, the least recently used
+/// pair is evicted.
 pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
-/// Upper bound of the table's size in a checkpoint. An encoded integer takes at most 9 bytes.
+/// Upper bound of the producer table's size in a checkpoint. An encoded integer takes at most 9
+/// bytes.
 pub(crate) const PRODUCERS_BYTES_MAX: usize =
     KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 18;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
@@ -29,9 +31,9 @@ const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
 const RECENT: usize = 5;
 /// Sequence numbers wrap to 0 at this value.
 const SEQUENCES: u32 = 1 << 31;
-/// A flag in a batch's sequence number: the producer has no earlier batch outstanding. A stream
-/// that does not know the producer then accepts the batch as its first. Only the leader's
-/// validation reads this bit.
+/// A flag bit in a batch's sequence number, which says that the producer has no earlier batch in
+/// flight. If the stream has no state for the producer, a batch with this flag is accepted as the
+/// producer's first. Only the leader's validation reads this bit.
 pub const OLDEST_BIT: u64 = SEQUENCES as u64;
 
 /// The ids of a stream and of a producer.
@@ -60,7 +62,7 @@ struct Span {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Row {
     epoch: u64,
-    /// Log offset of the last batch.
+    /// Log offset of the producer's last batch. It determines the order of eviction.
     used_at: u64,
     recent: Recent,
 }
@@ -128,7 +130,7 @@ impl Batch {
         Batch::of_record(group.header(), &group.first_record())
     }
 
-    /// This batch with the stream offset `offset`.
+    /// Returns a copy of this batch with its stream offset set to `offset`.
     pub(crate) fn at(self, offset: u64) -> Batch {
         Batch { span: Span { offset, ..self.span }, ..self }
     }
@@ -164,9 +166,9 @@ impl Row {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Producers {
     rows: HashMap<Key, Row>,
-    /// Eviction candidates with their [`Row::used_at`], oldest last. Built lazily, so that appends
-    /// need not maintain an LRU order. A row that was used after the list was built is newer than
-    /// all candidates.
+    /// Eviction candidates with their [`Row::used_at`], least recently used last. The list is built
+    /// lazily, so that appends need not maintain an LRU order. A row that was used after the list
+    /// was built is newer than all candidates.
     oldest: Vec<(u64, Key)>,
     /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
@@ -183,7 +185,8 @@ pub struct KafkaProducer {
 }
 
 impl Producers {
-    /// The producers of the streams with these ids, by stream. Scans the whole table.
+    /// The idempotent producers of each stream in `streams`, keyed by stream id. Scans the whole
+    /// table.
     pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
         let mut found: BTreeMap<u64, Vec<KafkaProducer>> = BTreeMap::new();
         for (&(stream, id), row) in self.rows.iter().filter(|((stream, _), _)| streams.contains(stream)) {
@@ -193,7 +196,7 @@ impl Producers {
         found
     }
 
-    /// Removes the least recently used row. The table must not be empty.
+    /// Evicts the least recently used (producer, stream) pair. The table must not be empty.
     fn evict(&mut self) {
         loop {
             let Some((used_at, key)) = self.oldest.pop() else {
@@ -267,15 +270,17 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
         return Ok(None);
     }
     if known.is_none() {
-        // The producer is unknown: the stream was created after it began, or its state was evicted.
+        // The stream has no state for this producer: either the stream was created after the
+        // producer started, or the state was evicted.
         let knows = if has_evicted { "no longer knows" } else { "does not know" };
         let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
         return if batch.is_oldest { Ok(None) } else { Err(unknown) };
     }
     let behind = expected.wrapping_sub(sequence) % SEQUENCES;
     let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
-    // Upper bound of the records that this producer has stored: the sum of its recent batches if
-    // none was dropped yet, otherwise the stream's length.
+    // Upper bound of the number of records that this producer has stored in the stream. If the list
+    // of recent batches is not full, it has all of the producer's batches; otherwise use the
+    // stream's length.
     let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
         return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
