@@ -1,4 +1,4 @@
-//! Requests to change [consumer groups](super::table), and expiry of idle ones.
+//! Requests to change [consumer groups](super::table), and expiry of idle groups.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -21,8 +21,8 @@ use crate::work::table::CURSOR_BYTES;
 const ENTRY_BYTES: usize = 256 << 10;
 /// Maximum size of one command.
 const COMMAND_BYTES_MAX: usize = 2 * MEMBERS_BYTES_MAX;
-/// An offset commit that changes nothing is still logged at this interval, so that its group does
-/// not expire.
+/// An offset commit that changes nothing is still logged once per this interval, so that the
+/// consumer group does not expire.
 const REFRESH_MS: u64 = 3_600_000;
 
 /// Commands for consumer groups that are not in the log yet.
@@ -109,7 +109,8 @@ impl Queue for GroupQueue {
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
             }
         }
-        // Below `OUTAGE_LEVEL`, a group's idle time may include time in which the cluster was down.
+        // Do not expire groups while the feature level is below `OUTAGE_LEVEL`, because their idle
+        // time may then include time in which the cluster was down.
         let may_expire =
             leader.ctx.no_room().is_none() && leader.ctx.knows_its_term() && leader.ctx.feature_level() >= OUTAGE_LEVEL;
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
@@ -132,8 +133,9 @@ pub(crate) fn check_commit(
     Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |it| it.owner), growth.unwrap_or(0))
 }
 
-/// Builds the command for offsets that passed [`check_commit`] earlier and can no longer be
-/// refused. Omits dropped streams, and cursors that have become work queues.
+/// Builds the commit command for offsets that passed [`check_commit`] earlier and must no longer be
+/// refused. Skips the offsets of streams that were dropped meanwhile, and of cursors that are now
+/// used as work queues.
 pub(crate) fn commit_unchecked(
     tables: &Tables,
     owner: Owner,
@@ -152,8 +154,8 @@ pub(crate) fn commit_unchecked(
     }
 }
 
-/// Validates a command, and fills in the positions of cursors. Returns the bytes that it adds to
-/// the table; `None` if it changes nothing.
+/// Validates a group command, and fills in the new positions of the group's cursors. Returns the
+/// number of bytes by which the cursor table grows; `None` if the command changes nothing.
 fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
     let (name, cursors) = (&command.name, tables.stream_cursors.latest());
     let group = cursors.groups().get(name);

@@ -8,16 +8,19 @@ use graven_protocol::topics::PARTITIONS_MAX;
 
 use super::subscriptions::{teams_in, topics_in};
 
-/// Maximum number of topics decoded per team. Bounds the memory that a client can waste by
-/// subscribing to made-up names.
+/// Maximum number of topics decoded for one team of a consumer group. Each restricted client is a
+/// team, and all other clients form one team. The limit bounds the memory that a client can waste
+/// by subscribing to made-up names.
 const TOPICS_MAX: usize = 1024;
 
-/// The members of one team that consume one topic.
+/// The members of a consumer group that belong to one team and consume one topic. Each restricted
+/// client is a team, and all other clients form one team.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consumers {
-    /// `None` if the stored members do not tell their topics.
+    /// The topic's name; `None` if the topics cannot be determined from the stored members.
     pub topic: Option<String>,
-    /// The name of the team's caller, if the caller is restricted.
+    /// The name of the client that these members belong to, if that client has restricted
+    /// permissions.
     pub restricted: Option<String>,
     /// Whether the members have yet to get their assignments.
     pub is_rebalancing: bool,

@@ -1,4 +1,4 @@
-//! Kafka's consumer groups. Their offsets are cursors of [work queues](crate::work).
+//! Kafka's consumer groups. Their committed offsets are stored as [stream cursors](crate::work).
 
 pub mod commands;
 pub mod members;

@@ -16,8 +16,9 @@ type Members = ((String, bool), i32, String, String, Vec<Member>);
 type Member = (String, Option<String>, String, String, u64, u64, Vec<(String, Vec<u8>)>, Vec<u8>, u64);
 
 impl ConsumerGroup {
-    /// The topics that the members subscribe to, with repetitions. Omits the members of
-    /// restricted callers, who can name topics that they may not read.
+    /// The topics that the group's members subscribe to; a topic may appear more than once. Ignores
+    /// members of clients with restricted permissions, because such a client can subscribe to
+    /// topics that it may not read.
     #[must_use]
     pub fn subscriptions(&self) -> Vec<String> {
         let teams = teams_in(&self.members);
@@ -27,7 +28,8 @@ impl ConsumerGroup {
     }
 }
 
-/// Decodes the stored members of each team; none if the bytes are invalid.
+/// Decodes a group's stored members, with one item for each restricted client and one for all other
+/// clients. Yields nothing if the bytes are invalid.
 pub(super) fn teams_in(stored: &[u8]) -> impl Iterator<Item = Members> {
     let alone = wire::decode::<DECODED_BYTES_MAX, Members>(stored).map(|first| (first, Vec::new()));
     let all = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(stored));

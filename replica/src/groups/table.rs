@@ -1,6 +1,6 @@
 //! Kafka's consumer groups: the members after the last rebalance, and the metadata of each
 //! committed offset. The offsets themselves are [cursors](crate::work::table) with the group's
-//! name, so both share a table.
+//! name, so groups and cursors share one table.
 //!
 //! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
 //! [`GroupBatch`] in bincode's standard encoding.
@@ -21,8 +21,7 @@ pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
 pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
 /// A group without members is deleted with its cursors after this long without a commit.
 const IDLE_MS_MAX: u64 = 7 * 86_400_000;
-/// The value of [`Committed::cursor`] once a consumer of another protocol has taken the cursor
-/// over.
+/// The value of [`Committed::cursor`] after a non-Kafka consumer has taken over the group's cursor.
 pub(crate) const CLAIMED: u64 = u64::MAX;
 /// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one group or
 /// one committed offset.
@@ -46,17 +45,19 @@ pub struct ConsumerGroup {
 /// A committed offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The offset as the client committed it, which may lie outside the stream.
+    /// The offset exactly as the client committed it. It may be outside the stream's range of
+    /// offsets.
     pub offset: i64,
-    /// Where the commit put the cursor: the nearest offset within the stream. The leader fills it
-    /// in. `u64::MAX` once a consumer of another protocol has taken the cursor over.
+    /// The position to which the commit moved the cursor: the committed offset, clamped to the
+    /// stream's range. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
+    /// taken over the cursor.
     pub cursor: u64,
     /// The metadata string that the client committed with the offset.
     pub text: String,
 }
 
-/// A change of one group; see [`Replica::submit`](crate::Replica::submit). Part of the log's
-/// format.
+/// A change of one group; see [`Replica::submit`](crate::Replica::submit). This type is part of the
+/// log format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCommand {
     pub(crate) name: String,
@@ -69,15 +70,15 @@ pub struct GroupCommand {
 pub enum GroupChange {
     /// Stores [`ConsumerGroup::protocol_type`] and [`ConsumerGroup::members`].
     Members(String, Vec<u8>),
-    /// Sets the group's cursors in these streams, forward or back.
+    /// Commits offsets: moves the group's cursor in each listed stream, forward or back.
     Commit(Vec<(u64, Committed)>),
-    /// Drops the group's cursors in these streams.
+    /// Drops the group's cursors in the streams with these ids.
     Forget(Vec<u64>),
     /// Drops the group and its cursors.
     Delete,
 }
 
-/// The group commands in one log entry, and the time at which all nodes apply them.
+/// The group commands in one log entry, and the timestamp that all nodes use when applying them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct GroupBatch {
     pub(crate) time_ms: u64,
@@ -93,7 +94,8 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
-    /// Whether the group has committed in this stream, and nobody has claimed the cursor since.
+    /// Whether the group has committed an offset for `stream`, and no other consumer has taken over
+    /// the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
         self.offsets.get(&stream).is_some_and(|it| it.cursor != CLAIMED)
     }
@@ -143,7 +145,8 @@ impl ConsumerGroups {
         self.rows.iter()
     }
 
-    /// Whether a group has committed to this cursor, and no other consumer has claimed it since.
+    /// Whether a consumer group has committed an offset to this cursor, and no other consumer has
+    /// taken over the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, (stream, name): &CursorKey) -> bool {
         self.get(name).is_some_and(|group| group.is_unclaimed(*stream))
     }
