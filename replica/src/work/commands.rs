@@ -1,7 +1,7 @@
 //! Requests to change the [cursors of streams](super::table).
 //!
-//! The leader runs each command on a copy of its cursor, which gives the answer. Only the commands
-//! on cursors that have changed are logged, so idle workers cause no entries.
+//! The leader runs each command on a copy of its cursor, to compute the answer. A command is logged
+//! only if its cursor has changed, so idle workers cause no log entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,18 +25,20 @@ use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
-/// An entry accepts no further request once it has this many commands. That keeps it under about 3
-/// MB, even if the last request has several commands for each partition of a topic.
+/// No further request is added to a log entry that has this many cursor commands. That keeps the
+/// entry under about 3 MB, even if the last request has several commands for each partition of a
+/// topic.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of cursors that new partitions inherit at once, which adds up to 1.5 MB to an
-/// entry.
+/// Maximum number of cursors that one log entry creates in a topic's new partitions, as copies of
+/// the older partitions' cursors. This many add up to 1.5 MB to the entry.
 const INHERITED_MAX: usize = 16_384;
 const HOUR_MS: u64 = 3_600_000;
 
-/// Commands for the cursors of streams that are not in the log yet.
+/// Cursor commands that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamCursorQueue {
-    /// The queued requests. A take also carries the delivery order that it asks for.
+    /// The queued requests. The `Order` is the delivery order that a worker's take request asks
+    /// for.
     waiting: Waiting<(Submitter, Queued, Order)>,
     rotation: Rotation,
     /// The highest stream id that this leader has checked for [`inherited_cursors`].
@@ -61,7 +63,7 @@ impl Command for CursorCommand {
     }
 }
 
-/// Runs the checks that need no table on a change of the cursor `name`.
+/// Validates a change of the cursor `name`, as far as that is possible without the cursor table.
 fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
     // Accept group names too, because a consumer group's cursors have the group's name. `Judge`
     // refuses to create a cursor with such a name.
@@ -124,8 +126,9 @@ impl StreamCursorQueue {
         self.waiting.push(request, (by, queued, order), "cursors")
     }
 
-    /// The commands that create the inherited cursors of partitions added since the last call, as
-    /// many as fit. They share a disk write with the entry that adds the partitions.
+    /// Builds the commands that give a topic's new partitions the cursors of its older partitions.
+    /// Covers the partitions added since the last call, up to a size limit. The commands are
+    /// written to disk together with the entry that adds the partitions.
     fn inherit(&mut self, judge: &mut Judge<'_>) -> Vec<CursorCommand> {
         let (streams, latest) = (&judge.tables.streams, judge.tables.stream_cursors.latest());
         let known_id = std::mem::replace(&mut self.known_id, streams.last_id());
@@ -153,7 +156,8 @@ impl Queue for StreamCursorQueue {
     }
 
     fn deposed(&mut self) -> Vec<RequestId> {
-        // Check all streams again: the ids of uncommitted streams may be reassigned.
+        // This node is no longer the leader, so the ids of uncommitted streams may be reassigned.
+        // Check all streams again when it next leads.
         self.known_id = 0;
         Vec::new()
     }
@@ -198,7 +202,7 @@ pub(super) struct Trial<'a> {
     commands: Vec<CursorCommand>,
 }
 
-/// A request, the positions of its commands in a [`Trial`], and its answer.
+/// A request's id, the index range of its commands in a [`Trial`], and its answer.
 pub(super) type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
 
 impl<'a> Trial<'a> {
@@ -240,8 +244,8 @@ impl<'a> Trial<'a> {
     pub(super) fn into_draft(self, answers: Vec<Answered>) -> Draft {
         let Trial { judge, time_ms, touched, counter, commands } = self;
         let (mut draft, latest) = (Draft::default(), judge.room.latest);
-        // If any command drew an id from `counter`, log them all, even for cursors that end up
-        // unchanged. Otherwise followers would assign different ids.
+        // If any command took a new id from `counter`, log all commands, even those for cursors
+        // that end up unchanged. Otherwise followers would assign different ids.
         let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
         let changed: BTreeSet<&CursorKey> = touched.keys().filter(|key| is_changed(key)).collect();
         for (request, own, answer) in answers {
@@ -269,8 +273,9 @@ fn is_by_consumer(change: &CursorChange) -> bool {
 }
 
 impl StreamCursors {
-    /// Whether `queue` gives out no new records until some are finished: it has too many unfinished
-    /// ones, or its owner has no room in this table.
+    /// Whether `queue` must stop delivering new records until workers finish some. That happens if
+    /// the queue has too many unfinished records, or its owner has no room left in the cursor
+    /// table.
     #[must_use]
     pub fn is_full(&self, queue: &WorkQueue) -> bool {
         let by = Submitter { name: "".into(), owner: queue.owner };
@@ -313,8 +318,8 @@ impl Judge<'_> {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
                 let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;
                 let new = new + usize::from(row.is_some_and(|row| row.next < *first));
-                // If the cursor table is full, give out no new records, but still redeliver
-                // unfinished ones: finishing them frees space.
+                // If the cursor table is full, deliver no new records. Still redeliver unfinished
+                // records, because finishing them frees space.
                 match self.grow(by, row, new * DELIVERY_BYTES) {
                     Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
                     grown => grown?,
@@ -351,10 +356,10 @@ impl Judge<'_> {
     }
 }
 
-/// The space that one log entry may still take in the cursor table.
+/// The space in the cursor table that the log entry being built may still use.
 pub(crate) struct Room<'a> {
     latest: &'a StreamCursors,
-    /// Upper bound of the bytes that the entry adds.
+    /// Upper bound of the bytes that the log entry adds to the cursor table so far.
     growth: usize,
     growth_by_owner: Usage,
 }
@@ -364,7 +369,7 @@ impl Room<'_> {
         Room { latest, growth: 0, growth_by_owner: Usage::default() }
     }
 
-    /// Reserves `bytes` for a row of `owner`.
+    /// Reserves `bytes` in the cursor table for a cursor or group that belongs to `owner`.
     pub(crate) fn take(&mut self, by: &Submitter, owner: Owner, bytes: usize) -> Result<(), Rejection> {
         let used = self.latest.bytes + self.growth + bytes;
         if bytes == 0 {

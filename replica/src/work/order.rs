@@ -2,11 +2,12 @@
 //!
 //! Invariants of an ordered [`WorkQueue`]:
 //!
-//! - A take leases the first unfinished records, and only if no lease is running. It invalidates
-//!   all earlier lease ids (holds), so at most one is valid.
-//! - A record is acknowledged only with or after all earlier ones, except those that have failed
-//!   for good.
-//! - A record that has failed for good holds up later takes until it is in `STREAM/failed`.
+//! - A worker's take request leases the first unfinished records, and only if no lease is running.
+//!   It invalidates all earlier lease ids (holds), so at most one lease is valid.
+//! - A record is acknowledged only together with or after all earlier records, except those that
+//!   have failed permanently.
+//! - A record that has failed permanently blocks later takes until it has been moved to
+//!   `STREAM/failed`.
 //!
 //! The first take decides the [`Order`] of a cursor name, for all partitions of a topic. The leader
 //! logs the decision in each partition before that partition's next take.
@@ -26,8 +27,8 @@ use crate::commands::queue::Command;
 use crate::effect::{Rejection, RequestId};
 use crate::shares::Submitter;
 
-/// The delivery order of a work queue, or the order that a take asks for. Part of the formats of
-/// log and checkpoint.
+/// The delivery order of a work queue, or the order that a worker asks for. This type is part of
+/// the log and checkpoint formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// An unfinished record does not hold up later ones.
@@ -37,7 +38,8 @@ pub enum Order {
 }
 
 impl Order {
-    /// Fails if the cursor `name` has another order in one of its partitions.
+    /// Fails if the cursor `name` already has a different delivery order in any partition of its
+    /// topic.
     pub(super) fn check(self, name: &str, mut found: impl Iterator<Item = Option<Order>>) -> Result<(), Rejection> {
         if found.all(|order| order.is_none_or(|order| order == self)) {
             return Ok(());
@@ -51,8 +53,8 @@ impl Order {
     }
 }
 
-/// A take with [`Order::ByOffset`]; see [`Replica::submit`](crate::Replica::submit). The answer is
-/// that of the inner command.
+/// A request to lease records with [`Order::ByOffset`]; see
+/// [`Replica::submit`](crate::Replica::submit). The answer is that of the inner command.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the variants are named after their content")]
 pub enum OrderedTake {
@@ -77,7 +79,8 @@ impl Command for OrderedTake {
 }
 
 impl Trial<'_> {
-    /// Admits and runs a take from one stream, if its cursor has this `order` or none yet.
+    /// Validates and runs a request to lease records from one stream. Fails if the cursor already
+    /// has a delivery order other than `order`.
     pub(super) fn take(&mut self, by: &Submitter, mut take: CursorCommand, order: Order) -> Result<Applied, Rejection> {
         let decided = self.row(&take.key).and_then(WorkQueue::order);
         if decided.is_some() {
@@ -92,7 +95,8 @@ impl Trial<'_> {
         self.run(take)
     }
 
-    /// Fails if the cursor has another order in the topic that its stream belongs to.
+    /// Fails if a cursor with this name has a delivery order other than `order` in any partition of
+    /// the same topic.
     fn check_partitions(&self, (id, name): &CursorKey, order: Order) -> Result<(), Rejection> {
         let streams = &self.judge.tables.streams;
         let topic = streams.latest(*id).and_then(|stream| streams.latest_named(topic_of(streams, stream)));
@@ -100,7 +104,8 @@ impl Trial<'_> {
         order.check(name, all.iter().flatten().map(|stream| self.row(&(stream.info.id, name.clone()))?.order()))
     }
 
-    /// Sets the cursor's order if it has none yet and the feature level allows it.
+    /// Sets the cursor's delivery order, if the order is not set yet and the feature level allows
+    /// it.
     pub(super) fn maybe_decide(&mut self, (id, name): CursorKey, order: Order) -> Result<(), Rejection> {
         if self.judge.orders {
             self.run(CursorCommand::new(id, name, CursorChange::Decide(order)))?;
@@ -110,8 +115,8 @@ impl Trial<'_> {
 }
 
 impl WorkQueue {
-    /// The queue's delivery order; `None` before the first take. Takes below [`ORDERED_LEVEL`] did
-    /// not log an order.
+    /// The queue's delivery order; `None` until a worker first takes records. While the feature
+    /// level is below [`ORDERED_LEVEL`], takes do not log an order.
     pub(super) fn order(&self) -> Option<Order> {
         self.decided.or(self.has_workers.then_some(Order::Any))
     }
@@ -122,19 +127,21 @@ impl WorkQueue {
         self.decided == Some(Order::ByOffset)
     }
 
-    /// Whether the queue gives out nothing until its first record is in `STREAM/failed`.
+    /// Whether the queue is blocked until its first record, which has failed permanently, is moved
+    /// to `STREAM/failed`.
     #[must_use]
     pub fn awaits_dead_letter(&self) -> bool {
         self.is_ordered() && self.blocking().next().is_some_and(|(_, it)| it.is_failed())
     }
 
-    /// The records that block later ones. Trimmed records are excluded: retention could trim more
-    /// during each move of a dead letter, so that the queue would never deliver again.
+    /// The unfinished records that block the delivery of later records. Trimmed records do not
+    /// block. Otherwise the queue could stall forever, with retention trimming more records while
+    /// each dead letter is being moved.
     fn blocking(&self) -> impl Iterator<Item = (&u64, &Delivery)> {
         self.unfinished.iter().filter(|(_, it)| !(it.is_failed() && it.error == TRIMMED))
     }
 
-    /// Whether a take at `now_ms` would get an unfinished record.
+    /// Whether an unfinished record is due for redelivery at `now_ms`.
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
         if !self.is_ordered() {
             return self.unfinished.values().any(|it| it.is_due(now_ms));
@@ -148,8 +155,9 @@ impl WorkQueue {
         self.next < end && (!self.is_ordered() || self.blocking().next().is_none())
     }
 
-    /// Picks the offsets for a take. A first record that has failed before is taken alone;
-    /// otherwise up to `max` are taken, stopping at the first that is not due.
+    /// Picks the offsets to lease from an ordered queue. If the first record has failed before, it
+    /// is leased alone. Otherwise up to `max` records are leased, stopping at the first record that
+    /// is not due.
     pub(super) fn choose_in_order(&mut self, max: usize, end: u64, clock: &mut Clock<'_>) -> Vec<u64> {
         let (now_ms, blocking) = (clock.now_ms, self.blocking().count());
         if blocking > 0 && !self.has_due(now_ms) {
@@ -184,7 +192,7 @@ impl WorkQueue {
         passed.map_or(u64::MAX, |(offset, _)| *offset)
     }
 
-    /// Releases the leased records that follow a record awaiting redelivery, because their worker
+    /// Releases all leased records that come after a record awaiting redelivery, because the worker
     /// can no longer finish them in order.
     pub(super) fn release_later(&mut self, now_ms: u64) {
         let later = self.unfinished.values_mut().skip_while(|it| it.state != State::Waiting);

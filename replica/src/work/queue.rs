@@ -1,9 +1,9 @@
 //! One cursor of a stream, with the rules of a work queue.
 //!
-//! A cursor consists of the next offset to give out, and the unfinished records below it. A *take*
-//! leases records to a worker, and a *hold* is the id of that lease. There are no timers: the next
-//! take notices an expired lease. Times come from the logged commands, so every node computes the
-//! same state, and a change of leader affects no lease.
+//! A cursor consists of the next offset to give out, and the unfinished records below that offset.
+//! A *take* leases records to a worker, and a *hold* is the id of that lease. There are no timers:
+//! the next take notices an expired lease. Times come from the logged commands, so every node
+//! computes the same state, and a change of leader affects no lease.
 //!
 //! A record that kills its worker also ends the leases of the worker's other records, and the queue
 //! cannot tell which leases belong to one process. So if the lease of a record's last attempt
@@ -27,33 +27,34 @@ const DELAY_MS_MAX: u64 = 3_600_000;
 pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
 /// The error text for a record that was trimmed from its stream before a worker acknowledged it.
 pub const TRIMMED: &str = "trimmed before it was handled";
-/// The error text for a record whose worker neither reported on it nor extended its lease.
+/// The error text for a record whose lease expired before the worker reported a result.
 const LEASE_ENDED: &str = "the lease ended";
-/// The error text that marks a waiting record whose last attempt did not count, and must be
-/// repeated in isolation.
+/// The error text that marks a record as waiting to be retried in isolation, because its last
+/// attempt did not count.
 const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
 /// The error text that marks a leased record whose last attempt is being repeated in isolation.
 const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
-/// Limits both the wait for other leases to end before a record is retried in isolation, and the
-/// isolation itself. One slow job must not stop a queue for hours.
+/// Upper limit for two durations: how long a queue waits for other leases to end before it retries
+/// a record in isolation, and how long the isolated attempt blocks the queue. One slow job must not
+/// stop a queue for hours.
 const PAUSE_MS_MAX: u64 = 600_000;
 
 /// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkQueue {
     pub(crate) owner: Owner,
-    /// The first offset that was never given out.
+    /// The lowest offset that was never delivered to a worker.
     pub next: u64,
     /// The records below `next` that are not acknowledged, by offset.
     pub unfinished: BTreeMap<u64, Delivery>,
-    /// Number of records that were moved to the dead letters.
+    /// Number of records that were moved to the dead letter stream.
     pub failed: u64,
-    /// Whether a worker has ever taken records. Only admins may then move the cursor.
+    /// Whether a worker has ever taken records. If so, only admins may move the cursor.
     pub has_workers: bool,
     /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
     pub moved_ms: u64,
-    /// The delivery order, set by the first take. Checkpoints store it in a separate list after the
-    /// cursors.
+    /// The delivery order, set when a worker first takes records. Checkpoints store the orders in a
+    /// separate list after the cursors.
     #[serde(skip)]
     pub(super) decided: Option<Order>,
 }
@@ -63,23 +64,26 @@ pub struct WorkQueue {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Delivery {
     pub state: State,
-    /// Id of the record's most recent lease. A worker's report must quote it.
+    /// Id of the record's most recent lease. A worker must send this id when it acknowledges or
+    /// fails the record.
     pub hold: u64,
-    /// Name of the worker that last leased the record. Together with the request id in `take`, it
-    /// identifies a retried request.
+    /// Name of the worker that last leased the record. This name and the request id in `take`
+    /// together identify a retried request.
     pub holder: String,
     take: u64,
     pub since_ms: u64,
     /// The end of the lease, or of the delay before redelivery.
     pub until_ms: u64,
     pub failures: u32,
-    /// Number of failures after which the record becomes a dead letter, as set by its last worker.
+    /// Number of failures after which the record becomes a dead letter, as set by the worker that
+    /// last leased the record.
     attempts: u32,
     retry_ms: u64,
     /// Whether the record was leased together with others. A failure of such a batch does not count
     /// against the record's attempts. See also [`Delivery::is_excused`].
     is_in_batch: bool,
-    /// Whether the record, or a batch with it, has failed. It is then always redelivered alone.
+    /// Whether the record has failed before, alone or in a batch. Such a record is always
+    /// redelivered on its own.
     pub(super) is_suspect: bool,
     /// The error text of the record's last failure; empty if it has not failed.
     pub error: String,
@@ -88,33 +92,35 @@ pub struct Delivery {
 /// The stage of an unfinished record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// Leased to a worker. The record stays in this state after the lease expires, until a worker
-    /// next asks for records.
+    /// The record is leased to a worker. An expired lease stays in this state until any worker next
+    /// asks the queue for records.
     #[default]
     Held,
-    /// The record failed or its worker released it. It is redelivered after a delay.
+    /// The record failed or its worker released it. The record is redelivered after a delay.
     Waiting,
     /// The queue has given up on the record. The leader will move it to the stream `STREAM/failed`.
     Failed {
-        /// Serial number of this dead letter. It orders the appends to `STREAM/failed`, and
-        /// deduplicates them.
+        /// Serial number of this dead letter. The number is used to order and deduplicate the
+        /// appends to `STREAM/failed`.
         number: u64,
-        /// Number of records covered: 1, unless this stands for a whole range of trimmed records.
+        /// Number of records that this dead letter represents: usually 1, but a whole range of
+        /// trimmed records becomes a single dead letter.
         records: u64,
     },
 }
 
-/// What happens if the lease of a record's last attempt expires while it overlaps other leases.
+/// The policy for a record whose last allowed attempt ends by lease expiry while other leases were
+/// running. Another record may have crashed the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blame {
-    /// The record becomes a dead letter. Only below feature level 9.
+    /// The record becomes a dead letter. This policy is used only below feature level 9.
     Shared,
-    /// The attempt is repeated while the queue gives out nothing else.
+    /// The record gets another attempt, during which the queue delivers no other record.
     Isolated,
 }
 
-/// Which records a queue may give out, given that one may have to run in isolation. `K` identifies
-/// a record.
+/// Which records a queue may deliver now. Delivery is restricted while a record has to be retried
+/// in isolation. `K` identifies a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Turn<K> {
     Any,
@@ -140,7 +146,8 @@ impl<K> Turn<K> {
 }
 
 /// The time span covered by the expired leases among `records`; `None` unless several leases
-/// overlap it. Overlapping leases may belong to the same dead worker, even if they expire later.
+/// overlap that span. A lease that overlaps the span may belong to the same crashed worker, even if
+/// it has not expired yet.
 pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<(u64, u64)> {
     let expired = records.clone().filter(|it| it.has_expired(now_ms));
     let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
@@ -156,7 +163,7 @@ pub(crate) struct Clock<'a> {
 
 impl Clock<'_> {
     /// Returns a new id, greater than all earlier ones. Ids are based on the time, so that a
-    /// cluster restored from a backup does not reuse any. They stay below 2^53, for JavaScript
+    /// cluster restored from a backup does not reuse an id. Ids stay below 2^53, for JavaScript
     /// clients.
     pub(super) fn number(&mut self) -> u64 {
         *self.counter = self.counter.saturating_add(1).max(self.now_ms.saturating_mul(1000));
@@ -178,7 +185,8 @@ impl Delivery {
         self.due_ms().is_some_and(|due| due <= now_ms)
     }
 
-    /// Whether the lease and the retry delay are over, and no take has noticed that yet.
+    /// Whether the record's lease and retry delay have both ended, although its state does not show
+    /// that yet. The state is updated only when a worker next asks for records.
     pub(super) fn has_expired(&self, now_ms: u64) -> bool {
         self.state == State::Held && self.is_due(now_ms)
     }
@@ -188,7 +196,8 @@ impl Delivery {
         self.state == State::Held && self.since_ms < until_ms && self.until_ms > since_ms
     }
 
-    /// Whether the record was leased by an earlier attempt of the take request `terms`.
+    /// Whether the record was leased by the request described by `terms`, which means that the
+    /// worker is retrying that request.
     pub(super) fn is_taken_by(&self, terms: &Terms) -> bool {
         terms.take > 0 && self.state == State::Held && (self.take, &self.holder) == (terms.take, &terms.worker)
     }
@@ -211,7 +220,7 @@ impl Delivery {
         }
     }
 
-    /// Handles the expiry of the lease, which counts as a failure unless it is excused.
+    /// Handles the expiry of the lease, which counts as a failed attempt unless `is_excused` holds.
     fn end_lease(&mut self, clock: &mut Clock<'_>) {
         if self.is_excused() {
             let error = if self.is_last_attempt() { WAITS_TO_RUN_ALONE } else { LEASE_ENDED };
@@ -221,17 +230,17 @@ impl Delivery {
         }
     }
 
-    /// Keeps the expiry of the current lease from counting as a failure. A batch's lease never
-    /// counts anyway.
+    /// Marks the current lease so that its expiry will not count as a failed attempt. A lease of a
+    /// batch needs no mark, because its expiry never counts.
     fn excuse(&mut self) {
         if !self.is_in_batch {
             (self.is_in_batch, self.is_suspect) = (true, true);
         }
     }
 
-    /// Whether an expiry of the current lease does not count as an attempt. The checkpoint format
-    /// has no flag for this, so it is encoded as `is_suspect` together with `is_in_batch`, which
-    /// cannot otherwise occur.
+    /// Whether the current lease may expire without counting as a failed attempt. The checkpoint
+    /// format has no flag for this state. It is encoded by setting both `is_suspect` and
+    /// `is_in_batch`, a combination that cannot otherwise occur.
     fn is_excused(&self) -> bool {
         self.is_in_batch && self.is_suspect
     }
@@ -250,14 +259,14 @@ impl Delivery {
 }
 
 impl WorkQueue {
-    /// The first record that is not acknowledged.
+    /// The offset of the first record that is not acknowledged.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
     }
 
-    /// Whether a worker that asks at `now_ms` would find new records, or ones due for redelivery.
-    /// `end` is the stream's next offset.
+    /// Whether a worker that asks at `now_ms` would find new records, or records due for
+    /// redelivery. `end` is the stream's next offset.
     #[must_use]
     pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
         let has_new = self.has_new(end) && self.unfinished.len() < UNFINISHED_MAX;
@@ -268,8 +277,8 @@ impl WorkQueue {
         Turn::among(self.unfinished.iter().map(|(offset, it)| (*offset, it)), now_ms)
     }
 
-    /// Keeps the leases that were running at `since_ms`, when a cluster outage began, from counting
-    /// as failures.
+    /// Handles a cluster outage that began at `since_ms`. If a lease that was running at that time
+    /// expires, the expiry does not count as a failed attempt.
     pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
         for delivery in self.unfinished.values_mut().filter(|it| it.state == State::Held && it.until_ms > since_ms) {
             delivery.excuse();
@@ -292,15 +301,15 @@ impl WorkQueue {
         self.next = self.next.max(offset);
     }
 
-    /// Moves the cursor to `offset`, forwards or backwards, and forgets its unfinished records.
-    /// Only failed records before `offset` stay, until they are moved to `STREAM/failed`.
+    /// Moves the cursor to `offset`, forwards or backwards, and discards its unfinished records.
+    /// Only failed records before `offset` are kept, until they are moved to `STREAM/failed`.
     pub(crate) fn set(&mut self, offset: u64) {
         self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
         self.next = offset;
     }
 
-    /// Leases records to a worker; `first..end` are the stream's offsets. Returns the lease's id,
-    /// and each record's offset with its attempt number.
+    /// Leases records to a worker; `first..end` is the stream's range of offsets. Returns the
+    /// lease's id, and each record's offset with its attempt number.
     pub(crate) fn take(
         &mut self,
         terms: &Terms,
@@ -346,8 +355,8 @@ impl WorkQueue {
         (hold, offsets.into_iter().map(give).collect())
     }
 
-    /// Picks the offsets for a take: a single record that has failed before, or else up to `max`
-    /// records, redeliveries before new ones.
+    /// Picks the offsets to lease to a worker. A record that has failed before is leased alone.
+    /// Otherwise up to `max` records are leased, with redeliveries before new records.
     fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
         let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
         if let Some((offset, _)) = due.next_if(|(_, it)| it.is_suspect) {
@@ -358,15 +367,16 @@ impl WorkQueue {
         offsets
     }
 
-    /// Fills `offsets` up to `max` with records before `end` that were never given out.
+    /// Adds offsets of never delivered records, all below `end`, to `offsets` until it has `max`
+    /// elements.
     pub(super) fn add_new(&mut self, offsets: &mut Vec<u64>, max: usize, end: u64) {
         let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
         let next = end.min(self.next + room as u64).max(self.next);
         offsets.extend(std::mem::replace(&mut self.next, next)..next);
     }
 
-    /// Excuses the records on their last attempt whose leases overlap a [`shared_span`]: an expiry
-    /// then counts as no failure.
+    /// Finds the records on their last attempt whose leases overlap `span` (see [`shared_span`]).
+    /// Marks them so that an expiry of the lease does not count as a failed attempt.
     fn excuse_last_attempts(&mut self, span: (u64, u64)) {
         for delivery in self.unfinished.values_mut().filter(|it| it.overlaps(span)) {
             if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
@@ -375,15 +385,15 @@ impl WorkQueue {
         }
     }
 
-    /// Ends the expired leases, as a take would. `span` is the [`shared_span`] of all partitions of
-    /// a topic, or empty.
+    /// Ends the expired leases without leasing any record. `span` is the [`shared_span`] of all
+    /// partitions of a topic, or empty.
     pub(crate) fn end_leases(&mut self, span: (u64, u64), clock: &mut Clock<'_>) {
         self.excuse_last_attempts(span);
         self.notice_losses(0, clock);
     }
 
-    /// Counts expired leases as failures. Gives up on the records before `first`, the stream's
-    /// first untrimmed offset.
+    /// Counts expired leases as failures. Also turns into dead letters the unfinished records
+    /// before `first`, the stream's first untrimmed offset.
     fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
         let now_ms = clock.now_ms;
         for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, it)| it.is_due(now_ms)) {
@@ -414,8 +424,9 @@ impl WorkQueue {
         let (ack_limit, mut foreign) = (self.ack_limit(&offsets), Vec::new());
         for offset in offsets {
             let Some(it) = self.unfinished.get_mut(&offset) else {
-                // The record is already acknowledged, unless the cursor was moved back before it.
-                // In that case, tell the worker that it no longer holds the record.
+                // A record that is not among the unfinished records was either acknowledged, or the
+                // cursor was moved back to before it. In the second case, tell the worker that it
+                // no longer holds the record.
                 foreign.extend((offset >= self.next).then_some(offset));
                 continue;
             };
@@ -440,9 +451,9 @@ impl WorkQueue {
         Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
     }
 
-    /// Gives up on the records at `offsets`, so that they move to `STREAM/failed`. Each must be
-    /// unfinished, or the next one to give out; others are ignored. `end` is the stream's next
-    /// offset.
+    /// Gives up on the records at `offsets`, so that they move to `STREAM/failed`. An offset is
+    /// ignored unless its record is unfinished or is the next record to deliver. `end` is the
+    /// stream's next offset.
     pub(crate) fn skip(&mut self, offsets: &[u64], error: &str, end: u64, clock: &mut Clock<'_>) {
         for offset in offsets {
             if *offset == self.next && *offset < end {
@@ -455,8 +466,8 @@ impl WorkQueue {
         }
     }
 
-    /// Makes the records at `offsets` due for redelivery now, if they wait for it. Empty `offsets`
-    /// means all waiting records.
+    /// Ends the redelivery delay of the records at `offsets`, so that they are due now. Empty
+    /// `offsets` means all records that wait for redelivery.
     pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
         let waiting = self.unfinished.iter_mut().filter(|(_, it)| it.state == State::Waiting);
         for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {

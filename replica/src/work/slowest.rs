@@ -1,4 +1,4 @@
-//! How far all consumers have read a stream that keeps its records until they are read.
+//! Finds the slowest consumer of a stream that keeps its records until they are read.
 //!
 //! A consumer can depend on a stream before it has a cursor there:
 //!
@@ -16,11 +16,12 @@ use graven_protocol::topics::{partition_name, split_partition};
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::streams::table::{Stream, Streams};
 
-/// Finds the slowest consumers of streams, in one state of the tables.
+/// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
 pub(crate) struct Slowest<'a> {
     streams: &'a Streams,
     cursors: &'a StreamCursors,
-    /// The names of the groups with members, by topic. Built lazily.
+    /// For each topic, the names of the consumer groups whose members subscribe to it. Built
+    /// lazily.
     groups: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
 }
 
@@ -29,7 +30,7 @@ impl<'a> Slowest<'a> {
         Slowest { streams, cursors, groups: OnceCell::new() }
     }
 
-    /// The offset that all consumers of stream `id` have reached; 0 if it has none.
+    /// The offset that all consumers of stream `id` have reached; 0 if the stream has no consumers.
     pub(crate) fn of(&self, id: u64) -> u64 {
         let offset = self.cursors.slowest(id);
         let stream =
@@ -41,7 +42,8 @@ impl<'a> Slowest<'a> {
         self.cursors.get(&(stream.info.id, name.to_owned())).is_some()
     }
 
-    /// Whether a group with members reads the stream's topic, and has not committed in the stream.
+    /// Whether a consumer group subscribes to the stream's topic, but has not committed an offset
+    /// for this stream yet.
     fn awaits_group(&self, stream: &Stream) -> bool {
         let groups = self.groups.get_or_init(|| self.groups_by_topic()).get(topic_of(self.streams, stream));
         groups.is_some_and(|groups| groups.iter().any(|group| !self.has_cursor(stream, group)))
@@ -59,9 +61,9 @@ impl<'a> Slowest<'a> {
         by_topic
     }
 
-    /// Whether the dead-letter stream `letters` is shared by several queues, of which only some
-    /// have a cursor on it yet. Those cursors also advance past the other queues' dead letters,
-    /// which must be kept.
+    /// Whether several work queues write to the dead letter stream `letters`, and only some of them
+    /// have a cursor on that stream yet. The stream must not be trimmed then, because the existing
+    /// cursors also advance past the dead letters of the other queues.
     fn awaits_redrive(&self, letters: &Stream) -> bool {
         // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
         // N`.
@@ -72,7 +74,8 @@ impl<'a> Slowest<'a> {
     }
 }
 
-/// The name of the topic that `stream` is a partition of; its own name if there is none.
+/// The name of the topic that `stream` is a partition of; the stream's own name if it is not a
+/// partition.
 pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
     let (topic, partition) = split_partition(&stream.info.name);
     if streams.latest_named(topic).is_some_and(|first| partition < first.partitions()) {
@@ -82,9 +85,10 @@ pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
     }
 }
 
-/// The commands that create cursors in the new partitions of topics that keep records until they
-/// are read: one for each name that has a cursor in all older partitions and belongs to no group. A
-/// partition is new if it is uncommitted and its id is above `known_id`.
+/// Builds the commands that create cursors in a topic's new partitions, if the topic keeps records
+/// until they are read. A new partition gets each cursor that exists in all older partitions,
+/// except those of consumer groups. A partition is new if it is uncommitted and its id is above
+/// `known_id`.
 pub(super) fn inherited_cursors<'a>(
     streams: &'a Streams,
     cursors: &'a StreamCursors,

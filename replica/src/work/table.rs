@@ -38,14 +38,14 @@ const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
 /// The id of a cursor's stream, and the cursor's name.
 pub type CursorKey = (u64, String);
 
-/// A change of one cursor. Part of the log's format: new variants go last.
+/// A change of one cursor. This type is part of the log format, so new variants must go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant is a method of `WorkQueue`")]
 pub enum CursorChange {
     /// Creates the cursor at this offset, unless it exists.
     Create(u64),
-    /// Moves the cursor forward to `offset`. With `expected`, it moves only if it is at that
-    /// offset; without, a missing cursor is created.
+    /// Moves the cursor forward to `offset`. If `expected` is set, the cursor moves only if it is
+    /// currently at `expected`. If `expected` is `None`, a missing cursor is created.
     Advance {
         offset: u64,
         expected: Option<u64>,
@@ -72,27 +72,29 @@ pub enum CursorChange {
     },
     Retry(Vec<u64>),
     Moved(u64),
-    /// Like `Take`, but a record whose worker may have crashed on another record is retried in
-    /// isolation before it becomes a dead letter. The leader logs this in place of `Take`.
+    /// Like `Take`, but retries a record in isolation before making it a dead letter, if a
+    /// different record may have crashed the worker. The leader logs this command in place of
+    /// `Take`.
     TakeIsolating {
         terms: Terms,
         first: u64,
         end: u64,
     },
     /// Takes the cursor over from the consumer group with the same name, until the group's next
-    /// commit. Only leaders propose it.
+    /// commit. Only the leader proposes this command.
     Claim,
-    /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. Concerns no
-    /// single cursor. Only leaders propose it.
+    /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. The command
+    /// applies to all cursors. Only the leader proposes it.
     Outage(u64),
-    /// Ends the expired leases. A last attempt does not count if its lease overlaps
-    /// `since_ms..until_ms`, the span shared with leases in the topic's other partitions. Only
-    /// leaders propose it.
+    /// Ends the expired leases. `since_ms..until_ms` is a time span in which leases of several
+    /// partitions of the topic overlapped. A record's last attempt does not count as a failure if
+    /// its lease overlaps that span. Only the leader proposes this command.
     EndLeases {
         since_ms: u64,
         until_ms: u64,
     },
-    /// Sets the order of a cursor that has none. Only leaders propose it, before the first take.
+    /// Sets the delivery order of a cursor that has no order yet. Only the leader proposes this
+    /// command, before a worker first takes records.
     Decide(Order),
 }
 
@@ -109,8 +111,8 @@ pub struct CursorCommand {
 /// The result of a [`CursorCommand`]. Fields that do not apply to the command have their defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The cursor's first unacknowledged offset after the command. For a drop, the offset just
-    /// before it.
+    /// The cursor's first unacknowledged offset after the command. If the command dropped the
+    /// cursor, the offset that the cursor had last.
     pub offset: u64,
     /// Whether the command created the cursor.
     pub is_new: bool,
@@ -121,7 +123,8 @@ pub struct Applied {
     /// The offsets of the records leased to the worker, each with its attempt number, counted from
     /// 1.
     pub taken: Vec<(u64, u32)>,
-    /// After a worker's report on its records: which ones it still holds, and which it had lost.
+    /// For a command that acknowledges, fails, releases or extends records: which records the
+    /// worker still holds, and which leases it had already lost.
     pub finished: Finished,
 }
 
@@ -132,8 +135,8 @@ impl CursorCommand {
         CursorCommand { key: (stream, name), change, owner: Owner::default() }
     }
 
-    /// The offset at which this command creates its cursor if that is missing. `None` if the
-    /// command needs an existing cursor.
+    /// The offset at which this command creates its cursor if the cursor does not exist. `None` if
+    /// the command needs an existing cursor.
     pub(crate) fn creates_at(&self) -> Option<u64> {
         match self.change {
             CursorChange::Create(offset)
@@ -190,8 +193,8 @@ impl CursorCommand {
 /// The cursor commands in one log entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// The time at which all nodes apply the commands, in milliseconds since 1970. The leader picks
-    /// a time that a majority of the clocks has reached.
+    /// The timestamp that all nodes use when applying the commands, in milliseconds since 1970. The
+    /// leader picks a time that a majority of the clocks has reached.
     pub(crate) time_ms: u64,
     pub(crate) commands: Vec<CursorCommand>,
 }
@@ -209,8 +212,9 @@ impl GroupBatch {
     }
 }
 
-/// Encodes a log entry that keeps the `ms` milliseconds before `time_ms` from counting against
-/// idle consumer groups, the leases of workers, and records that are kept for replays. Needs
+/// Encodes a log entry that records an outage of `ms` milliseconds, ending at `time_ms`. The outage
+/// does not count towards the idle time of consumer groups, the expiry of workers' leases, or the
+/// retention of already read records. Requires the feature level
 /// [`OUTAGE_LEVEL`](crate::OUTAGE_LEVEL).
 ///
 /// # Panics
@@ -238,12 +242,13 @@ pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct StreamCursors {
     rows: BTreeMap<CursorKey, WorkQueue>,
-    /// The last id assigned to a worker's lease or to a dead letter. Both draw from this counter.
+    /// The last id assigned to a worker's lease or to a dead letter. Leases and dead letters share
+    /// this counter.
     pub(crate) counter: u64,
     /// Upper bound of the size of all cursors and groups in a checkpoint.
     pub(crate) bytes: usize,
     pub(crate) usage: Usage,
-    /// The cursors with records that wait to be moved to the dead letters.
+    /// The cursors that have failed records which are not yet moved to the dead letter stream.
     failing: BTreeSet<CursorKey>,
     groups: ConsumerGroups,
 }
@@ -255,7 +260,7 @@ impl StreamCursors {
         self.rows.get(key)
     }
 
-    /// The cursors of the stream with this id whose names sort after `after`, in ascending order.
+    /// The cursors of `stream` whose names sort after `after`, in ascending order of name.
     pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
         let behind = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
         behind.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
@@ -266,7 +271,7 @@ impl StreamCursors {
         self.rows.iter()
     }
 
-    /// The cursors with records that wait to be moved to the dead letters.
+    /// The cursors that have failed records which are not yet moved to the dead letter stream.
     pub fn failing(&self) -> impl Iterator<Item = &CursorKey> {
         self.failing.iter()
     }
@@ -288,8 +293,8 @@ impl StreamCursors {
             .unwrap_or(0)
     }
 
-    /// The consumer group that the cursor `row` belongs to. `None` if another protocol has used or
-    /// moved the cursor since the group's last commit.
+    /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used
+    /// or moved the cursor since the group's last commit.
     #[must_use]
     pub fn group_of(&self, stream: u64, name: &str, row: &WorkQueue) -> Option<&ConsumerGroup> {
         let group = self.groups.get(name)?;
@@ -343,8 +348,8 @@ impl StreamCursors {
         }
     }
 
-    /// Restarts a group's idle time when another protocol uses the group's cursor, because the
-    /// group's expiry would delete that cursor.
+    /// Restarts a consumer group's idle time when a non-Kafka consumer uses the group's cursor.
+    /// Otherwise the group could expire, which would delete that cursor.
     fn keep_group(&mut self, (stream, name): &CursorKey, time_ms: u64) {
         if self.groups.get(name).is_some_and(|group| group.offsets.contains_key(stream))
             && let Some(group) = self.remove_group(name)
@@ -465,7 +470,7 @@ impl Table for StreamCursors {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        // Omit this checkpoint section while it is unused, so that older versions can read the
+        // Omit this checkpoint section while it is unused, so that older releases can read the
         // checkpoint.
         let encoded = if self.rows.values().any(|row| row.decided.is_some()) {
             let orders: Vec<_> = self.rows.values().map(|row| row.decided).collect();

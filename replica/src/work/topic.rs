@@ -3,12 +3,13 @@
 //! The table knows only the cursors of single streams. The leader translates a request into
 //! commands for the partitions, all in one entry. Together, the cursors behave as one queue:
 //!
-//! - The cursor exists if any partition has it. A partition that lacks it gets it at offset 0 when
-//!   a worker joins or takes, so that no record of a later partition is skipped.
+//! - The cursor exists if any partition has it. When a worker joins or takes records, the cursor is
+//!   created at offset 0 in each partition that lacks it, so that no record of a newer partition is
+//!   skipped.
 //! - A take leases records of one partition. The partitions with available records take turns.
-//! - [`UNFINISHED_MAX`], and a last attempt that [runs alone](super::queue), hold for the topic.
-//!   Beyond `UNFINISHED_MAX`, an [ordered](super::order) queue still gives out single records, so
-//!   that a few failed batches do not hold up all partitions.
+//! - The limit [`UNFINISHED_MAX`] and the [isolation](super::queue) of a last attempt apply to the
+//!   topic as a whole. Beyond `UNFINISHED_MAX`, an [ordered](super::order) queue still gives out
+//!   single records, so that a few failed batches do not hold up all partitions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,8 +36,8 @@ const ROTATIONS_MAX: usize = 4096;
 pub struct TopicCursorCommand {
     /// The id of partition 0, and the cursor's name.
     pub key: CursorKey,
-    /// The request is refused if the topic has more partitions than this: the caller's rights do
-    /// not cover further ones.
+    /// The request is refused if the topic has more partitions than this, because the client is not
+    /// authorized for any further partition.
     pub partitions_max: u32,
     /// What the request does.
     pub change: TopicChange,
@@ -46,11 +47,12 @@ pub struct TopicCursorCommand {
 /// get 0.
 #[derive(Debug, Clone)]
 pub enum TopicChange {
-    /// Creates the cursor in the partitions that lack it. Fails if none has it.
+    /// Creates the cursor in each partition that lacks it. Fails if the cursor exists in no
+    /// partition.
     Join,
-    /// Like `Join`, but if no partition has the cursor, creates it at these offsets.
+    /// Like `Join`, but if the cursor exists in no partition, creates the cursor at these offsets.
     Create(Vec<u64>),
-    /// Moves or creates the cursor in all partitions, or in none.
+    /// Moves the cursor to these offsets in all partitions atomically, creating it where necessary.
     Set(Vec<u64>),
     /// Deletes the cursor wherever it exists.
     Drop,
@@ -60,8 +62,8 @@ pub enum TopicChange {
     Take {
         /// The worker's name, lease duration and other parameters of the take.
         terms: Terms,
-        /// A partition and its real first offset, if an earlier take got only records that a trim
-        /// of the log had removed. That partition is tried first.
+        /// Set if an earlier take request leased only records that a trim of the log had removed:
+        /// that partition's number, and its true first offset. The take tries that partition first.
         trimmed: Option<(u32, u64)>,
     },
 }
@@ -69,16 +71,17 @@ pub enum TopicChange {
 /// The result of a [`TopicChange`] other than a take.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Offsets {
-    /// The cursor's offset in each partition that has it. For a drop, the offset just before it.
+    /// The cursor's offset in each partition; `None` where the cursor does not exist. For a drop,
+    /// these are the offsets before the cursor was dropped.
     pub by_partition: Vec<Option<u64>>,
-    /// Whether no partition had the cursor before.
+    /// Whether the request created the cursor, which did not exist in any partition before.
     pub is_new: bool,
 }
 
 /// The result of [`TopicChange::Take`].
 #[derive(Debug, Clone, Default)]
 pub struct TakenFrom {
-    /// The partition whose records were leased, with its stream, and the lease.
+    /// The number and the stream of the partition whose records were leased, and the lease itself.
     pub leased: Option<(u32, Arc<Stream>, Applied)>,
     /// Whether all partitions are closed, and all of their records acknowledged.
     pub is_drained: bool,
@@ -116,7 +119,7 @@ impl TopicChange {
 }
 
 impl TopicCursorCommand {
-    /// Runs the commands for the partitions in `trial`.
+    /// Translates the request into commands for the topic's partitions, and runs them in `trial`.
     pub(super) fn run(
         &self,
         trial: &mut Trial<'_>,
@@ -149,18 +152,19 @@ impl TopicCursorCommand {
     }
 }
 
-/// Cached lists of busy partitions, shared by the takes of one log entry. Takes and reports do not
-/// invalidate them, because they never give an idle partition work.
+/// For each topic cursor, a cached list of the partitions with unacknowledged records. The take
+/// requests of one log entry share this cache. Leasing or finishing records does not invalidate it,
+/// because neither adds records to an idle partition.
 pub(super) type Surveys = HashMap<CursorKey, Survey>;
 
-/// The partitions that a take must look at.
+/// The partitions of a topic that may have records to lease.
 #[derive(Debug)]
 pub(super) struct Survey {
     /// The partitions with unacknowledged records, in ascending order.
     busy: Vec<Busy>,
     is_closed: bool,
     order: Order,
-    /// Why some partitions could not get the cursor.
+    /// The error, if the cursor could not be created in some partitions.
     incomplete: Option<Rejection>,
 }
 
@@ -169,7 +173,7 @@ struct Busy {
     number: u32,
     stream: Arc<Stream>,
     key: CursorKey,
-    /// The end of the committed records.
+    /// The stream offset after the partition's last committed record.
     readable: u64,
 }
 
@@ -225,9 +229,9 @@ impl Request<'_, '_> {
         Ok(Offsets { by_partition, is_new })
     }
 
-    /// Creates the cursor in the partitions that have none in `offsets`. Also takes over cursors of
-    /// a consumer group, which would otherwise expire with the group while their partitions are
-    /// idle.
+    /// Creates the cursor in each partition whose element of `offsets` is `None`. Also takes over
+    /// the cursors that belong to a consumer group. Otherwise the cursors of idle partitions would
+    /// be deleted when the group expires.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
         let groups = self.trial.judge.tables.stream_cursors.latest().groups();
         let group = groups.get(self.name).filter(|_| self.trial.judge.isolates);
@@ -243,8 +247,8 @@ impl Request<'_, '_> {
             return Err(missing(self.name));
         }
         order.check(self.name, orders.iter().copied())?;
-        // If the table has no room for new cursors, continue with the existing ones: finishing
-        // records frees space.
+        // If the cursor table has no room for new cursors, continue with the existing cursors,
+        // because finishing their records frees space.
         let incomplete = self.join(partitions, &offsets).err();
         for (stream, _) in partitions.iter().zip(orders).filter(|(_, order)| order.is_none()) {
             let key = (stream.info.id, self.name.to_owned());
@@ -263,7 +267,8 @@ impl Request<'_, '_> {
         Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), order, incomplete })
     }
 
-    /// Leases records of the first partition that has any to give out, counting from `first`.
+    /// Leases records from the first partition that has any available, starting the search at the
+    /// partition `first`.
     fn take(
         &mut self,
         survey: &Survey,
@@ -290,7 +295,8 @@ impl Request<'_, '_> {
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
                 &mut command.change
             {
-                // The validation lowers `end` if the cursor table is too full for new records.
+                // Validating the command has lowered `end` if the cursor table is too full to lease
+                // new records.
                 is_full |= *end < busy.readable;
                 if is_full {
                     (*first, *end) = (0, 0);
@@ -315,8 +321,8 @@ impl Request<'_, '_> {
         survey.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
-    /// Ends the expired leases of all partitions before one is chosen, so that a record that
-    /// crashes its worker does not turn another partition's record into a dead letter.
+    /// Ends the expired leases in all partitions before a partition is chosen. Otherwise a record
+    /// that crashes its worker could turn another partition's record into a dead letter.
     fn end_leases(&mut self, survey: &Survey) -> Result<(), Rejection> {
         if !self.trial.judge.isolates {
             return Ok(());
@@ -336,8 +342,8 @@ fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<It
     queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
 }
 
-/// The partitions that a take tries, in order. The flag marks partitions with records to redeliver,
-/// which is allowed even when the queue is full.
+/// The partitions that a take request tries, in order. The flag marks a partition with records due
+/// for redelivery; these may be leased even when the queue is full.
 fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
     if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
         return vec![(busy, true)];
@@ -356,12 +362,13 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
     }
 }
 
-/// For each queue, the partition that its next take tries first. Only the leader has it.
+/// The round-robin state: for each work queue, the partition that the next take request tries
+/// first. It is kept only in the leader's memory.
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
     next: HashMap<CursorKey, u32>,
-    /// How often `next` was cleared. Queues without an entry start at this partition number, so
-    /// that no partition starves.
+    /// The number of times that the map `next` was cleared. A queue that is not in the map starts
+    /// at the partition with this number, so that no partition starves.
     clears: u32,
 }
 
@@ -380,7 +387,7 @@ impl Rotation {
 }
 
 /// The streams of a topic's partitions, in order. Partitions that were created together have
-/// consecutive ids, which spares most lookups by name.
+/// consecutive ids, which avoids most lookups by name.
 pub(super) fn partitions<'a>(
     topic: &'a Arc<Stream>,
     by_id: impl Fn(u64) -> Option<&'a Arc<Stream>>,
@@ -395,7 +402,8 @@ pub(super) fn partitions<'a>(
     all
 }
 
-/// The committed streams of the topic whose partition 0 has this id; none if it is dropped.
+/// The streams of all partitions of the topic whose partition 0 is the stream `id`, in the
+/// committed state. Empty if the topic is dropped.
 #[must_use]
 pub fn partitions_of(streams: &Streams, id: u64) -> Vec<&Arc<Stream>> {
     let topic = streams.get(id).filter(|topic| !topic.info.is_dropped);
@@ -415,8 +423,8 @@ impl StreamCursors {
     }
 
     /// Estimates how many records the cursor `name` of these partitions can give out at `now_ms`.
-    /// For an ordered cursor, the number of takes that would get records. `None` if no partition
-    /// has the cursor.
+    /// For an ordered queue, returns the number of take requests that would get records. `None` if
+    /// no partition has the cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);

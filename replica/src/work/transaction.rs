@@ -1,7 +1,7 @@
 //! The steps of a [transaction](crate::transactions) that change cursors.
 //!
 //! Outside a transaction, a cursor request succeeds without effect if the cursor has already moved
-//! on, so that retries are safe. In a transaction these steps fail instead; otherwise a late
+//! on, so that retries are safe. In a transaction, such a request fails instead; otherwise a late
 //! worker's output would be stored twice.
 
 use graven_protocol::work::{Report, TAKE_MAX};
@@ -15,7 +15,7 @@ use crate::cursors::commands::check_name;
 use crate::effect::Rejection;
 use crate::shares::Submitter;
 
-/// The changes of cursors in one transaction, which names each cursor at most once.
+/// The cursor changes of one transaction. A transaction may change each cursor at most once.
 pub(crate) struct CursorSteps<'a>(Trial<'a>);
 
 impl<'a> CursorSteps<'a> {
@@ -23,7 +23,8 @@ impl<'a> CursorSteps<'a> {
         CursorSteps(Trial::new(leader))
     }
 
-    /// Moves a cursor to `offset`, unless it is past it or not at `expected`.
+    /// Moves a cursor forward to `offset`. Fails if the cursor is already past `offset`, or is not
+    /// at `expected`.
     pub(crate) fn advance(
         &mut self,
         by: &Submitter,
@@ -46,8 +47,8 @@ impl<'a> CursorSteps<'a> {
         Err(failure.with("offset", at).with("next_offset", at).into())
     }
 
-    /// Acknowledges records. Fails if any is already finished, belongs to another lease, or is out
-    /// of order.
+    /// Acknowledges records. Fails if any of the records is already finished, belongs to another
+    /// lease, or is out of order.
     pub(crate) fn ack(
         &mut self,
         by: &Submitter,
@@ -82,7 +83,7 @@ impl<'a> CursorSteps<'a> {
     }
 }
 
-/// Runs the checks of an acknowledgement that need no table.
+/// Validates an acknowledgement, as far as that is possible without the cursor table.
 pub(crate) fn validate_ack(cursor: &str, offsets: &[u64]) -> Result<(), Rejection> {
     if !(1..=TAKE_MAX).contains(&offsets.len()) {
         return Err(Rejection::refused(ErrorCode::Usage, format!("an acknowledgement has 1 to {TAKE_MAX} offsets")));
