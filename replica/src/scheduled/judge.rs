@@ -1,5 +1,5 @@
-//! The leader's decisions about scheduled records: admitting them, finding the due ones (a survey),
-//! and appending those to their target (a move).
+//! The leader's handling of scheduled records. The leader accepts new records, finds the records
+//! that are due (a *survey*), and appends them to their target stream (a *move*).
 
 use std::sync::Arc;
 
@@ -25,29 +25,30 @@ use crate::transactions::{Extension, Step, Transaction};
 use crate::trims::retention::cluster_time;
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
-/// The latest allowed due time: the end of the year 9999, the last that a timestamp can express.
+/// The latest allowed due time: the end of the year 9999, which is the latest time that a timestamp
+/// can express.
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
-/// A relative due time counts from the leader's clock, capped at this far ahead of the majority's
-/// clocks.
+/// A delay is added to the leader's clock to get the due time. For this purpose the leader's clock
+/// may be at most this far ahead of the time that a majority of the clocks has reached.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// The time bound (fence) that a survey sets expires after this long, so that a wrong clock cannot
-/// delay records for long.
+/// Lifetime of a `Fence`, the time up to which scheduled records are being delivered. A fence
+/// expires so that a wrong clock cannot delay records for long.
 const FENCE_US: u64 = 60_000_000;
 /// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
-/// A hidden stream may always keep 1/`SLACK_PARTS` of a segment in already delivered records
-/// without being compacted.
+/// A hidden stream is not compacted while its already delivered records take at most
+/// 1/`SLACK_PARTS` of a log segment.
 const SLACK_PARTS: u64 = 64;
 /// The client id under which all deliveries of scheduled records enter the leader's fair queue.
 const LANE: u64 = u64::MAX;
-/// The key of the failure detail which says that a [`CreateHidden`] is needed first.
+/// The key of the error detail that tells the caller to submit a [`CreateHidden`] first.
 const NO_HIDDEN: &str = "schedule_of";
 
 /// The [step](Step::Schedule) of a transaction that schedules records.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Scheduling {
-    /// The id of the stream or topic.
+    /// The id of the stream or topic to which the records will be delivered.
     pub target: u64,
     pub placement: Placement,
     pub due: Due,
@@ -87,13 +88,14 @@ impl Command for CreateHidden {
     }
 }
 
-/// The latest due time that may be delivered after the leader's last survey. It is not replicated,
-/// because only that leader accepts the survey's moves.
+/// The due time up to which scheduled records may be delivered, as set by the leader's last
+/// `Survey`. The fence is not replicated, because only the same leader accepts deliveries planned
+/// from that survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fence {
     pub(super) time_ms: u64,
     term: u64,
-    /// Distinguishes the surveys of one term.
+    /// Identifies the `Survey` that set this fence, among the surveys of one Raft term.
     token: u64,
     until: Tick,
 }
@@ -102,8 +104,8 @@ fn fence_in_force(ctx: &Context, now: Now) -> Option<Fence> {
     ctx.schedule_fence.filter(|fence| fence.term == ctx.core.term().0 && now.tick < fence.until)
 }
 
-/// Admits scheduled records. Returns the append to the hidden stream, and the command that counts
-/// it.
+/// Validates a request to schedule records. Returns the append that stores the records in the
+/// hidden stream, and the command that updates that stream's `Schedule`.
 pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Result<(Group, Vec<u8>), Rejection> {
     let (streams, &Leader { now, time_ms, .. }) = (&leader.tables.streams, leader);
     let target = streams.latest(new.target).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
@@ -150,9 +152,9 @@ fn check_due(target: &Stream, due_ms: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the limit on scheduled records, and the caller's quota. The caller is charged the larger
-/// of: the records in hidden streams that it created, and the `waiting` records of the stream that
-/// it adds to.
+/// Checks the limit on the number of scheduled records, and the client's quota. The client's usage
+/// is the larger of two counts: the records in hidden streams that the client created, and the
+/// `waiting` records of the target stream.
 fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;
@@ -165,21 +167,22 @@ fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Re
     CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)
 }
 
-/// Whether scheduled records wait for the stream `id` or for one of its partitions, at the end of
-/// the log.
+/// Whether any scheduled records are waiting for delivery to the stream `id` or to one of its
+/// partitions. Includes uncommitted changes.
 pub(crate) fn has_waiting(streams: &Streams, id: u64) -> bool {
     let waits = |id| streams.hidden_of(id).is_some_and(|hidden| hidden.schedule().records > 0);
     streams.summary.schedules.records > 0 && (waits(id) || others(streams, id).any(|it| waits(it.info.id)))
 }
 
-/// Fails if scheduled records wait for the stream `id`, because a close would lose them.
+/// Fails if scheduled records wait for the stream `id`, because they could not be delivered to a
+/// closed stream.
 pub(crate) fn check_close(streams: &Streams, id: u64) -> Result<(), Rejection> {
     let message = "scheduled records wait for the stream; close it when they are appended, or drop it";
     if has_waiting(streams, id) { Err(Rejection::refused(ErrorCode::Conflict, message)) } else { Ok(()) }
 }
 
-/// The refusal of a trim of the log before the offset `before`, if it would remove waiting
-/// scheduled records.
+/// Returns an error if trimming the log up to the offset `before` would remove scheduled records
+/// that are not delivered yet.
 pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
     let hidden = streams.waiting().min_by_key(|hidden| hidden.mark().place)?;
     let offset = hidden.mark().place.saturating_sub(1);
@@ -193,7 +196,7 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
 /// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// The log must be readable up to this index before the survey's moves are planned.
+    /// The log must be readable up to this index before deliveries are planned from this survey.
     pub index: u64,
     /// The log's first offset, and the offset after entry `index`.
     pub(super) log_first: u64,
@@ -204,44 +207,46 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Whether no record waits.
+    /// Whether no scheduled record is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.hidden.is_empty()
     }
 }
 
-/// A hidden stream for which the leader wants due records delivered, or space reclaimed.
+/// The work to do for one hidden stream: deliver its due records, or reclaim its space.
 #[derive(Debug, Clone)]
 pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
     pub(super) fence: Fence,
-    /// Whether to compact the hidden stream, by copying its oldest waiting parcels to its end so
-    /// that its start can be trimmed.
+    /// Whether to compact the hidden stream. Compaction copies the oldest undelivered appends
+    /// (parcels) to the stream's end, so that the start of the stream can be trimmed.
     pub(super) compacts: bool,
 }
 
-/// One atomic change of a hidden stream: appends its due records to their target, and copies its
-/// oldest waiting parcels to its end.
+/// One atomic change of a hidden stream. It appends the due scheduled records to their target
+/// stream, and may copy the oldest undelivered appends (parcels) to the hidden stream's end.
 #[derive(Debug)]
 pub struct Move {
     pub(super) fence: Fence,
-    /// The hidden stream as it was surveyed.
+    /// The hidden stream's state at the time of the `Survey`.
     pub(super) from: Arc<Stream>,
     pub(super) appends: Vec<Group>,
     pub(super) copies: Vec<Parcel>,
-    /// The schedule after the move, without the parcels that were admitted since the survey.
+    /// The hidden stream's `Schedule` after this move. It does not count records that were
+    /// scheduled after the `Survey`.
     pub(super) left: Schedule,
-    /// The oldest parcel that is neither delivered nor copied. The hidden stream is trimmed up to
-    /// it.
+    /// The position of the oldest append (parcel) that this move neither delivers nor copies. The
+    /// hidden stream is trimmed up to this position.
     pub(super) front: Mark,
 }
 
 impl Replica {
-    /// Requests a [`Survey`]. If this node leads and has something to move, the survey sets a new
-    /// fence, and is answered when the log is committed up to its end.
+    /// Requests a [`Survey`] of the scheduled records. If this node is the leader and has records
+    /// to move, it fixes the due time up to which records are delivered (the fence). It then
+    /// answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
         let (streams, log_first) = (&self.tables.streams, self.tables.trims.visible().first_offset);
         let tasks = self.schedule_tasks(now);
@@ -281,8 +286,9 @@ impl Replica {
         tasks
     }
 
-    /// Whether compacting `hidden` would free more bytes than it writes. Its waiting parcels pin
-    /// the delivered parcels after them, and the part of the log that retention wants to trim.
+    /// Whether compacting `hidden` would free more bytes than it writes. An undelivered append
+    /// (parcel) keeps all later appends of the hidden stream on disk, even delivered ones. It also
+    /// stops retention from trimming the log.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
         let offset = hidden.mark().place.saturating_sub(1);
@@ -291,7 +297,8 @@ impl Replica {
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
 
-    /// Submits a `Move` that was planned from the last survey. Answered when it is committed.
+    /// Submits a `Move` that was planned from the last survey. The request is answered when the
+    /// move is committed.
     pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
         let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
         let mut transaction = Transaction::new(steps.collect(), None);
@@ -300,7 +307,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// The committed records that wait for any of `streams`.
+    /// A summary of the scheduled records that wait for delivery to any of `streams`, in the
+    /// committed state.
     #[must_use]
     pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
         let hidden = streams.iter().filter_map(|it| self.tables.streams.committed_hidden_of(it.info.id));

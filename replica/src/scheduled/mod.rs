@@ -1,8 +1,9 @@
 //! Scheduled records: they wait in a hidden stream, and the leader moves them to their target when
 //! they are due.
 //!
-//! A stream gets its hidden stream with its first scheduled records, and both are dropped together.
-//! Each request becomes one append there, a [`parcel`]. The hidden stream's row has the
+//! A stream's hidden stream is created when records are first scheduled for it, and the two streams
+//! are dropped together. Each request becomes one append to the hidden stream, a [`parcel`]. The
+//! hidden stream's row has the
 //! [`Schedule`]: totals, and the [`Key`] of the last parcel that was moved. Every node keeps a heap
 //! of the waiting parcels, which it builds by reading that stream ([`mover`]).
 //!
@@ -13,7 +14,8 @@
 //! Invariants:
 //!
 //! - A parcel waits if it is not trimmed and its key is above [`Schedule::moved`].
-//! - A parcel that is admitted after a survey has a higher key than any that its moves include.
+//! - A parcel that is admitted after a survey has a higher key than any parcel that is moved on the
+//!   basis of that survey.
 //! - The hidden stream keeps its records forever, so retention and the archive spare the parcels.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
@@ -38,7 +40,8 @@ pub(crate) fn target_of(name: &str) -> Option<u64> {
     name.strip_prefix(HIDDEN_PREFIX)?.parse().ok()
 }
 
-/// The sort key that determines the order in which parcels are delivered.
+/// The sort key that determines the order in which parcels (batches of scheduled records) are
+/// delivered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) due_ms: u64,
@@ -47,23 +50,25 @@ pub(crate) struct Key {
     pub(crate) serial: u64,
 }
 
-/// The replicated state of a hidden stream. It has the default value while no records wait.
+/// The replicated state of a hidden stream. It equals `Schedule::default()` while no scheduled
+/// records are waiting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Schedule {
     /// The number of waiting records.
     pub(crate) records: u64,
-    /// The [cost](parcel::Parcel::cost) of the waiting parcels.
+    /// The total [size on disk](parcel::Parcel::cost) of the undelivered parcels (batches of
+    /// scheduled records).
     pub(crate) bytes: u64,
-    /// The earliest due time of a waiting parcel. After a move that raced with a new parcel, it may
-    /// be too early until the next round.
+    /// The earliest due time of any waiting record. If records were scheduled while a delivery was
+    /// in progress, this time may be too early until the next round of deliveries.
     pub(crate) next_due_ms: u64,
-    /// The earliest due time of the parcels admitted since the last move; 0 if there are none.
+    /// The earliest due time of the records scheduled since the last delivery; 0 if there are none.
     pub(crate) recent_due_ms: u64,
     pub(crate) moved: Key,
 }
 
 impl Schedule {
-    /// Maximum size of the encoding.
+    /// Maximum size of an encoded `Schedule`.
     pub(crate) const BYTES_MAX: usize = 60;
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

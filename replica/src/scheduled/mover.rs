@@ -22,30 +22,31 @@ use crate::streams::reader::StreamCursor;
 use crate::streams::table::Stream;
 
 /// Size limit of one delivery of scheduled records, so that other appends can interleave. The last
-/// parcel may exceed it.
+/// batch of records in a delivery may exceed the limit.
 const MOVE_BYTES: u64 = 1 << 20;
-/// Size limit of one round's deliveries, as a multiple of the limit for a single one. They are all
-/// in memory at once.
+/// Limit on the total size of all deliveries in one round, as a multiple of the limit for a single
+/// delivery. A round's deliveries are all in memory at once.
 const MOVES_PER_ROUND: u64 = 8;
-/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of a
-/// move's size limit.
+/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of the
+/// size limit of one delivery.
 const SCANS_PER_STREAM: u64 = 4;
 const SCANS_PER_ROUND: u64 = 16;
 
-/// Plans the moves of scheduled records.
+/// Plans the moves that deliver scheduled records from hidden streams to their target streams.
 #[derive(Debug)]
 pub struct Mover {
-    /// The heap of waiting parcels of each hidden stream, by stream id.
+    /// For each hidden stream, by id: a heap of its undelivered parcels (batches of scheduled
+    /// records).
     heaps: HashMap<u64, Heap>,
     move_bytes: u64,
 }
 
-/// The result of a round.
+/// The result of one round of planning deliveries.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The moves for [`Replica::move_scheduled`](crate::Replica::move_scheduled).
     pub moves: Vec<Move>,
-    /// Whether the round has left work undone, so that the next one should follow at once.
+    /// Whether the round has left work undone, so that the next round should follow at once.
     pub has_more: bool,
     /// The last read error. An error delays only the records of the affected stream.
     pub error: Option<RecordReadError>,
@@ -65,7 +66,8 @@ impl Mover {
         Mover { heaps: HashMap::new(), move_bytes }
     }
 
-    /// Updates the heaps to the state in `survey`, and plans its moves. Blocks on the disk.
+    /// Updates the heaps to the state in `survey`, and plans the deliveries that are due. Blocks on
+    /// the disk.
     pub fn plan(&mut self, reader: &RecordReader, survey: &Survey) -> Plan {
         let (mut plan, entries) = (Plan::default(), &mut Entries::new(reader, survey.log_first));
         let ids: HashSet<u64> = survey.hidden.iter().map(|hidden| hidden.info.id).collect();
@@ -99,15 +101,15 @@ impl Mover {
                 Err(error) => plan.error = Some(error),
             }
             budget = budget.saturating_sub(planner.bytes);
-            // Put the parcels back, because the move may fail. If it commits, the next survey
-            // removes them.
+            // Put the parcels back on the heap, because the move may fail. If the move commits, the
+            // next round removes them from the heap.
             planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
         }
         plan
     }
 }
 
-/// A parcel in a heap.
+/// An undelivered parcel (a batch of scheduled records), as an element of a `Heap`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
     key: Key,
@@ -120,7 +122,8 @@ struct Waiting {
 struct Heap {
     waiting: BinaryHeap<Reverse<Waiting>>,
     cursor: Option<StreamCursor>,
-    /// The stream's first offset when trimmed parcels were last removed.
+    /// The hidden stream's first offset at the time when trimmed parcels were last removed from the
+    /// heap.
     first_offset: u64,
 }
 
@@ -175,15 +178,15 @@ impl Heap {
     }
 }
 
-/// Plans one move.
+/// Plans one `Move`: a delivery of scheduled records from one hidden stream.
 struct Planner<'a, 'b> {
     entries: &'a mut Entries<'b>,
     task: &'a Task,
     heap: &'a mut Heap,
-    /// The parcels that were removed from the heap, which the caller puts back.
+    /// The parcels that planning has popped from the heap. The caller pushes them back afterwards.
     taken: Vec<Waiting>,
     most: u64,
-    /// The size of the move so far.
+    /// The size of the records that were added to the planned delivery so far.
     bytes: u64,
 }
 
@@ -203,8 +206,8 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost() + count * RECORD_HEADER_BYTES as u64;
             (left.records, left.bytes) = (left.records.saturating_sub(count), left.bytes.saturating_sub(parcel.cost()));
         }
-        // Trust the heap, not the counters, on whether records are left. Otherwise lost parcels
-        // would be counted forever.
+        // Use the heap, not the counters in the `Schedule`, to decide whether any records still
+        // wait. Otherwise records that the log has lost would be counted as waiting forever.
         let left = match self.heap.waiting.peek() {
             Some(next) => Schedule { records: left.records.max(1), next_due_ms: next.0.key.due_ms, ..left },
             None => Schedule { moved: left.moved, ..Schedule::default() },
@@ -216,13 +219,13 @@ impl Planner<'_, '_> {
         Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
     }
 
-    /// Plans the compaction of the hidden stream. Returns the parcels to copy to its end, and the
-    /// first parcel to keep in place.
+    /// Plans the compaction of the hidden stream. Returns the parcels to copy to the stream's end,
+    /// and the first parcel to keep in place.
     fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
         let most = if self.task.compacts { self.most } else { 0 };
         let (mut copies, mut bytes) = (Vec::new(), 0);
-        // Each parcel costs at least `OVERHEAD_BYTES`, so this many exceed the limit, and the last
-        // one is not copied.
+        // Fetch enough parcels to exceed the size limit `most`, given that each takes at least
+        // `OVERHEAD_BYTES`. The last fetched parcel is therefore not copied.
         let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
@@ -234,17 +237,18 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost();
             copies.push(parcel);
         }
-        // If parcels were lost, the list may have ended before the next waiting one, so trim
-        // nothing.
+        // If the log has lost some parcels, the loop may have ended without finding the first
+        // parcel that must stay. In that case, copy and trim nothing.
         Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
     }
 
-    /// Reads the parcel at the log position `place`, with the mark for trimming up to it. `None` if
-    /// the log has lost the parcel.
+    /// Reads the parcel at the log position `place`, and returns it with the `Mark` for trimming
+    /// the hidden stream up to the parcel. `None` if the log has lost the parcel.
     fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
         let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
-        // Avoid timestamp 0, which would make stream retention look the parcel up.
+        // Avoid timestamp 0, which in a `Mark` means "not looked up yet" and would make retention
+        // read the parcel.
         let mark =
             Mark { offset: stored.offset, bytes_before: parcel.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
         Ok(Some((parcel, mark)))

@@ -2,7 +2,7 @@
 //! encoding is in `wal/FORMAT.md`.
 //!
 //! The append has empty payloads, and the parcel is in its metadata. So a reader of the whole log
-//! does not mistake it for the records themselves.
+//! does not mistake a parcel for delivered records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::codec::Fields;
 use crate::streams::table::Stream;
 
 const VERSION: u8 = 1;
-/// Size of the version, the placement, the key and `bytes_before`.
+/// Size of a parcel's header: the version, the placement, the key and `bytes_before`.
 const HEADER_BYTES: usize = 26;
-/// Maximum bytes of a parcel in one record. With the headers it stays below 64 KiB, the most that
-/// older clients can read.
+/// Maximum number of a parcel's bytes that are stored in one record. With headers, such a record
+/// stays below 64 KiB, the most that older clients can read.
 const CHUNK_BYTES: usize = 60 << 10;
 /// Allowance for the headers that the log adds to an append.
 pub(super) const OVERHEAD_BYTES: u64 = 256;
@@ -31,7 +31,8 @@ pub(super) const OVERHEAD_BYTES: u64 = 256;
 pub(super) struct Parcel {
     pub(super) key: Key,
     pub(super) placement: Placement,
-    /// The hidden stream's size before this append. A trim up to this parcel needs it.
+    /// The total size of the hidden stream's records before this parcel. Trimming the stream up to
+    /// this parcel requires this value.
     pub(super) bytes_before: u64,
     pub(super) records: PackedRecords,
 }
@@ -47,7 +48,7 @@ impl Parcel {
         self.len_bytes() + OVERHEAD_BYTES
     }
 
-    /// The parcel as an append to `hidden`.
+    /// Encodes the parcel as an append to `hidden`.
     pub(super) fn encode(&self, hidden: &Stream) -> Group {
         let mut meta = head_of(hidden);
         meta.extend([VERSION, u8::from(self.placement == Placement::ByKey)]);
@@ -92,7 +93,7 @@ fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
     Some((Parcel { key, placement, bytes_before: from.u64()?, records: PackedRecords::default() }, rest))
 }
 
-/// The records of parcels, as one append for each partition.
+/// Collects the records of due parcels into one append for each partition of the target topic.
 pub(super) struct Deliveries<'a> {
     /// The target stream, followed by the other partitions of its topic.
     partitions: &'a [Arc<Stream>],
@@ -113,7 +114,8 @@ impl<'a> Deliveries<'a> {
             let key = if count > 1 { RecordFields::of(meta).key } else { None };
             let partition = key.map_or(keyless, |key| partition_for_key(&key, count)) as usize;
             let builder = self.appends.entry(partition).or_default();
-            // Cannot fail: the records were checked when they were scheduled, and a move is small.
+            // Cannot fail: the records were checked when they were scheduled, and one delivery is
+            // far below the size limit of an append.
             let _ = match builder.count() {
                 0 => builder.push(&[&head_of(&self.partitions[partition]), meta].concat(), payload),
                 _ => builder.push(meta, payload),
