@@ -2,8 +2,8 @@
 //! their streams.
 //!
 //! The replica does no I/O, so its host takes a [`Progress`], lets a [`Copier`] read the next
-//! [`Part`], and submits that with [`Replica::copy`]. A part is accepted only if the progress has
-//! not changed since it was read, so concurrent and repeated copies cause no duplicates.
+//! [`Part`], and submits the part with [`Replica::copy`]. A part is accepted only if the progress
+//! has not changed since the part was read, so concurrent and repeated copies cause no duplicates.
 
 use bytes::Bytes;
 use graven_frame::{Body, Group};
@@ -26,20 +26,23 @@ use crate::transactions::{Extension, Step, Transaction};
 
 /// A transaction up to this size is copied in one entry.
 const WHOLE_BYTES: u64 = 4 << 20;
-/// A larger transaction is copied in entries of about this size, so that other appends can
-/// interleave.
+/// A transaction that is too large for one log entry is copied in entries of about this size, so
+/// that other appends can interleave.
 const PART_BYTES: u64 = 1 << 20;
-/// Maximum number of indexes of staged entries that a copier collects at once.
+/// Maximum number of log indexes of staged entries that a `Copier` caches at a time.
 const INDEXES_MAX: usize = 65_536;
 
-/// The state of an unfinished transaction: how much is staged, and how much is copied.
+/// The state of an unfinished transaction: how many of its log entries are staged, and how many are
+/// already copied to their streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The transactional id.
     pub id: String,
-    /// Index of the entry that opened the transaction; 0 if the id has no open one.
+    /// Index of the entry that opened the transaction; 0 if the transactional id has no open
+    /// transaction.
     pub begun: u64,
-    /// Index of the last staged entry. A [`Copier`] needs it to be readable on this node.
+    /// Log index of the transaction's last staged entry. That entry must be readable on this node
+    /// before a [`Copier`] can start.
     pub last: u64,
     copied: u64,
     bytes: u64,
@@ -51,8 +54,9 @@ impl Progress {
         Progress { id: id.to_owned(), begun, last, copied, bytes }
     }
 
-    /// The progress to use for a client's commit request. If copying has already begun, it yields
-    /// an empty part, because the leader will refuse the request anyway.
+    /// The progress from which to read the first `Part` for a client's commit request. If copying
+    /// has already begun, returns an empty progress so that nothing is read, because the leader
+    /// will refuse the request anyway.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > 0 { Progress::of(&self.id, None) } else { self }
@@ -70,8 +74,9 @@ pub struct Part {
 }
 
 impl Part {
-    /// Whether this part completes the transaction. An oversized part leaves no room in its entry
-    /// for the consumer groups' offsets, so an empty part follows it.
+    /// Whether this part completes the transaction. An oversized part never does, because its log
+    /// entry has no room for the consumer groups' offsets. An empty part then completes the
+    /// transaction.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES
@@ -114,8 +119,8 @@ pub struct Copier {
     at: (u64, u64),
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<u64>,
-    /// For the entries beyond `next`: the last index of each run of `indexes_max` entries. A stack,
-    /// with the earliest run on top.
+    /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
+    /// stack holds the last log index of each run, with the earliest run on top.
     runs: Vec<u64>,
 }
 
@@ -138,7 +143,8 @@ impl Copier {
     /// # Errors
     /// [`CopyError`].
     pub fn read(&mut self, log: &LogReader, from: &Progress) -> Result<Part, CopyError> {
-        // After an error, the next call starts over.
+        // Rebuild the cached indexes unless this call continues the previous one. Taking `at`
+        // ensures that the call after an error starts over.
         if std::mem::take(&mut self.at) != (from.last, from.copied) {
             (self.next, self.runs) = (Vec::new(), vec![from.last]);
         }
@@ -196,8 +202,8 @@ fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
     Ok(previous)
 }
 
-/// Finds the damaged entry that made the chain of links from `last` lead to the unrelated entry
-/// `wrong`.
+/// Finds the damaged log entry whose corrupt back link led from the staged entry `last` to the
+/// unrelated entry `wrong`.
 fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     let mut index = last;
     while index > wrong
@@ -209,8 +215,8 @@ fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     index
 }
 
-/// Removes the producer fields from a batch. Its sequence number was already checked when it was
-/// staged.
+/// Removes the producer fields from a batch. The batch's sequence number was already checked when
+/// the batch was staged.
 fn without_producer(group: &Group) -> Group {
     let meta = group.first_record().borrowed_meta();
     let Some(head) = StreamHeadRef::decode(&meta) else { return group.clone() };
@@ -224,21 +230,24 @@ fn without_producer(group: &Group) -> Group {
 }
 
 impl Replica {
-    /// The progress of the transaction of `id`, at the end of the log.
+    /// The progress of the open transaction of the transactional id `id`, including uncommitted log
+    /// entries.
     #[must_use]
     pub fn progress_of(&self, id: &str) -> Progress {
         Progress::of(id, self.tables.transactional_ids.latest().get(id).and_then(Row::open))
     }
 
-    /// The progress of the transactions whose commit is decided but not fully copied; empty unless
-    /// this node leads.
+    /// The progress of the transactions that are certain to commit, but whose records are not all
+    /// copied to their streams yet. Empty unless this node is the leader.
     pub fn copies(&self) -> impl Iterator<Item = Progress> {
         let unfinished = self.tables.transactional_ids.latest().unfinished().take_while(|_| self.ctx.leads());
         unfinished.filter(|(_, row, _)| row.is_copying()).map(|(id, _, open)| Progress::of(id, Some(open)))
     }
 
-    /// Submits a part of a commit. The first part needs the `client` that commits; without a
-    /// client, the commit must already be decided. Answered when the part is committed.
+    /// Submits one part of a committing transaction's records, to be appended to their streams. The
+    /// first part requires `client`, the producer that requests the commit. Later parts do not,
+    /// because the first part decides the commit. The request is answered when the part is
+    /// committed.
     pub fn copy(&mut self, now: Now, request: RequestId, client: Option<(Claim, ProducerEpoch)>, part: Part) {
         if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
@@ -253,8 +262,8 @@ impl Replica {
     }
 }
 
-/// The precondition for copying a part (the progress `from` still holds), and the resulting change
-/// of the transactional id.
+/// The precondition for copying a `Part`: the transaction's progress must still equal `from`. Also
+/// holds the resulting change to the transactional id's state.
 #[derive(Debug)]
 struct Condition {
     client: Option<(Claim, ProducerEpoch)>,

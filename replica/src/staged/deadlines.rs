@@ -11,20 +11,22 @@ use crate::effect::{Now, Rejection};
 use crate::replica::Replica;
 use crate::trims::retention::cluster_time;
 
-/// Minimum interval between two checks for expired transactions, if the first found none.
+/// Minimum delay before the next check for expired transactions, after a check that found none.
 const LOOK_EVERY_US: u64 = 50_000;
-/// Maximum number of transactional ids in one entry; half a megabyte with the longest ids.
+/// Maximum number of transactional ids that one log entry aborts or removes. With the longest ids,
+/// such an entry has half a megabyte.
 const IDS_AT_ONCE: usize = 512;
 /// While the disk is full, aborts that clients request may use up to 1/`RESERVE_PARTS` of a
 /// segment.
 const RESERVE_PARTS: u64 = 16;
 
-/// The leader's own state for deadlines, and for aborts on a full disk.
+/// The leader's unreplicated state for enforcing transaction deadlines, and for aborting
+/// transactions on a full disk.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     next_look: Option<Tick>,
-    /// Set while the disk is full: the term, the start of this outage, and the time at which this
-    /// leader first noticed it.
+    /// Present only while the disk is full. Holds the Raft term, the time at which the disk became
+    /// full, and the time at which this leader first noticed that.
     unlogged: Option<(u64, u64, u64)>,
     /// Bytes of the disk reserve that clients' aborts have used since the disk became full.
     spent: u64,
@@ -43,9 +45,9 @@ impl Deadlines {
         }
     }
 
-    /// The clock for transaction deadlines while the disk is full since `since_ms`. Unlike in other
-    /// outages, time under this leader still counts, because an abort may be the only way to free
-    /// space.
+    /// The current time for checking transaction deadlines, on a disk that has been full since
+    /// `since_ms`. Other outages stop this clock. Here, the time since this leader noticed the full
+    /// disk still counts, because an abort may be the only way to free space.
     fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
         self.unlogged.take_if(|(of_term, of_outage, _)| (*of_term, *of_outage) != (term, since_ms));
         let (.., seen_ms) = *self.unlogged.get_or_insert((term, since_ms, time_ms));
@@ -77,8 +79,8 @@ impl Replica {
             (Some(Rejection::DiskFull), Some(since_ms)) => {
                 (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
-            // Abort nothing while the last outage is not yet excluded from the deadlines, or the
-            // leader is about to change.
+            // Abort no transaction yet: either the deadlines have not been extended for the last
+            // outage, or leadership is about to change.
             _ => return None,
         };
         let due = tables.transactional_ids.latest().due(due_ms);

@@ -1,4 +1,5 @@
-//! The log entries that change the [table](super::table); their bytes are in `wal/FORMAT.md`.
+//! The log entries that change the [table of transactional ids](super::table); their bytes are in
+//! `wal/FORMAT.md`.
 
 use bytes::Bytes;
 use graven_frame::{Body, Frame, GROUP_HEADER_BYTES, Group, Kind, combine_crc};
@@ -13,12 +14,14 @@ use crate::groups::table::Committed;
 
 /// The version field at the start of a `Staged` entry's body.
 const BODY_VERSION: u32 = 1;
-/// Size of the version, the previous index, the length of the id and the number of batches.
+/// Size of a `Staged` entry's header: the version, the index of the previous staged entry, the
+/// length of the transactional id, and the number of batches.
 const STAGED_HEAD_BYTES: usize = 20;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 32 << 20;
 
-/// Changes of transactional ids, in a `Cursor` or `Trim` entry or in a command section.
+/// A batch of changes to transactional ids. It is stored in a `Cursor` or `Trim` entry, or in the
+/// command section of a transaction's entry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Changes {
     /// The cluster time: a time that a majority of the nodes' clocks has reached, in milliseconds
@@ -27,7 +30,8 @@ pub(crate) struct Changes {
     pub(crate) changes: Vec<(String, Change)>,
 }
 
-/// A change of one transactional id. Part of the log's format: new variants go last.
+/// A change of one transactional id. This type is part of the log format, so new variants must go
+/// last.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// Starts a new producer epoch, which aborts the open transaction. `creator` is ignored unless
@@ -43,18 +47,18 @@ pub(crate) enum Change {
         group: String,
         offsets: Vec<(u64, Committed)>,
     },
-    /// The staged entries up to index `through` are copied to their streams. `bytes` is the size of
-    /// those copied since the previous `Copied`.
+    /// Records that the staged entries up to the log index `through` have been copied to their
+    /// streams. `bytes` is the size of the entries copied since the previous `Copied`.
     Copied {
         through: u64,
         bytes: u64,
     },
-    /// All staged entries are copied.
+    /// Completes the transaction, after all its staged entries have been copied to their streams.
     Commit,
     Abort,
-    /// Aborts the transaction, and raises the epoch.
+    /// Aborts the transaction at its deadline, and increments the producer epoch.
     TimeOut,
-    /// Removes the id.
+    /// Removes the transactional id.
     Forget,
 }
 
@@ -128,7 +132,8 @@ impl Staged {
     }
 }
 
-/// The previous index, the length of the id, and the number of batches.
+/// Decodes a `Staged` entry's header: the index of the previous staged entry, the length of the
+/// transactional id, and the number of batches.
 fn decode_head(body: &Body) -> Option<(u64, usize, usize)> {
     let head = body.slice(0..STAGED_HEAD_BYTES.min(body.len()));
     let mut from = Fields::new(head.strip_prefix(&BODY_VERSION.to_le_bytes())?);

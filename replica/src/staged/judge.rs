@@ -1,7 +1,7 @@
 //! The leader's checks of requests about a transactional id.
 //!
-//! A request waits in the fair queue of appends, and gets an entry of its own. It is therefore
-//! validated against tables that include all earlier requests.
+//! A request waits in the fair queue of appends, and gets a log entry of its own. Each request is
+//! therefore validated against tables that include all earlier requests.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +26,8 @@ use crate::topics::producers::{self, Batch, judge_sequence};
 use crate::trims::retention::{cluster_time, timestamp};
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
-/// Limit on a transaction's [`Open::offsets_cost`]. Its offsets must fit into one entry with the
-/// last part of its records.
+/// Limit on a transaction's [`Open::offsets_cost`]. The consumer offsets of a transaction must fit
+/// into one log entry together with the last part of the transaction's records.
 const OFFSETS_BYTES_MAX: usize = 2 << 20;
 
 /// A request in the leader's queue.
@@ -58,14 +58,15 @@ impl Queued {
     }
 }
 
-/// The fair queue's lane for a client. All its requests use one lane, which keeps them in order.
+/// The id under which a client's transaction requests wait in the leader's fair queue. One id per
+/// client keeps the client's requests in order.
 pub(super) fn lane(by: &Submitter) -> u64 {
     1 << 63 | u64::from(crc32fast::hash(by.name.as_bytes()))
 }
 
 impl Replica {
-    /// Submits a request about a transactional id. Answered when it is committed. The caller bounds
-    /// the total size of queued requests.
+    /// Submits a request about a transactional id. The request is answered when its log entry is
+    /// committed. The caller bounds the total size of queued requests.
     ///
     /// Staged offsets are refused if their group's members change before the offsets reach the log.
     /// A caller that has just checked the member's generation can thus rely on later members seeing
@@ -83,7 +84,7 @@ impl Replica {
     }
 
     /// Handles a request on a full disk. An abort may use the reserved space, because an open
-    /// transaction keeps the log from being deleted.
+    /// transaction prevents the deletion of old log segments.
     fn stage_without_room(&mut self, now: Now, request: RequestId, queued: Queued) {
         let is_open = self.tables.transactional_ids.latest().get(&queued.claim.id).and_then(Row::open).is_some();
         let aborts = match queued.action {
@@ -134,7 +135,7 @@ impl Replica {
     }
 
     /// Reports the free bytes of the log's file system. While transactions have staged batches, the
-    /// leader reserves the same number of bytes for their commits.
+    /// leader reserves free space equal to the size of those batches, because a commit copies them.
     pub fn note_free_bytes(&mut self, bytes: u64) {
         self.ctx.disk.set_free_bytes(bytes);
     }
@@ -146,7 +147,7 @@ impl Replica {
     }
 }
 
-/// Runs the checks of a request that need no table.
+/// Validates a request, as far as that is possible without the table of transactional ids.
 fn validate(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
     let (code, why) = match action {
         _ if !(1..=ID_BYTES_MAX).contains(&claim.id.len()) => {
@@ -165,13 +166,14 @@ fn validate(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
     Err(Rejection::refused(code, why))
 }
 
-/// A checksum of the members and the generation of a group, at the end of the log.
+/// A checksum of the members and the generation of a group, including uncommitted changes.
 fn members_crc(tables: &Tables, group: &str) -> u32 {
     tables.stream_cursors.latest().groups().get(group).map_or(0, |group| crc32fast::hash(&group.members))
 }
 
-/// Looks up the row for a request by `producer` to end its transaction. An unknown producer, as for
-/// an expired id, is reported as a wrong state, which clients handle better.
+/// Looks up the state of the transactional id whose transaction `producer` wants to commit or
+/// abort. If the producer is unknown, for example because the id has expired, the error is
+/// `WrongState`, which Kafka clients handle better than `UnknownProducer`.
 pub(super) fn row_to_end<'a>(
     ids: &'a TransactionalIds,
     claim: &Claim,
@@ -204,7 +206,7 @@ struct Accepted {
     /// batches.
     streams: BTreeMap<u64, (producers::Row, u64)>,
     bytes: usize,
-    /// Bytes that the batches add to the table.
+    /// Bytes that the accepted batches add to the table of transactional ids.
     growth: usize,
 }
 
@@ -276,8 +278,8 @@ impl Judge<'_> {
         self.grow(row, growth)
     }
 
-    /// Fails if `bytes` more would exceed the table's limit for open transactions, or the quota of
-    /// the owner of `row`.
+    /// Fails if adding `bytes` to the table of transactional ids would exceed the limit for open
+    /// transactions, or the quota of the client that owns `row`.
     fn grow(&self, row: &Row, bytes: usize) -> Result<(), Rejection> {
         let (ids, used) = (self.ids(), self.ids().open_bytes + bytes);
         if used > CAPACITY.limit {
@@ -327,7 +329,8 @@ impl Judge<'_> {
         if growth > 0 {
             self.grow(row, accepted.growth + growth)?;
         }
-        // Reserve space for the staged batches a second time, because the commit copies them.
+        // Require enough free disk space for a second copy of all staged batches, because the
+        // commit copies them.
         let room = self.ctx.disk.room_beside(self.ids().staged_bytes() + bytes as u64);
         if !room.admits(HEADER_BYTES + ID_BYTES_MAX + bytes) {
             return Err(Rejection::DiskFull);
@@ -340,7 +343,8 @@ impl Judge<'_> {
         Ok(end + count)
     }
 
-    /// The end of a batch's stream, and whether the stream is closed.
+    /// The next offset of the stream that a batch is addressed to, and whether that stream is
+    /// closed.
     fn stream_of(&self, group: &Group) -> Result<(u64, bool), Rejection> {
         let first = group.first_record();
         let meta = first.borrowed_meta();

@@ -1,16 +1,16 @@
-//! Kafka's transactions: batches are staged invisibly in the log, and copied to their streams at
-//! the commit.
+//! Kafka's transactions: batches are staged invisibly in the log, and are copied to their streams
+//! when the transaction commits.
 //!
 //! A `Staged` entry takes no offsets, so no reader sees it. The [`table`] has a row for each
 //! transactional id, which links to the staged entries of its open transaction. The leader judges
 //! each request against that row ([`judge`]), and aborts a transaction at its deadline
 //! ([`deadlines`]). The commit is a [transaction](crate::transactions) with the staged records and
-//! the offsets of consumer groups; a large one takes several entries ([`copy`]).
+//! the offsets of consumer groups; a large commit takes several entries ([`copy`]).
 //!
 //! Invariants:
 //!
-//! - The first entry of a copy decides the transaction. Nothing aborts it afterwards, and any
-//!   leader continues the copy.
+//! - A transaction is certain to commit once the first part of its records is copied. It cannot be
+//!   aborted afterwards, and any later leader continues the copy.
 //! - Every node that can be elected has all staged entries of all unfinished transactions.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/kafka.md`.
@@ -52,7 +52,7 @@ pub struct ProducerEpoch {
 pub struct Claim {
     pub id: String,
     pub by: Submitter,
-    /// Whether the client may use only the ids that it has created.
+    /// Whether the client may use only the transactional ids that it created itself.
     pub is_restricted: bool,
 }
 
@@ -60,21 +60,23 @@ pub struct Claim {
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Action {
-    /// Aborts the id's transaction and starts a new epoch. The answer is a [`ProducerEpoch`].
+    /// Aborts the transactional id's open transaction, if any, and starts a new producer epoch. The
+    /// answer is a [`ProducerEpoch`].
     Init {
         timeout_ms: u32,
-        /// The producer's current id and epoch, if it asks for its next epoch; `None` for a new
-        /// instance.
+        /// The current producer id and epoch, if a running producer asks for its next epoch; `None`
+        /// if a new producer instance starts.
         current: Option<ProducerEpoch>,
-        /// A random number, which becomes the producer id if a new one is needed.
+        /// A random number, which becomes the producer id if a new producer id is needed.
         fresh_id: u64,
     },
-    /// Opens a transaction, unless one is open.
+    /// Opens a transaction, unless the transactional id already has an open transaction.
     Begin(ProducerEpoch),
     /// Stages batches, whose stream headers must name a Kafka producer. The answer is a
     /// [`StagedBatches`].
     Stage(Vec<Group>),
-    /// Stages offsets of a consumer group, by the id of their stream.
+    /// Stages a consumer group's offsets, keyed by stream id. They are committed together with the
+    /// transaction.
     Offsets {
         producer: ProducerEpoch,
         group: String,
@@ -89,8 +91,9 @@ pub enum Action {
 /// The answer to [`Action::Stage`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StagedBatches {
-    /// A provisional offset for each batch: its stream's end, plus the records that the transaction
-    /// has already staged there. The final offset may be higher.
+    /// A provisional offset for each batch: the next offset of the batch's stream, plus the number
+    /// of records that the transaction has already staged for that stream. The final offset may be
+    /// higher.
     pub offsets: Vec<Result<u64, Rejection>>,
     /// The leader's time, in milliseconds since 1970.
     pub timestamp_ms: u64,
@@ -101,13 +104,15 @@ pub struct StagedBatches {
 pub enum Refusal {
     /// The producer's epoch is not the current one.
     Fenced,
-    /// The id is unknown, or has another producer id.
+    /// The transactional id is unknown, or is assigned to a different producer id.
     UnknownProducer,
-    /// No transaction is open, or the last one had the opposite outcome.
+    /// No transaction is open, or the request tries to commit an aborted transaction or to abort a
+    /// committed transaction.
     WrongState,
-    /// The transaction is being copied, or has changed during the request. A retry may succeed.
+    /// The transaction's records are being copied to their streams, or the transaction has changed
+    /// during the request. A retry may succeed.
     Busy,
-    /// The id belongs to another client.
+    /// The transactional id belongs to another client.
     Foreign,
     /// The members of the group have changed since the request was checked.
     Rebalanced,
@@ -124,7 +129,7 @@ impl Refusal {
     ];
     const DETAIL: &str = "transaction";
 
-    /// The refusal that `failure` was made from, if any.
+    /// Converts `failure` back into a `Refusal`; `None` if the failure has another cause.
     #[must_use]
     pub fn of(failure: &Failure) -> Option<Refusal> {
         let number = failure.number(Refusal::DETAIL)?;
@@ -146,8 +151,8 @@ impl From<Refusal> for Rejection {
     }
 }
 
-/// The error for closing a stream that has staged batches. The stream must stay open, because their
-/// commit must not fail.
+/// The error for closing a stream that has staged batches. The stream must stay open, because
+/// committing those batches must not fail.
 pub(crate) fn keeps_open() -> Rejection {
     let message = "a Kafka transaction has records for the stream; close it when its producers have stopped";
     Rejection::refused(ErrorCode::Conflict, message)

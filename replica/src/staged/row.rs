@@ -10,10 +10,11 @@ use crate::shares::Owner;
 use crate::topics::producers;
 use crate::work::table::CURSOR_BYTES;
 
-/// The epoch at which a producer id is used up, as in Kafka. It is never assigned; the producer
-/// gets a new id instead.
+/// The epoch at which a producer id is used up, as in Kafka. This epoch is never assigned; the
+/// producer gets a new producer id instead.
 pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
-/// Upper bound of the checkpoint bytes for a row's integer fields and length prefixes.
+/// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one
+/// transactional id.
 const ROW_BYTES: usize = 192;
 /// Upper bound of the checkpoint size of one stream's entries in [`Row::sequences`] and
 /// [`Open::counts`].
@@ -23,7 +24,7 @@ pub(super) const STREAM_BYTES: usize = 144;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Creator {
     pub(super) owner: Owner,
-    /// The client's name, if it is restricted.
+    /// The client's name, if the client has restricted permissions.
     pub(super) restricted: Option<String>,
 }
 
@@ -31,10 +32,12 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The producer that requested the current epoch, kept to recognise a retry of that request.
+    /// The producer id and epoch from the request that started the current epoch. They are kept to
+    /// recognise a retry of that request.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
-    /// When the current state began, by the table's clock, which excludes outages.
+    /// When the transactional id entered its current state, measured on a clock that stops during
+    /// outages.
     pub(super) since_ms: i64,
     pub(super) state: State,
     /// The producer's last batches in this epoch, by stream id, for detecting duplicates.
@@ -56,17 +59,19 @@ pub(crate) enum State {
 pub(crate) struct Open {
     /// Index of the log entry that opened the transaction.
     pub(super) begun: u64,
-    /// Index of the first staged entry, and the log's next offset there.
+    /// The log index of the transaction's first staged entry, and the log's next record offset at
+    /// that entry.
     pub(super) first: Option<(u64, u64)>,
     /// Index of the last staged entry; 0 if there is none.
     pub(super) last: u64,
-    /// Index of the last staged entry that is copied. The commit is decided if it is above 0.
+    /// Log index of the last staged entry whose records have been copied to their streams. Once
+    /// this is above 0, the transaction is certain to commit.
     pub(super) copied: u64,
-    /// Size of the staged entries that are not copied yet.
+    /// Size of the staged entries whose records are not copied to their streams yet.
     pub(super) bytes: u64,
     /// Number of staged records, by the id of their stream.
     pub(super) counts: BTreeMap<u64, u64>,
-    /// The staged offsets, by group and then by stream id.
+    /// The staged consumer offsets, by consumer group and then by stream id.
     pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
 }
 
@@ -91,7 +96,7 @@ impl Row {
         self.open().is_some_and(|open| open.copied > 0)
     }
 
-    /// Fails unless the client of `claim` may use the id now.
+    /// Fails unless the client of `claim` may use this transactional id now.
     pub(super) fn check_claim(&self, claim: &Claim) -> Result<(), Refusal> {
         if !self.creator.admits(claim.is_restricted.then_some(&claim.by.name)) {
             return Err(Refusal::Foreign);
@@ -99,7 +104,7 @@ impl Row {
         if self.is_copying() { Err(Refusal::Busy) } else { Ok(()) }
     }
 
-    /// Fails unless `producer` is the current one.
+    /// Fails unless `producer` matches the current producer id and epoch.
     pub(super) fn check_producer(&self, producer: ProducerEpoch) -> Result<(), Refusal> {
         if producer == self.producer && producer.epoch < EXHAUSTED_EPOCH {
             Ok(())
@@ -118,8 +123,8 @@ impl Row {
 }
 
 impl Open {
-    /// Upper bound of the size of the staged offsets, both in this row and in the cursor table
-    /// after the commit.
+    /// Upper bound of the size of the transaction's staged consumer offsets. The bound holds both
+    /// while they are staged, and after the commit moves them to the cursor table.
     pub(super) fn offsets_cost(&self) -> usize {
         self.offsets.iter().map(|(group, offsets)| offsets_cost(group, &mut offsets.values())).sum()
     }

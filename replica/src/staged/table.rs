@@ -1,6 +1,6 @@
 //! The table of transactional ids.
 //!
-//! Its clock stands still during outages ([`crate::idle_time`]), so that an outage neither times
+//! The table's clock stops during outages ([`crate::idle_time`]), so that an outage neither times
 //! out a transaction nor expires an unused id.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,17 +19,18 @@ use crate::tables::table::Table;
 use crate::topics::producers::Batch;
 use crate::work::table::outage_ms;
 
-/// Maximum size of the table in a checkpoint. Beyond it, ids without an open transaction are
-/// evicted: first the oldest ids of the client that uses the most space.
+/// Maximum size of the table in a checkpoint. Above this size, transactional ids without an open
+/// transaction are evicted, starting with the oldest ids of the client that uses the most space.
 pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
-/// Limit on the table bytes used by ids with an open transaction.
+/// Limit on the total size of the transactional ids that have an open transaction.
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
-/// An id without an open transaction is removed after this time, as in Kafka.
+/// A transactional id without an open transaction is removed after this time, as in Kafka.
 const IDLE_MS_MAX: i64 = 7 * 86_400_000;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * IDS_BYTES_MAX;
 
-/// Transactional ids ordered by a time on the table's clock, earliest first.
+/// Transactional ids, each with a time, earliest first. The times are measured on a clock that
+/// stops during outages.
 type Schedule = BTreeSet<(i64, Arc<str>)>;
 
 /// All transactional ids, as of one log entry. Only `rows` and `outages_ms` are stored.
@@ -46,8 +47,8 @@ pub struct TransactionalIds {
     open: BTreeSet<Arc<str>>,
     pub(super) open_bytes: usize,
     pub(super) open_usage: Usage,
-    /// For each owner: the total size of its ids without an open transaction, and those ids ordered
-    /// by last use.
+    /// For each client: the total size of the client's transactional ids that have no open
+    /// transaction, and those ids ordered by last use.
     idle: BTreeMap<Owner, (usize, Schedule)>,
     /// [`Open::first`] of all unfinished transactions.
     firsts: BTreeSet<(u64, u64)>,
@@ -61,7 +62,7 @@ pub struct OpenTransactions {
     pub count: u64,
     /// The age of the oldest unfinished transaction, not counting outages.
     pub oldest_ms: u64,
-    /// Size of the staged batches that are not copied yet.
+    /// Size of the staged batches that are not copied to their streams yet.
     pub staged_bytes: u64,
     /// The offset from which the log is kept for unfinished transactions; `None` if nothing is
     /// staged.
@@ -74,25 +75,27 @@ pub struct OpenTransactions {
 pub struct Listed {
     pub id: Arc<str>,
     pub producer_id: u64,
-    /// Kafka's name of the state.
+    /// Kafka's name for the transaction's state.
     pub state: &'static str,
     /// The age of the unfinished transaction; `None` if there is none.
     pub open_ms: Option<u64>,
 }
 
 impl TransactionalIds {
-    /// Index of the oldest staged entry that is still needed.
+    /// Log index of the oldest staged entry of any unfinished transaction.
     #[must_use]
     pub fn first_needed(&self) -> Option<u64> {
         self.firsts.first().map(|(index, _)| *index)
     }
 
-    /// The log's next offset at [`TransactionalIds::first_needed`].
+    /// The offset from which the log must be kept for unfinished transactions: the log's next
+    /// offset at the entry [`TransactionalIds::first_needed`].
     pub(crate) fn held_offset(&self) -> Option<u64> {
         self.firsts.first().map(|(_, offset)| *offset)
     }
 
-    /// The id whose transaction has the oldest staged entry, and the log's next offset there.
+    /// The transactional id whose unfinished transaction has the oldest staged entry, and the
+    /// offset from which the log must be kept for that transaction.
     #[must_use]
     pub fn holder(&self) -> Option<(&str, u64)> {
         let first = *self.firsts.first()?;
@@ -104,7 +107,8 @@ impl TransactionalIds {
         self.staged_bytes
     }
 
-    /// The size of the uncopied batches under the ids that `by` has created.
+    /// The total size of the staged batches that are not copied to their streams yet, over all
+    /// transactional ids created by the client `by`.
     #[must_use]
     pub fn staged_by(&self, by: &Submitter) -> u64 {
         self.unfinished().filter(|(_, row, _)| row.creator.owner == by.owner).map(|(.., open)| open.bytes).sum()
@@ -115,22 +119,24 @@ impl TransactionalIds {
         self.unfinished().any(|(.., open)| open.counts.contains_key(&stream))
     }
 
-    /// Whether a transaction that is being copied may still need a staged entry at or before
-    /// `index`.
+    /// Whether a transaction whose records are being copied to their streams may still need a
+    /// staged entry at or before `index`.
     pub(crate) fn copies_from(&self, index: u64) -> bool {
         // The index of the next uncopied entry is unknown, so assume that it is `copied + 1`.
         self.unfinished().any(|(.., open)| (1..index).contains(&open.copied) && open.copied < open.last)
     }
 
-    /// The ids of the streams in which unfinished transactions have staged offsets of `group`.
+    /// The ids of the streams for which an unfinished transaction has staged an offset commit of
+    /// the consumer group `group`.
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<u64> {
         self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// The unfinished transactions to wait for before reporting the end offsets of `streams`, as
-    /// (stream id, index of the opening entry). For a stream marked `false`, only transactions that
-    /// are being copied or have staged offsets count.
+    /// The unfinished transactions that must finish before the end offsets of `streams` are
+    /// reported. Each is returned as a stream id and the index of the log entry that opened the
+    /// transaction. For a stream that `streams` maps to `false`, a transaction counts only if it is
+    /// being copied or has staged consumer offsets.
     #[must_use]
     pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, u64)> {
         let mut awaited = BTreeSet::new();
@@ -142,8 +148,8 @@ impl TransactionalIds {
         awaited
     }
 
-    /// Whether the transaction that `id` opened at the log index `begun` has finished. This table
-    /// must already include that entry.
+    /// Whether the transaction that `id` opened at the log index `begun` has finished. The entry
+    /// `begun` must already be applied to this table.
     #[must_use]
     pub fn has_finished(&self, id: &str, begun: u64) -> bool {
         self.get(id).and_then(Row::open).is_none_or(|open| open.begun != begun)
@@ -160,7 +166,8 @@ impl TransactionalIds {
         }
     }
 
-    /// The transactional ids that the restricted client with this name may use; all ids for `None`.
+    /// Lists the transactional ids that the restricted client named `restricted` may use. Lists all
+    /// ids if `restricted` is `None`.
     #[must_use]
     pub fn list(&self, restricted: Option<&str>, time_ms: u64) -> Vec<Listed> {
         let listed = |(id, row): (&Arc<str>, &Row)| Listed {
@@ -188,7 +195,8 @@ impl TransactionalIds {
         self.due.first().map(|(due_ms, _)| self.outages_ms.saturating_add_signed(*due_ms))
     }
 
-    /// The ids whose deadline has passed at `time_ms`, each with its abort or removal.
+    /// The transactional ids whose deadline has passed at `time_ms`. Each comes with the change
+    /// that aborts its transaction or removes the id.
     pub(super) fn due(&self, time_ms: u64) -> impl Iterator<Item = (&str, Change)> {
         let now_ms = self.clock(time_ms);
         let due = self.due.iter().take_while(move |(due_ms, _)| *due_ms <= now_ms);
@@ -256,7 +264,7 @@ impl TransactionalIds {
         self.insert(id, row);
     }
 
-    /// Changes the rows for which `is_affected` holds.
+    /// Applies `change` to each transactional id for which `is_affected` returns true.
     fn update(&mut self, is_affected: &dyn Fn(&Row) -> bool, change: &dyn Fn(&mut Row)) {
         let ids = self.rows.iter().filter(|(_, row)| is_affected(row)).map(|(id, _)| Arc::clone(id));
         for id in Vec::from_iter(ids) {
@@ -320,14 +328,16 @@ impl TransactionalIds {
     }
 }
 
-/// A row's deadline by the table's clock; `None` while its transaction is being copied.
+/// The deadline of a transactional id, on the clock that stops during outages. `None` while the
+/// id's transaction is being copied to its streams.
 fn due_ms(row: &Row) -> Option<i64> {
     let wait_ms = if row.open().is_some() { row.timeout_ms.into() } else { IDLE_MS_MAX };
     (!row.is_copying()).then(|| row.since_ms.saturating_add(wait_ms))
 }
 
-/// Aborts an undecided transaction, and fences every producer that the id may have had. A restore
-/// or a recovery may have lost the entries that assigned later epochs.
+/// Aborts the open transaction unless its commit has begun, and fences every producer that the
+/// transactional id may have had. This is needed after a restore or a recovery, which may have lost
+/// the log entries that assigned later epochs.
 fn void(row: &mut Row) {
     (row.producer.epoch, row.previous) = (EXHAUSTED_EPOCH, None);
     if row.open().is_some() && !row.is_copying() {
@@ -335,7 +345,7 @@ fn void(row: &mut Row) {
     }
 }
 
-/// Removes the streams with these ids from a row.
+/// Removes the state about these dropped streams from a transactional id's `row`.
 fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
     row.sequences.retain(|stream, _| !streams.contains(stream));
     if let State::Open(open) = &mut row.state {
@@ -346,11 +356,11 @@ fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
 /// A decoded log entry that changes transactional ids.
 #[derive(Debug)]
 pub(crate) enum IdsEntry {
-    /// Changes of ids, with the index of their log entry.
+    /// Changes of transactional ids, with the index of their log entry.
     Changes(u64, Changes),
-    /// `at` is the entry's index and the log's next offset there.
+    /// A `Staged` entry. `at` is the entry's index, and the log's next record offset at that entry.
     Staged { id: String, at: (u64, u64), bytes: u64, batches: Vec<Batch> },
-    /// The length of an outage.
+    /// The length of a cluster outage, in milliseconds.
     Outage(u64),
     /// The ids of dropped streams.
     Dropped(BTreeSet<u64>),
@@ -359,7 +369,7 @@ pub(crate) enum IdsEntry {
 }
 
 impl IdsEntry {
-    /// The ids whose transactions this entry aborts at their deadlines.
+    /// The transactional ids whose transactions this log entry aborts because they timed out.
     pub(crate) fn timed_out(&self) -> impl Iterator<Item = &str> {
         let changes = if let IdsEntry::Changes(_, changes) = self { &changes.changes[..] } else { &[] };
         changes.iter().filter(|(_, change)| matches!(change, Change::TimeOut)).map(|(id, _)| &**id)
@@ -418,7 +428,8 @@ impl Table for TransactionalIds {
         }
         self.evict();
         if self.rows.is_empty() {
-            // An empty table has no section in a checkpoint, so it must have no other state.
+            // Reset the outage total, because an empty table is omitted from checkpoints and must
+            // equal the table that a restart would load.
             self.outages_ms = 0;
         }
     }

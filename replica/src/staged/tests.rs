@@ -71,7 +71,8 @@ impl Shop {
 
     fn answer(&mut self) -> Result<Answer, Rejection> {
         self.node.settle();
-        // Ends the wait for other requests that could share the write.
+        // Advance the time until the leader stops waiting for more requests to batch into the
+        // write.
         while self.node.answers.is_empty() {
             self.node.pass(1);
         }
