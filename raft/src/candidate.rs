@@ -1,4 +1,4 @@
-//! Elections: pre-votes and votes, of candidates and voters.
+//! Elections: pre-votes and votes, from both the candidate's and the voter's side.
 //!
 //! A node first asks whether it could win (pre-vote, thesis 9.6), so that a node that was
 //! disconnected does not raise the cluster's term. A voter that heard its leader within the minimum
@@ -65,9 +65,9 @@ impl Core {
 
     /// Whether this node is a voter in the newest committed membership or in a later one.
     ///
-    /// A node whose removal is not committed must still stand for election. If it alone holds the
-    /// entry that removes it, it refuses to vote for the others, who may then be unable to win
-    /// (thesis 4.2.2).
+    /// A node whose removal is not committed must still stand for election. If only this node holds
+    /// the entry that removes it, then it refuses to vote for the other nodes, which may then be
+    /// unable to win (thesis 4.2.2).
     fn is_needed(&self) -> bool {
         self.log.memberships().iter().any(|(_, membership)| membership.is_voter(self.config.id))
     }
@@ -182,7 +182,7 @@ impl Core {
 
     fn maybe_win(&mut self) {
         // A candidate does not become leader before its own vote is durable, even if the other
-        // votes are a quorum.
+        // votes already form a quorum.
         let own = self.ballot.granted.contains(&self.config.id);
         match self.verdict() {
             Some(quorum::Verdict::Won) if own => self.become_leader(),

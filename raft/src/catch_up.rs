@@ -26,8 +26,9 @@ pub(crate) struct CatchUp {
     last_sample: Option<Sample>,
     /// Whether the clients appended nothing during the last sampling interval.
     clients_idle: bool,
-    /// Set when the follower has caught up, or is catching up too slowly under the rate limit.
-    /// Cleared when the leader probes the follower again.
+    /// Whether the rate limit is lifted. That happens when the follower has caught up, or catches
+    /// up too slowly under the limit. The limit applies again when the leader next probes the
+    /// follower.
     unlimited: bool,
 }
 

@@ -17,9 +17,9 @@ use crate::types::{Membership, NodeId};
 /// The new role of one node. In a list of changes the last one for a node counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Change {
-    /// The node becomes a voter: added, promoted, or one already.
+    /// The node becomes a voter, whether it is new, a learner, or already a voter.
     Voter(NodeId),
-    /// The node becomes a learner: added, demoted, or one already.
+    /// The node becomes a learner, whether it is new, a voter, or already a learner.
     Learner(NodeId),
     /// The node leaves the cluster.
     Remove(NodeId),
@@ -35,7 +35,7 @@ impl Change {
     }
 }
 
-/// A membership change was refused; the membership in force stays.
+/// The reason why a membership change was refused. The current membership stays in force.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
@@ -45,17 +45,18 @@ pub enum ChangeError {
     /// No change is in progress, so there is no joint membership to leave.
     #[error("the membership is not joint: there is nothing to leave")]
     NotJoint,
-    /// The cluster could not decide anything without a voter: keep at least one.
+    /// The change would remove all voters, and a cluster without a voter cannot commit anything.
     #[error("no voter would be left: keep at least one")]
     NoVoters,
-    /// A joint membership needs old voters: add the first voter with [`Membership::simple`].
+    /// The membership has no voters yet, so it cannot enter joint consensus. Add the first voter
+    /// with [`Membership::simple`].
     #[error("the membership has no voters yet: add the first one by itself")]
     NoVotersYet,
     /// A change of several voters at once could create two disjoint majorities. Use
     /// [`Membership::enter_joint`], or change one voter at a time.
     #[error("{changed} voters are added or removed at once: go through a joint membership, or change one at a time")]
     SeveralVoters {
-        /// Voters added plus voters removed; at least 2.
+        /// The number of voters added plus the number of voters removed; at least 2.
         changed: usize,
     },
     /// A change names node 0, but node ids begin at 1.
@@ -206,7 +207,8 @@ mod tests {
         all
     }
 
-    /// The quorums among `nodes` nodes, as bit sets: bit n is node n + 1.
+    /// All quorums of `membership` among `nodes` nodes. Each quorum is a bit set in which bit n
+    /// stands for node n + 1.
     fn quorums(membership: &Membership, nodes: u64) -> Vec<u64> {
         (0..1 << nodes).filter(|set| quorum::agreed(membership, |node| set >> (node.0 - 1) & 1 == 1)).collect()
     }

@@ -10,17 +10,17 @@ pub struct Config {
     /// Interval of a leader's heartbeats. Default 50 ms. Keep it below a third of `election_us`, so
     /// that one lost message does not cause an election.
     pub heartbeat_us: u64,
-    /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. Must be
-    /// far above a round trip and a sync.
+    /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. The value
+    /// must be much longer than a network round trip plus a disk sync.
     pub election_us: u64,
-    /// How long an append may stay unanswered before the leader probes the follower. Default 500
-    /// ms, which is longer than a slow sync.
+    /// How long an append may stay unanswered before the leader falls back to probing the
+    /// follower's log. Default 500 ms, which is longer than a slow sync.
     pub append_timeout_us: u64,
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
     /// Maximum unacknowledged bytes per follower, unless [`crate::Core::set_window`] allows more.
-    /// The default of 1 MiB is about the bandwidth-delay product within one data centre, counting
-    /// the sync.
+    /// The default of 1 MiB is about the bandwidth-delay product within one data centre, if the
+    /// delay includes the follower's disk sync.
     pub window_bytes: u64,
     /// Maximum number of unacknowledged appends per follower. Default 128.
     pub window_messages: usize,
@@ -35,8 +35,8 @@ pub struct Config {
     /// Seed for the random election timeouts and the ids of forwarded reads. Must differ between
     /// nodes, and between two runs of one node.
     pub seed: u64,
-    /// `false` for a node with a damaged log: it follows a leader, but neither votes nor stands for
-    /// election.
+    /// Whether this node takes part in elections. A node with a damaged log sets it to `false`: the
+    /// node then follows a leader, but neither votes nor stands for election.
     pub may_vote: bool,
 }
 
@@ -68,15 +68,16 @@ pub struct Restored {
     pub hard_state: HardState,
     /// The first index in the log: the one after `base`.
     pub first: Index,
-    /// The entry before `first`; all zero for a log that starts at 1.
+    /// The id of the entry just before index `first`; its term and index are zero for a log that
+    /// starts at 1.
     pub base: LogId,
-    /// Each term in the log with the index of its first entry, ascending. Entries at or below
+    /// Each term in the log with the index of its first entry, ascending. Log entries at or below
     /// `base` are ignored.
     pub term_runs: Vec<(Term, Index)>,
     /// The last index in the log; `base.index` when the log is empty.
     pub last: Index,
-    /// The memberships with their log indexes, ascending: the one in force at `base`, then those in
-    /// the log.
+    /// The memberships with their log indexes, ascending: first the membership in force at `base`,
+    /// then the membership entries in the log.
     pub memberships: Vec<(Index, Membership)>,
     /// The highest index known to be committed.
     pub commit: Index,

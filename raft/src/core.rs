@@ -115,8 +115,8 @@ impl Core {
         core
     }
 
-    /// Advances the time and handles timeouts. May be called at any time; must be called by
-    /// [`Core::next_deadline`].
+    /// Advances the time and handles timeouts. The driver may call this at any time, and must call
+    /// it no later than [`Core::next_deadline`].
     pub fn tick(&mut self, now: Tick) {
         self.observe(now);
         self.tick_transfer();
@@ -137,7 +137,8 @@ impl Core {
         }
     }
 
-    /// When the next [`Core::tick`] is due. Changes with every input.
+    /// The time at which the next [`Core::tick`] is due. Any input to the core may change this
+    /// deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
         let waits = self.role != Role::Leader && (self.may_campaign() || self.leader.is_some());
@@ -203,13 +204,14 @@ impl Core {
         }
     }
 
-    /// Answers a leader of an earlier term, so that it steps down. Other late messages are dropped
-    /// (Raft paper 5.1).
+    /// Answers a message from the leader of an earlier term, so that the stale leader steps down.
+    /// Other messages from earlier terms are dropped (Raft paper 5.1).
     fn on_passed_term(&mut self, from: NodeId, message: &Message) {
         let term = self.hard.term;
         let reply = match *message {
-            // Reply with heartbeat round 0, which confirms no reads. Round numbers restart in each
-            // term, so echoing the stale number could confirm reads if the sender is elected again.
+            // Reply with heartbeat sequence number 0, which confirms no linearizable reads.
+            // Sequence numbers restart in each term, so echoing the stale number could wrongly
+            // confirm reads if the sender is elected again.
             Message::Heartbeat { .. }
             | Message::Commit { .. }
             | Message::TimeoutNow { .. }
@@ -250,7 +252,8 @@ impl Core {
         self.log.trim(base.min(self.applied));
     }
 
-    /// The next thing to do, in the order it must be done; `None` when all is done.
+    /// Returns the next action that the driver must perform, in order; `None` when no actions are
+    /// left.
     #[must_use]
     pub fn poll(&mut self) -> Option<Output> {
         self.outputs.pop_front()
@@ -386,7 +389,7 @@ impl Core {
         self.log.last_id()
     }
 
-    /// The entry before the first one in the log.
+    /// The id of the entry just before the log's first entry, that is, the last compacted entry.
     #[must_use]
     pub fn base(&self) -> LogId {
         self.log.base()
@@ -416,8 +419,8 @@ impl Core {
         self.progress.iter().map(Progress::view)
     }
 
-    /// The sequence number of this leader's latest heartbeat broadcast. A follower that answers a
-    /// higher number was alive after this call.
+    /// The sequence number of this leader's latest heartbeat broadcast. If a follower later answers
+    /// a heartbeat with a higher number, that follower was alive at some time after this call.
     #[must_use]
     pub fn heartbeat_round(&self) -> u64 {
         self.round
@@ -430,8 +433,8 @@ impl Core {
         transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether this node leads and has committed an entry of its own term. Until then it answers no
-    /// reads and changes no membership.
+    /// Whether this node leads and has committed an entry of its own term. Before that commit, a
+    /// leader serves no linearizable reads and proposes no membership changes.
     #[must_use]
     pub fn is_established(&self) -> bool {
         self.role == Role::Leader && self.commit >= self.term_start

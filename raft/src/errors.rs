@@ -7,7 +7,7 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Only the leader accepts proposals: retry there.
+    /// Only the leader accepts proposals, so retry at the leader.
     #[error("this node does not lead; the leader is {}", name(.leader))]
     NotLeader {
         /// The leader of this term, when known.
@@ -31,7 +31,8 @@ pub enum ProposeError {
     },
 }
 
-/// A linearizable read was refused at once; no output follows for it.
+/// The reason why a linearizable read was refused immediately. The core emits no output for a
+/// refused read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -41,7 +42,7 @@ pub enum ReadError {
     /// Too many reads are waiting: retry when some are answered.
     #[error("{waiting} reads are waiting already")]
     Busy {
-        /// The number of reads waiting at this node, which allows 8,192.
+        /// The number of linearizable reads that are waiting at this node. The limit is 8,192.
         waiting: usize,
     },
 }
@@ -50,7 +51,7 @@ pub enum ReadError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// Only the leader can transfer leadership: retry there.
+    /// Only the leader can transfer leadership, so retry at the leader.
     #[error("this node does not lead; the leader is {}", name(.leader))]
     NotLeader {
         /// The leader of this term, when known.

@@ -2,7 +2,7 @@
 //!
 //! Two rules keep a follower safe. It acknowledges entries only after they are durable. And it
 //! commits only entries that it has matched against the current leader's log, because the leader
-//! may still overwrite the entries after those (Raft paper 5.3; figure 2, "last new entry").
+//! may still overwrite any later entries (Raft paper 5.3; figure 2, "last new entry").
 
 use crate::core::Core;
 use crate::message::{AppendHead, Message};
@@ -20,7 +20,8 @@ enum Comparison {
 }
 
 impl Core {
-    /// Handles an append (`AppendEntries`) from a leader: its header and its entries' metadata.
+    /// Handles an append (`AppendEntries`) from a leader: `head` is the append's header, and
+    /// `entries` is the metadata of its entries.
     ///
     /// A resulting [`Output::Persist`] refers to these entries by index only, so the driver must
     /// keep their bytes until it has drained the outputs.
@@ -178,14 +179,16 @@ impl Core {
         self.outputs.push_back(Output::InstallOffered { from, base });
     }
 
-    /// Answers [`Output::InstallOffered`]; `ok` says whether the checkpoint is installed durably.
+    /// Answers a leader's offer of a checkpoint ([`Output::InstallOffered`]). `ok` says whether the
+    /// checkpoint is installed durably.
     pub fn answer_install(&mut self, now: Tick, to: NodeId, base: LogId, ok: bool) {
         self.observe(now);
         self.send(to, Message::InstallReply { term: self.hard.term, base, ok });
     }
 
     /// Reports that a checkpoint which ends with the entry `base` is installed on this node and
-    /// durable. `memberships` are those up to `base`, ascending (Raft paper 7).
+    /// durable. `memberships` lists the membership entries up to `base`, in ascending order (Raft
+    /// paper 7).
     ///
     /// | this node's log         | effect |
     /// |-------------------------|---|
@@ -216,8 +219,8 @@ impl Core {
             for pending in &mut self.pending {
                 pending.covers = base.index;
             }
-            // The log was replaced, so it must be matched against the leader's log again. That will
-            // succeed at `base`, which is committed.
+            // The log was replaced, so it must be matched against the leader's log again. The match
+            // will succeed at the entry `base`, because that entry is committed.
             self.verified = Index(0);
         }
         if base.index > self.commit {

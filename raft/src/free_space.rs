@@ -2,8 +2,8 @@
 //! of them.
 //!
 //! The driver reports this node's disk by [`Core::set_disk_full`]; followers report theirs in
-//! answers to heartbeats. A full disk still takes votes and control entries, from a reserve, so the
-//! protocol goes on; only records are refused.
+//! answers to heartbeats. A full disk still stores votes and control entries in reserved space, so
+//! the protocol continues; only client records are refused.
 //!
 //! | disks with free space | effect |
 //! |---|---|
@@ -15,7 +15,7 @@ use crate::core::Core;
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
 
-/// Where in the cluster there is disk space for records, as far as the leader knows.
+/// Whether the leader and a quorum have free disk space for records, as far as the leader knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterSpace {
     /// This node and a quorum have free disk space, so appends are accepted.
@@ -27,33 +27,34 @@ pub enum ClusterSpace {
     Nowhere,
 }
 
-/// Whether this node's disk is full, and its attempts to hand over leadership because of that.
+/// Tracks whether this node's disk is full, and this node's attempts to hand over leadership
+/// because of the full disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SpaceWatch {
     pub(crate) full: bool,
-    /// Since when this leader has tried to hand over because its disk is full.
+    /// The time at which this leader began trying to hand over leadership because its disk is full.
     handing_over_since: Option<Tick>,
     /// The earliest time for the next attempt to transfer leadership.
     next_attempt: Tick,
 }
 
-/// Once any disk is full, a follower that has been silent for this long counts as full too. With a
-/// longer wait, clients would get timeouts instead of clear refusals. With a shorter one, late
-/// heartbeats on a busy machine would count as silence.
+/// Once any node's disk is full, the leader assumes that a follower that has been silent for this
+/// long has a full disk too. A longer wait would give clients timeouts instead of clear refusals. A
+/// shorter wait would mistake late heartbeat replies on a busy machine for silence.
 const SILENT_US: u64 = 1_000_000;
 /// How long a leader tries to hand over because of a full disk before it refuses appends. Long
 /// enough for a follower to catch up, and shorter than most clients wait.
 const HAND_OVER_MAX_US: u64 = 8_000_000;
 
 impl Core {
-    /// Reports whether this node's disk has no space for records. A follower tells its leader at
-    /// once when that changes, and in every answer to a heartbeat.
+    /// Reports whether this node's disk has no space for records. A follower passes the flag on to
+    /// its leader immediately when it changes, and also in every heartbeat reply.
     pub fn set_disk_full(&mut self, now: Tick, full: bool) {
         self.observe(now);
         let changed = std::mem::replace(&mut self.space.full, full) != full;
         if let Some(leader) = self.leader.filter(|leader| changed && *leader != self.config.id) {
-            // Tell the leader now. By the next heartbeat, a busy leader could have filled the disk
-            // space that is reserved for entries in flight.
+            // Tell the leader about the disk's state now. By the next heartbeat, a busy leader
+            // could have filled the disk space that this follower reserves for entries in flight.
             let reply = self.heartbeat_reply(0);
             self.send(leader, reply);
         }
@@ -67,8 +68,8 @@ impl Core {
         self.restart_disk_watch();
     }
 
-    /// Where there is disk space for records. Meaningful on a leader; other nodes know only their
-    /// own disk.
+    /// Whether this node and a quorum have free disk space for records. The result is meaningful
+    /// only on a leader, because other nodes know only their own disk.
     #[must_use]
     pub fn cluster_space(&self) -> ClusterSpace {
         let any_full = self.space.full || self.progress.iter().any(|follower| follower.full);
@@ -86,8 +87,8 @@ impl Core {
         }
     }
 
-    /// Whether a quorum of nodes with free space holds all committed entries. While it does not, a
-    /// leader must propose no more records.
+    /// Whether the nodes with free disk space that hold all committed entries form a quorum. If
+    /// they do not, the leader must propose no more records.
     ///
     /// Without this rule, commits would rely on full disks and use up their reserved space. Once
     /// the remaining disks filled up too, no quorum could store the trim entry that frees space.
@@ -110,7 +111,7 @@ impl Core {
         follower.is_some_and(|follower| !follower.full && self.now.since(follower.heard) < SILENT_US)
     }
 
-    /// Lets a leader with a full disk hand over, as long as a quorum has free space.
+    /// Hands over leadership if this leader's disk is full and a quorum still has free disk space.
     pub(crate) fn tick_space(&mut self) {
         let elsewhere = self.role == Role::Leader
             && self.space.full

@@ -86,7 +86,8 @@ pub fn check_step(before: &Core, after: &Core) -> Result<(), String> {
     check_kept(before, after, kept)
 }
 
-/// A leader's log only grows (Leader Append-Only), and committed entries stay in every role.
+/// Checks that a leader's log only grows (Leader Append-Only), and that a node in any role keeps
+/// its committed entries.
 fn check_kept(before: &Core, after: &Core, upto: Index) -> Result<(), String> {
     if upto <= after.log.base().index {
         return Ok(());

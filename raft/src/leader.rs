@@ -1,8 +1,8 @@
-//! The leader: appends the entries of its term and decides which are committed.
+//! The leader role: appends entries to the log and decides which entries are committed.
 //!
-//! Its disk write and replication run in parallel: entries are sent to the followers while the
-//! leader's own write is still in flight, and the leader counts for a majority only once that write
-//! is durable (thesis 10.2.1). A cluster of one voter takes the same path.
+//! The leader's disk write and replication run in parallel: entries are sent to the followers while
+//! the leader's own write is still in flight, and the leader counts for a majority only once that
+//! write is durable (thesis 10.2.1). A cluster of one voter takes the same path.
 
 use crate::core::Core;
 use crate::errors::ProposeError;
@@ -14,8 +14,8 @@ use crate::quorum;
 use crate::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Role, Tick};
 
 impl Core {
-    /// Appends an entry to this leader's log. Queues an [`Output::Persist`] for it, and appends to
-    /// the followers.
+    /// Appends an entry to this leader's log. Queues an [`Output::Persist`] for the entry, and the
+    /// messages that replicate it to the followers.
     ///
     /// # Errors
     /// Refused, nothing was changed: see [`ProposeError`].
@@ -114,10 +114,11 @@ impl Core {
         if outside {
             // The committed membership no longer has this leader as a voter, so it steps down (Raft
             // paper 6). To save an election timeout, it first asks the most up-to-date follower to
-            // stand for election (thesis 4.2.2). The request must precede the commit notice, after
-            // which the follower ignores this node.
+            // stand for election (thesis 4.2.2). That request must be sent before the new commit
+            // index, because a follower that knows of the commit ignores this node.
             self.hand_over_at_once();
-            // Tell all followers of the commit at once: this leader sends them nothing later.
+            // Send the new commit index to all followers immediately, because this leader is
+            // stepping down and will send nothing later.
             let now = self.now.after(1);
             self.progress.iter_mut().for_each(|follower| follower.read_until = now);
         }
@@ -151,8 +152,8 @@ impl Core {
 
     pub(crate) fn tick_leader(&mut self) {
         if self.quorum_lost() {
-            // Step down, which stops the heartbeats. Nodes that still received them would refuse to
-            // vote for a candidate that can reach a quorum.
+            // Step down, which stops the heartbeats. Otherwise, nodes that still receive the
+            // heartbeats would refuse to vote for a candidate that can reach a quorum.
             return self.become_follower(self.hard.term, None, None);
         }
         for at in 0..self.progress.len() {

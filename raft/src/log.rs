@@ -138,8 +138,8 @@ impl Log {
         self.base = id;
     }
 
-    /// Drops the memberships before the newest committed one: no truncation can bring them back
-    /// into force.
+    /// Drops the memberships that are older than the newest committed membership, because no
+    /// truncation can bring them back into force.
     pub(crate) fn forget_memberships(&mut self, commit: Index) {
         let committed = self.memberships.partition_point(|entry| entry.0 <= commit);
         self.memberships.drain(..committed.saturating_sub(1));
@@ -172,8 +172,8 @@ impl Log {
     /// skips at least one whole term of the leader's or the follower's log.
     pub(crate) fn prev_after_conflict(&self, hint: ConflictHint) -> Index {
         if hint.at.index < self.base.index {
-            // The follower needs entries that were compacted away here, so it will be offered a
-            // checkpoint.
+            // The follower needs entries that were compacted out of the leader's log, so the
+            // follower will be offered a checkpoint.
             return hint.at.index;
         }
         let ours = self.conflict_hint(hint.at.index, hint.at.term);
@@ -181,9 +181,9 @@ impl Log {
             if ours.at.index >= hint.first {
                 return ours.at.index;
             }
-            // The follower's entries of the hinted term start after the leader's entries of that
-            // term end, so the logs share none of them. Retry before the leader's first entry of
-            // that term.
+            // In the follower's log, the conflicting term starts only after that term has ended in
+            // the leader's log. So the two logs share no entry of that term. Retry just before the
+            // leader's first entry of that term.
             return ours.first.previous();
         }
         ours.at.index.min(hint.first.previous())
@@ -274,14 +274,17 @@ mod tests {
     fn hints_step_over_whole_terms_of_both_logs() {
         let leader = log(&[1, 1, 3, 3, 3, 3, 7]);
         let follower = log(&[1, 1, 2, 2, 2, 2, 2, 2]);
-        // The follower refuses an append after index 6, term 3, and hints at its entries of term 2.
-        // The leader has no entry of term 2, so it skips them all.
+        // The follower rejects an append whose previous entry has index 6 and term 3. Its conflict
+        // hint names term 2. The leader has no entry of term 2, so the leader skips that whole
+        // term.
         let hint = follower.conflict_hint(Index(6), Term(3));
         assert_eq!(hint, ConflictHint { at: LogId { term: Term(2), index: Index(6) }, first: Index(3) });
         assert_eq!(leader.prev_after_conflict(hint), Index(2));
-        // A leader with only terms 1 and 9 also skips all of the follower's entries of term 2.
+        // A leader whose log has only terms 1 and 9 also skips all of the follower's entries of
+        // term 2.
         assert_eq!(log(&[1, 1, 1, 1, 1, 1, 9]).prev_after_conflict(hint), Index(2));
-        // A follower that merely lacks entries matches at its end.
+        // If a follower has no conflicting entries and only a shorter log, replication resumes
+        // after its last entry.
         let short = log(&[1, 1, 3]);
         assert_eq!(leader.prev_after_conflict(short.conflict_hint(Index(6), Term(3))), Index(3));
     }

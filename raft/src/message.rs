@@ -23,7 +23,7 @@ pub enum Message {
     },
     /// Answer to [`Message::PreVote`]. It does not bind the voter, and nothing is persisted for it.
     PreVoteReply {
-        /// The voter's current term. The receiver adopts it if it is higher than its own.
+        /// The voter's current term. The receiver adopts this term if its own term is lower.
         term: Term,
         /// The term that the pre-vote was for, echoed so that stale replies are recognised.
         campaign: Term,
@@ -55,8 +55,8 @@ pub enum Message {
         term: Term,
         /// The id of the append that is answered ([`AppendHead::request`]).
         request: u64,
-        /// Echo of [`AppendHead::epoch`], by which the leader ignores replies to appends from
-        /// before its last restart of probing.
+        /// Echo of [`AppendHead::epoch`]. The leader increases the epoch whenever it restarts
+        /// probing the follower, and ignores replies from an earlier epoch.
         epoch: u64,
         /// Whether the append passed the consistency check: the follower holds the entry that
         /// precedes the appended ones.
@@ -64,25 +64,26 @@ pub enum Message {
         /// On success: the highest index up to which the follower's log is durable and matches the
         /// leader's.
         matched: Index,
-        /// The follower's last log index. On a refusal, it shows the leader whether acknowledged
-        /// entries were lost.
+        /// The follower's last log index. On a refusal, the leader uses this index to detect that
+        /// the follower has lost acknowledged entries.
         last: Index,
-        /// On refusal: the last entry that both logs may share.
+        /// Set if the append is refused: the last entry that the follower's and the leader's logs
+        /// may have in common.
         hint: Option<ConflictHint>,
     },
     /// Asserts that the sender leads `term`. Broadcast periodically, and also on demand to confirm
     /// linearizable reads.
     Heartbeat {
-        /// The leader's term. A node in a later term answers with its own, which deposes the
-        /// sender.
+        /// The leader's term. A receiver in a later term replies with that later term, which makes
+        /// the sender step down.
         term: Term,
         /// The leader's commit index, capped at the last index that this follower acknowledged.
         commit: Index,
         /// Sequence number of this heartbeat broadcast; restarts at 1 in each term.
         round: u64,
     },
-    /// Answer to [`Message::Heartbeat`]: the sender still followed `term`'s leader when that
-    /// heartbeat arrived.
+    /// Answer to [`Message::Heartbeat`]. It confirms that the sender still followed the leader of
+    /// `term` when the heartbeat arrived.
     HeartbeatReply {
         /// The follower's term. If it is higher than the leader's, the leader steps down.
         term: Term,
@@ -97,23 +98,25 @@ pub enum Message {
         /// Whether the follower's disk has no space for records.
         disk_full: bool,
     },
-    /// Tells a follower the new commit index when no append is about to carry it. Needs no answer.
+    /// Tells a follower the new commit index, if no append is about to deliver that index. The
+    /// follower does not reply.
     Commit {
         /// The leader's term. A node in a later term ignores the commit index.
         term: Term,
         /// The leader's commit index, capped at the last index that this follower acknowledged.
         commit: Index,
     },
-    /// Asks the receiver to start an election at once (thesis 3.10). Ignored unless its durable log
-    /// ends exactly at `last`.
+    /// Asks the receiver to start an election at once (thesis 3.10). Ignored unless the receiver's
+    /// durable log ends exactly at `last`.
     TimeoutNow {
-        /// The leader's term. The receiver stands for election in the next one.
+        /// The leader's term. The receiver stands for election in the following term.
         term: Term,
         /// The leader's last log entry, which the receiver must hold durably.
         last: LogId,
     },
-    /// A follower's request for a read index (thesis 6.4). It also tells the leader that the
-    /// follower has readers. A request with token 0 only reports readers, and gets no answer.
+    /// A follower's request for a read index (thesis 6.4). The request also tells the leader that
+    /// clients are reading at the follower. A request with token 0 serves only that second purpose,
+    /// and gets no answer.
     ReadIndex {
         /// The follower's term. A leader of a later term refuses the read.
         term: Term,
@@ -132,11 +135,12 @@ pub enum Message {
         index: Option<Index>,
     },
     /// Offers a checkpoint to a follower that needs entries which the leader's log does not hold
-    /// (Raft paper 7). The follower's driver fetches it. Repeated until it is answered.
+    /// (Raft paper 7). The follower's driver fetches the checkpoint. The leader repeats the offer
+    /// until the follower answers.
     Install {
         /// The leader's term. A node in a later term ignores the offer.
         term: Term,
-        /// The last entry that the checkpoint covers; committed.
+        /// The last log entry that the checkpoint covers. This entry is always committed.
         base: LogId,
     },
     /// Answer to the offer of a checkpoint ([`Message::Install`]). The leader then probes the
@@ -150,8 +154,8 @@ pub enum Message {
         /// checkpoint again.
         ok: bool,
     },
-    /// A follower's clock and snapshots, for the leader's driver. The Raft core ignores the
-    /// contents.
+    /// A follower's status report for the leader's driver: its wall clock and the snapshots that it
+    /// stores. The Raft core ignores the contents.
     Report {
         /// The follower's term. If it is higher than the leader's, the leader steps down.
         term: Term,
@@ -183,13 +187,14 @@ impl Message {
     }
 }
 
-/// A follower's clock and snapshots, reported to the leader. Raft itself does not use them.
+/// A follower's status report to the leader: its wall clock and the snapshots that it stores. Raft
+/// itself does not use the report.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The follower's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The record offset up to which the follower's state machine has a durable snapshot; 0 without
-    /// one.
+    /// The record offset that the newest durable snapshot of the follower's state machine has
+    /// reached; 0 if there is no snapshot.
     pub snapshot: u64,
     /// Ids of the application snapshots that the follower holds durably, ascending.
     pub held: Vec<u64>,
@@ -220,13 +225,14 @@ pub struct AppendHead {
     /// paper).
     pub prev: LogId,
     /// The running hash of the leader's log up to `prev`; zero when unknown. The follower's driver
-    /// compares it with its own, and the core ignores it.
+    /// compares this hash with the hash of its own log; the Raft core ignores the field.
     pub prev_chain: u64,
-    /// The leader's commit index, which may lie beyond this append.
+    /// The leader's commit index, which may be higher than the index of the last entry in this
+    /// append.
     pub commit: Index,
     /// Identifies this append; the answer echoes it.
     pub request: u64,
     /// A counter that grows each time the leader restarts probing this follower. The reply echoes
-    /// it, so that the leader can ignore stale replies.
+    /// the counter, so that the leader can ignore stale replies.
     pub epoch: u64,
 }

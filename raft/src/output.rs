@@ -58,8 +58,9 @@ pub enum Output {
         /// A counter by which the leader recognises stale replies; copy it to
         /// [`crate::AppendHead::epoch`].
         epoch: u64,
-        /// Copy this to [`crate::AppendHead::term`]. Do not use the core's current term, which may
-        /// be higher by the time the append is sent.
+        /// The leader's term when this append was requested; copy it to
+        /// [`crate::AppendHead::term`]. Do not use the core's current term, which may be higher by
+        /// the time the append is sent.
         term: Term,
     },
     /// The entries up to `up_to` are committed and may be applied. Some may not be durable on this
@@ -93,7 +94,7 @@ pub enum Output {
     /// The entries from `from` on were removed from the log. A `Persist` with their replacements
     /// follows, unless a checkpoint replaced the whole log.
     Truncated {
-        /// The index of the first removed entry; all later ones are gone too.
+        /// The index of the first removed entry; all later entries were removed too.
         from: Index,
     },
     /// A leadership transfer ended: a new leader is known, or an election timeout has passed.
@@ -107,13 +108,14 @@ pub enum Output {
     /// [`crate::Core::offer_install`], and repeat the offer until the follower leaves
     /// [`crate::ProgressState::Snapshot`].
     SnapshotNeeded {
-        /// The follower, which gets no appends until it has answered the offer.
+        /// The follower that needs a checkpoint. It gets no appends until it has answered the
+        /// leader's offer of a checkpoint.
         to: NodeId,
     },
     /// The leader offers a checkpoint that this node needs: fetch it, install it, report
     /// [`crate::Core::installed`], and answer with [`crate::Core::answer_install`].
     InstallOffered {
-        /// The leader that made the offer, and to which the answer goes.
+        /// The leader that offered the checkpoint. Send the answer to this node.
         from: NodeId,
         /// The last entry that the checkpoint covers.
         base: LogId,
@@ -150,8 +152,8 @@ pub enum Alarm {
         /// When the oldest unsynced write was handed to the driver.
         since: Tick,
     },
-    /// A follower lost entries that it had acknowledged as durable. It does not count for commits
-    /// until it has them again.
+    /// A follower lost entries that it had acknowledged as durable. The follower does not count
+    /// towards the commit quorum until it has those entries again.
     FollowerLostEntries {
         /// The follower whose log is now shorter than it had acknowledged.
         node: NodeId,
@@ -160,11 +162,11 @@ pub enum Alarm {
         /// The follower's last log index now, which is below `matched`.
         last: Index,
     },
-    /// A leader's entry contradicts one that is committed here. The driver stops the node; nothing
-    /// was changed.
+    /// A leader's entry contradicts an entry that is committed on this node. The core has changed
+    /// nothing, and the driver must stop the node.
     Diverged {
-        /// The leader that sent the conflicting entry; this node's own id if a checkpoint
-        /// conflicts.
+        /// The leader that sent the conflicting entry; this node's own id if the conflict is with
+        /// an installed checkpoint.
         from: NodeId,
         /// The log index at which the received entry and the committed one differ.
         index: Index,
@@ -175,12 +177,13 @@ pub enum Alarm {
     },
     /// Two nodes claim to lead the same term. The driver stops this node; nothing was changed.
     TwoLeaders {
-        /// The term that has two leaders: this node's current one.
+        /// The term that has two leaders. It is this node's current term.
         term: Term,
         /// The second node that claimed to lead the term.
         other: NodeId,
     },
-    /// A message contradicts itself or this node's state; it was dropped.
+    /// A received message is self-contradictory or contradicts this node's state, so the core
+    /// dropped the message.
     Malformed {
         /// The peer that sent the message; this node's own id for an invalid call by the driver.
         from: NodeId,

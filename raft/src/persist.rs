@@ -15,15 +15,15 @@ use crate::types::{Index, Role, Term, Tick};
 pub(crate) struct Pending {
     pub(crate) term: Term,
     pub(crate) last: Index,
-    /// The highest index that is durable once this write completes. Lowered if the log is truncated
-    /// meanwhile.
+    /// The highest index that is durable once this write completes. A truncation of the log during
+    /// the write lowers this index.
     pub(crate) covers: Index,
     pub(crate) hard_state: bool,
     pub(crate) started: Tick,
 }
 
-/// Alarms raised and steps taken because of the current stall of the disk. Reset when the disk
-/// answers again.
+/// Records which alarms were raised and which actions were taken during the current disk stall. It
+/// is reset when a disk write completes again.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DiskWatch {
     stalled: bool,
@@ -32,8 +32,8 @@ pub(crate) struct DiskWatch {
 }
 
 impl Core {
-    /// Reports that the oldest [`Output::Persist`] in flight, which had this `term` and `last`, is
-    /// on stable storage.
+    /// Reports that the oldest [`Output::Persist`] in flight is on stable storage. `term` and
+    /// `last` must be the values from that output.
     ///
     /// A report from an earlier term makes no entries durable: they may have been overwritten
     /// since. A report that does not belong to the oldest write is dropped with

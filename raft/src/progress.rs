@@ -19,18 +19,19 @@ use std::collections::VecDeque;
 use crate::catch_up::CatchUp;
 use crate::types::{Index, NodeId, Tick};
 
-/// How long the leader assumes that a follower has readers, after the follower asked for a read
-/// index or reported readers. Such a follower is sent each new commit index at once.
+/// How long the leader assumes that clients are reading at a follower, after that follower asked
+/// for a read index or reported waiting clients. During this time the leader sends the follower
+/// each new commit index immediately.
 pub(crate) const READ_FOR_US: u64 = 1_000_000;
 
 /// How the leader sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProgressState {
-    /// One append at a time, until the logs are known to match.
+    /// The leader sends one append at a time, until it knows where the two logs match.
     Probe,
-    /// The logs match, so appends are pipelined up to the flow-control limits.
+    /// The logs match, so appends are pipelined as far as flow control allows.
     Replicate,
-    /// No appends, until the follower has installed a checkpoint.
+    /// The leader sends no appends until the follower has installed a checkpoint.
     Snapshot,
 }
 
@@ -52,8 +53,9 @@ pub struct Follower {
     /// The sequence number of the latest heartbeat that the follower answered; compare it with
     /// [`crate::Core::heartbeat_round`].
     pub round: u64,
-    /// Set if the follower lost entries that it had acknowledged. It does not count for commits
-    /// until its log reaches this index again.
+    /// The index that the follower had acknowledged before it lost entries; `None` if it has lost
+    /// none. The follower does not count towards the commit quorum until its log reaches this index
+    /// again.
     pub lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub full: bool,
@@ -80,25 +82,25 @@ pub(crate) struct Progress {
     pub(crate) path_bytes: u64,
     /// Appends to the follower are paused until this time, or until it sends a reply.
     pub(crate) paused_until: Option<Tick>,
-    /// Whether the next probing append carries entries. Set when the follower is likely to accept
-    /// it.
+    /// Whether the next probe of the follower's log carries entries. The leader includes entries
+    /// when the follower is likely to accept them.
     pub(crate) probe_with_entries: bool,
     /// The highest commit index sent to the follower, in any kind of message.
     pub(crate) commit_sent: Index,
-    /// Until this time the follower is assumed to have readers, and is sent each new commit index
-    /// at once.
+    /// Until this time the leader assumes that clients are reading at the follower, and sends the
+    /// follower each new commit index immediately.
     pub(crate) read_until: Tick,
     /// When to send the follower the new commit index in a separate message, unless an append
-    /// carries it earlier.
+    /// delivers that index earlier.
     pub(crate) commit_due: Option<Tick>,
     pub(crate) heard: Tick,
-    /// Start of the timer that detects a stuck follower. Reset when `matched` grows, and when an
-    /// append starts with no other in flight.
+    /// Start of the timer that detects a stuck follower. The timer restarts when `matched` grows,
+    /// and when an append is sent while no other append is in flight.
     pub(crate) advanced_at: Tick,
     /// The sequence number of the latest heartbeat that the follower answered.
     pub(crate) round: u64,
-    /// Set if the follower lost acknowledged entries: the index that it must reach to count for
-    /// commits again.
+    /// The index that the follower had acknowledged before it lost entries; `None` if it has lost
+    /// none. The follower must reach this index to count towards the commit quorum again.
     pub(crate) lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub(crate) full: bool,
@@ -144,7 +146,8 @@ impl Progress {
             paused_until: None,
             probe_with_entries: true,
             commit_sent: Index(0),
-            // Assume at first that the follower has readers: it has had no time to report them.
+            // Assume at first that clients are reading at the follower, because the follower has
+            // had no time to report its readers to this new leader.
             read_until: now.after(READ_FOR_US),
             commit_due: None,
             heard: now,
@@ -160,7 +163,8 @@ impl Progress {
         if self.lost.is_some() { Index(0) } else { self.matched }
     }
 
-    /// Returns to probing. Answers to appends that are in flight will be ignored.
+    /// Returns to the `Probe` state, in which the leader searches for the point where the logs
+    /// match. Replies to appends that are still in flight will be ignored.
     pub(crate) fn become_probe(&mut self, next: Index) {
         self.state = ProgressState::Probe;
         self.epoch += 1;
@@ -187,7 +191,8 @@ impl Progress {
         self.inflight_bytes = 0;
     }
 
-    /// Whether another append may be requested; `last` is the end of the leader's log.
+    /// Whether the leader may send this follower another append. `last` is the last index of the
+    /// leader's log.
     pub(crate) fn may_append(&self, now: Tick, last: Index, window_messages: usize) -> bool {
         if self.requested.is_some() || self.paused_until.is_some_and(|until| now < until) {
             return false;
@@ -195,7 +200,7 @@ impl Progress {
         match self.state {
             ProgressState::Probe => self.inflight.is_empty(),
             // A follower with a full disk accepts only control entries, not records. Send one
-            // append at a time, because it may drop any of them.
+            // append at a time, because the follower may drop any append.
             ProgressState::Replicate if self.full => self.next <= last && self.inflight.is_empty(),
             ProgressState::Replicate => {
                 self.next <= last && self.inflight_bytes < self.window_bytes && self.inflight.len() < window_messages
@@ -209,7 +214,8 @@ impl Progress {
         self.inflight.push_back(sent);
     }
 
-    /// Handles an acknowledgement up to `matched`. Returns whether `matched` grew.
+    /// Handles the follower's acknowledgement of all entries up to index `matched`. Returns whether
+    /// the follower's match index grew.
     pub(crate) fn on_matched(&mut self, now: Tick, matched: Index) -> bool {
         while let Some(front) = self.inflight.front().filter(|sent| sent.last <= matched) {
             self.inflight_bytes -= front.bytes;
@@ -228,7 +234,8 @@ impl Progress {
         true
     }
 
-    /// When the leader must next act on this follower; `None` when nothing is outstanding.
+    /// The time of the leader's next timeout or delayed message for this follower; `None` if there
+    /// is none.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         let requested = self.requested.as_ref().map(|requested| requested.deadline);
         let sent = self.inflight.front().map(|sent| sent.deadline);

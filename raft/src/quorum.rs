@@ -14,7 +14,8 @@ use crate::types::{Membership, NodeId};
 /// Result of an election, as far as the votes are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// A quorum granted its vote. In a joint membership, that takes both majorities.
+    /// A quorum voted for the candidate. In a joint membership, this takes a majority of both the
+    /// old and the new voters.
     Won,
     /// The result depends on voters that have not answered.
     Pending,
@@ -117,7 +118,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// `reached`, which counts instead of sorting, returns the median of the voters' values.
+        /// Checks that `reached` returns the same median of the voters' values as sorting would.
         #[test]
         fn counting_equals_sorting(values in proptest::collection::vec(0u64..9, 1..8)) {
             let membership = Membership { voters: (0..values.len() as u64).map(NodeId).collect(), ..Membership::default() };

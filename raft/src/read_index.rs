@@ -15,12 +15,13 @@ use crate::progress::READ_FOR_US;
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
 
-/// The token of a [`Message::ReadIndex`] that requests no read, and only tells the leader that the
-/// follower has readers. Leaders of older versions answer it anyway.
+/// The special token of a [`Message::ReadIndex`] that requests no read. Such a message only tells
+/// the leader that clients are reading at the follower. Leaders that run an older version reply to
+/// it anyway.
 const READERS: u64 = 0;
 
-/// Maximum number of reads waiting at one node; further ones get [`ReadError::Busy`]. Each takes
-/// about 40 bytes, and one round of heartbeats confirms them all.
+/// Maximum number of reads waiting at one node; further reads get [`ReadError::Busy`]. Each read
+/// takes about 40 bytes, and one round of heartbeats confirms them all.
 const MAX_WAITING_READS: usize = 8_192;
 
 #[derive(Debug, Clone)]
@@ -31,8 +32,8 @@ pub(crate) struct Reads {
     round: Option<Round>,
     /// Reads that this follower sent to its leader.
     forwarded: VecDeque<Forwarded>,
-    /// The id of the next read forwarded to the leader. Starts at a random number, so that a reply
-    /// from before a restart matches no read.
+    /// The id of the next read forwarded to the leader. The ids start at a random number, so that a
+    /// reply to a read from before a restart matches no current read.
     next_token: u64,
 }
 
@@ -81,7 +82,8 @@ impl Reads {
 }
 
 impl Core {
-    /// Asks for a read index: every append acknowledged before this call is at or below it.
+    /// Requests the read index for a linearizable read. Every append that was acknowledged before
+    /// this call has an index at or below the read index.
     ///
     /// Always answered by [`Output::ReadReady`] or [`Output::ReadFailed`] with the same `id`,
     /// within [`crate::Config::read_timeout_us`].
@@ -110,11 +112,12 @@ impl Core {
         Ok(())
     }
 
-    /// Tells the leader that clients wait for records at this follower, so that it sends new commit
-    /// indexes here at once. Followers without readers learn them some milliseconds later or with
-    /// the next append.
+    /// Tells the leader that clients are waiting for records at this follower, so that the leader
+    /// sends this follower each new commit index immediately. Other followers learn the commit
+    /// index some milliseconds later, or with the next append.
     ///
-    /// Call it at least every half a second while clients wait. It has no effect on a leader.
+    /// Call this method at least every half second while clients wait. It has no effect on a
+    /// leader.
     pub fn report_readers(&mut self, now: Tick) {
         self.observe(now);
         if let Some(leader) = self.leader.filter(|leader| *leader != self.config.id) {
@@ -197,7 +200,7 @@ impl Core {
         }
     }
 
-    /// Fails all reads of a leader that steps down.
+    /// Fails all pending linearizable reads, because this leader is stepping down.
     pub(crate) fn fail_reads(&mut self) {
         let round = self.reads.round.take().map(|round| round.reads).unwrap_or_default();
         let waiting = std::mem::take(&mut self.reads.waiting);
@@ -206,7 +209,7 @@ impl Core {
         }
     }
 
-    /// Fails the reads sent to a leader that was replaced.
+    /// Fails the linearizable reads that this follower had forwarded to the previous leader.
     pub(crate) fn fail_forwarded_reads(&mut self) {
         while let Some(read) = self.reads.forwarded.pop_front() {
             self.outputs.push_back(Output::ReadFailed { id: read.id });

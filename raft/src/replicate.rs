@@ -14,11 +14,11 @@ use crate::types::{Index, LogId, NodeId, Tick};
 /// Delay before retrying an append that did not fit into the connection's send buffer. Long enough
 /// for 256 KiB to drain.
 const FULL_STREAM_RETRY_US: u64 = 2_000;
-/// How long the leader waits for an append to carry a new commit index to a follower without
-/// readers, before it sends a separate message.
+/// How long the leader delays a separate commit message, in the hope that an append delivers the
+/// new commit index first. The delay applies only to followers at which no clients are reading.
 ///
-/// Long enough that a client appending in a request-reply loop causes no extra messages. Short
-/// enough that status queries do not show followers lagging.
+/// The delay is long enough that a client that appends in a request-reply loop causes no extra
+/// messages. It is short enough that status queries do not show followers lagging.
 const COMMIT_DELAY_US: u64 = 5_000;
 
 impl Core {
@@ -69,8 +69,9 @@ impl Core {
         }
     }
 
-    /// Reports that a connection to `to` is established. Optional: without this call the follower
-    /// is probed within [`crate::Config::append_timeout_us`], or at its next answer to a heartbeat.
+    /// Reports that a connection to `to` is established. This call is optional: without it, the
+    /// leader probes the follower within [`crate::Config::append_timeout_us`], or at its next
+    /// answer to a heartbeat.
     pub fn reachable(&mut self, now: Tick, to: NodeId) {
         self.observe(now);
         if let Some(at) = self.follower_at(to) {
@@ -100,8 +101,8 @@ impl Core {
     /// Offers the checkpoint that ends with `base` to a follower that needs deleted entries
     /// ([`Output::SnapshotNeeded`]).
     ///
-    /// Returns whether the follower still needs a checkpoint. Then offer it again later: the offer
-    /// may get lost.
+    /// Returns whether the follower still needs a checkpoint. If so, repeat the offer later,
+    /// because the message may get lost.
     pub fn offer_install(&mut self, now: Tick, to: NodeId, base: LogId) -> bool {
         self.observe(now);
         let waits = self.follower_at(to).is_some_and(|at| self.progress[at].state == ProgressState::Snapshot);
@@ -111,8 +112,8 @@ impl Core {
         waits
     }
 
-    /// Handles a follower's answer to an offered checkpoint. Resumes probing after `base`: at once
-    /// if the install succeeded, after a pause if it failed.
+    /// Handles a follower's answer to an offered checkpoint. The leader then probes the follower's
+    /// log after `base`: at once if the install succeeded, after a pause if it failed.
     pub(crate) fn on_install_reply(&mut self, from: NodeId, base: LogId, ok: bool) {
         let pause = self.now.after(self.config.append_timeout_us);
         if let Some(at) = self.follower_at(from)
@@ -132,7 +133,8 @@ impl Core {
         }
     }
 
-    /// Requests an append to this follower from the driver, if one may be sent now.
+    /// Asks the driver to send an append to the follower `progress[at]`, if flow control allows one
+    /// now.
     pub(crate) fn maybe_append(&mut self, at: usize) {
         let window_messages = if self.is_catch_up_limited(at) { 1 } else { self.config.window_messages };
         let last = self.log.last();
@@ -178,9 +180,9 @@ impl Core {
         });
     }
 
-    /// Sends a follower the new commit index, if no append is about to carry it. A follower with
-    /// readers gets it at once, any other after [`COMMIT_DELAY_US`]. Unlike an empty append, this
-    /// message needs no reply and no disk write.
+    /// Sends a follower the new commit index, unless an append is about to deliver that index. The
+    /// message goes out immediately if clients are reading at the follower, and otherwise after
+    /// [`COMMIT_DELAY_US`]. Unlike an empty append, this message needs no reply and no disk write.
     pub(crate) fn maybe_send_commit(&mut self, at: usize) {
         let now = self.now;
         let follower = &mut self.progress[at];
@@ -200,7 +202,7 @@ impl Core {
     }
 
     /// Handles an acknowledgement that the entries up to `matched` are durable on `from`.
-    /// Acknowledgements are cumulative, so the next one makes up for a lost one.
+    /// Acknowledgements are cumulative, so a later acknowledgement makes up for a lost one.
     pub(crate) fn on_append_success(&mut self, from: NodeId, epoch: u64, matched: Index) {
         let Some(at) = self.follower_at(from) else {
             return;
@@ -231,9 +233,9 @@ impl Core {
         self.maybe_send_timeout_now();
     }
 
-    /// Handles an append that failed the follower's consistency check. Refusals of appends that are
-    /// no longer in flight are ignored, because they would move `next` back over entries that have
-    /// matched since.
+    /// Handles an append that failed the follower's consistency check. The leader ignores the
+    /// refusal if the append is no longer in flight, because a stale refusal would move `next` back
+    /// over entries that are already replicated.
     pub(crate) fn on_append_refused(
         &mut self,
         from: NodeId,
@@ -250,8 +252,8 @@ impl Core {
         let Some(sent) = sent.filter(|_| follower.epoch == epoch) else {
             return;
         };
-        // The follower has lost entries: its log is shorter than what it had acknowledged before
-        // this append was sent.
+        // The follower has lost entries: its log is shorter than the index that it had acknowledged
+        // before this append was sent.
         if last < sent.matched {
             self.on_lost_entries(at, last);
         }
@@ -262,16 +264,16 @@ impl Core {
         self.maybe_append(at);
     }
 
-    /// Probes a follower after an overdue answer.
+    /// Probes a follower's log again if the reply to an append is overdue.
     pub(crate) fn tick_follower(&mut self, at: usize) {
         let now = self.now;
         let follower = &mut self.progress[at];
         let requested = follower.requested.is_some_and(|requested| now >= requested.deadline);
         if requested || follower.inflight.front().is_some_and(|sent| now >= sent.deadline) {
             if follower.state == ProgressState::Probe {
-                // Do not start a new probing epoch, which would discard replies to earlier probes.
-                // A follower with a disk slower than the timeout would then never get a reply
-                // accepted.
+                // Keep the follower's current epoch, because a new epoch would make the leader
+                // ignore replies to earlier probes. If the follower's disk is slower than the
+                // timeout, the leader would then never accept any reply.
                 follower.forget_inflight();
             } else {
                 follower.become_probe(follower.next);

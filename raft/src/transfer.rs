@@ -11,8 +11,8 @@ use crate::message::Message;
 use crate::output::Output;
 use crate::types::{LogId, NodeId, Role, Term, Tick};
 
-/// A leadership transfer in progress. The old leader keeps it after stepping down, to report the
-/// result.
+/// A leadership transfer in progress. The old leader keeps this state after stepping down, to
+/// report the result.
 #[derive(Debug, Clone)]
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
@@ -49,7 +49,8 @@ impl Core {
         self.maybe_send_timeout_now();
     }
 
-    /// Asks the target to stand for election, once it holds the whole log durably.
+    /// Asks the target of the leadership transfer to stand for election, once the target holds the
+    /// leader's whole log durably.
     pub(crate) fn maybe_send_timeout_now(&mut self) {
         let (term, last) = (self.hard.term, self.log.last_id());
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent) else {
@@ -86,8 +87,8 @@ impl Core {
         alive.max_by_key(|follower| (follower.matched, !follower.full)).map(|follower| follower.node)
     }
 
-    /// Asks a voter that holds the whole log durably to stand for election, because this leader
-    /// steps down now.
+    /// Asks a voter to stand for election immediately, because this leader is stepping down. The
+    /// voter must hold the whole log durably.
     pub(crate) fn hand_over_at_once(&mut self) {
         let (term, last) = (self.hard.term, self.log.last_id());
         let complete = |successor: &NodeId| {
@@ -104,7 +105,8 @@ impl Core {
         }
     }
 
-    /// Ends the transfer if a new leader is known. Called when role, term or leader changed.
+    /// Ends the leadership transfer if a new leader is known. The core calls this whenever its
+    /// role, term or leader has changed.
     pub(crate) fn settle_transfer(&mut self) {
         let Some(transfer) = &self.transfer else {
             return;

@@ -1,5 +1,5 @@
-//! Types of the protocol. Numbers are newtypes, so that no two of them are mistaken for one
-//! another.
+//! Basic types of the Raft protocol. Terms, indexes and other numbers are newtypes, so that they
+//! cannot be mixed up.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Term(pub u64);
 
-/// An entry's position in the log. The first entry is 1; zero is the position before it.
+/// An entry's position in the log. The first entry is 1; index 0 is the position before the first
+/// entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Index(pub u64);
 
@@ -37,8 +38,8 @@ impl Index {
 }
 
 impl Term {
-    /// The highest term that a node accepts. No real cluster reaches it, so a higher one is an
-    /// error; adopting `u64::MAX` would leave no term for the next election.
+    /// The highest term that a node accepts. No real cluster reaches this value, so a higher term
+    /// is an error. Adopting `u64::MAX` would leave no term for the next election.
     pub const MAX: Term = Term(u64::MAX >> 1);
 
     /// The term of the next election. Cannot overflow for terms up to [`Term::MAX`].
@@ -80,8 +81,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Term and index, which identify an entry. Two logs that hold the same `LogId` are equal up to it
-/// (Raft paper 5.3, Log Matching).
+/// Term and index, which identify an entry. Two logs that hold the same `LogId` are equal up to
+/// that entry (Raft paper 5.3, Log Matching).
 ///
 /// The order is that of Raft paper 5.4.1: by term, then by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -103,9 +104,10 @@ impl fmt::Display for LogId {
 pub enum EntryKind {
     /// Records that clients appended. All other kinds are control entries.
     Records,
-    /// No content: the first entry of a leader's term.
+    /// An empty entry, which a new leader appends as the first entry of its term.
     Noop,
-    /// The members of the cluster, in force as soon as the entry is in the log.
+    /// Sets the members of the cluster. The new membership is in force as soon as the entry is in
+    /// the log.
     Membership,
     /// Discards the records before a given offset.
     Trim,
@@ -169,7 +171,8 @@ impl Membership {
 pub struct EntryMeta {
     /// The entry's type. The core treats only no-ops and memberships specially.
     pub kind: EntryKind,
-    /// The entry's encoded size. The leader sums it to measure the clients' append rate.
+    /// The entry's encoded size. The leader adds up these sizes to measure the clients' append
+    /// rate.
     pub bytes: u32,
     /// The new membership; present exactly when `kind` is [`EntryKind::Membership`].
     pub membership: Option<Membership>,
@@ -197,19 +200,22 @@ pub struct Entry {
 pub struct HardState {
     /// The highest term this node has seen.
     pub term: Term,
-    /// The node that this node voted for in `term`; `None` if it has not voted in that term.
+    /// The candidate that this node voted for in `term`; `None` if this node has not voted in that
+    /// term.
     pub vote: Option<NodeId>,
 }
 
 /// Role of a node in its current term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// Takes entries from a leader, or waits for one.
+    /// The node accepts entries from a leader, or waits for a leader to be elected.
     Follower,
-    /// Asks whether it could win an election, without raising any term (thesis 9.6).
+    /// The node asks the voters whether it could win an election, without raising any term (thesis
+    /// 9.6).
     PreCandidate,
-    /// Has started a new term, voted for itself, and asks the other voters for their votes.
+    /// The node has started a new term, has voted for itself, and asks the other voters for their
+    /// votes.
     Candidate,
-    /// Has won its term's election; accepts proposals and replicates them.
+    /// The node has won its term's election. It accepts proposals and replicates them.
     Leader,
 }
