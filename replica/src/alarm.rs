@@ -4,7 +4,8 @@ use std::fmt;
 
 use graven_raft::NodeId;
 
-/// A condition that needs an operator's attention. `index` is the entry concerned.
+/// A condition that needs an operator's attention. In the variants, `index` is the index of the log
+/// entry concerned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Alarm {
@@ -18,14 +19,14 @@ pub enum Alarm {
     /// This node's log differs from the log of its leader `peer` at `index`, and a majority of the
     /// voters has this node's entry. This node continues and ignores that leader.
     OddLeader { index: u64, peer: NodeId },
-    /// A peer sent frames that are not contiguous; they were dropped.
+    /// A peer sent log entries that are not contiguous, so this node dropped them.
     BadAppend { peer: NodeId, reason: &'static str },
     /// A message from `peer` was dropped, because it contradicts itself or this node's state.
     BadMessage { peer: NodeId, reason: &'static str },
     /// `peer` claims to lead `term`, but this node knows that a different node leads that term.
     TwoLeaders { peer: NodeId, term: u64 },
-    /// A follower lost entries that it had acknowledged. It does not count towards commits until it
-    /// has them again.
+    /// A follower lost entries that it had acknowledged. The follower does not count towards the
+    /// commit quorum until it has those entries again.
     LostEntries {
         peer: NodeId,
         /// The last entry that the follower had acknowledged.
@@ -46,8 +47,8 @@ pub enum Alarm {
         /// The node that offers the new checkpoint, and that checkpoint's last index.
         to: (NodeId, u64),
     },
-    /// This leader offers a follower a newer checkpoint, because it no longer keeps the entries
-    /// that follow the checkpoint offered before.
+    /// This leader restarts a follower's catch-up with a newer checkpoint, because the leader no
+    /// longer keeps the log entries that follow the previously offered checkpoint.
     TransferStartsOver {
         peer: NodeId,
         index: u64,
@@ -61,7 +62,8 @@ pub enum Alarm {
     DiskStalled,
 }
 
-/// What a node learned from the other voters after finding that its log differs from the leader's.
+/// The verdict on this node's log after it was found to differ from the leader's log. The verdict
+/// comes from comparing with the other voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// A majority of the voters has a different entry than this node, so this node's log is wrong.
@@ -71,7 +73,7 @@ pub enum Standing {
 }
 
 impl Alarm {
-    /// The log message. `name` returns the display name of a node.
+    /// The text that is logged for this alarm. `name` returns the display name of a node.
     pub fn describe(&self, name: impl Fn(NodeId) -> String) -> String {
         match self {
             Alarm::Differs { index, peer } => format!(

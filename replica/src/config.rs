@@ -11,12 +11,13 @@ pub struct ReplicaConfig {
     pub raft: graven_raft::Config,
     /// Size limit of the in-memory cache of recent log entries, from which followers are served.
     pub ring_bytes: usize,
-    /// Whether a state machine reports its progress through [`Replica::applied`]. Without one,
-    /// readable entries count as applied.
+    /// Whether the node has an embedded state machine, which reports its progress through
+    /// [`Replica::applied`]. Without a state machine, an entry counts as applied once it is
+    /// committed and durable on this node.
     pub state_machine: bool,
     /// The cluster's id; checkpoints of other clusters are refused.
     pub cluster: u128,
-    /// Log growth in bytes after which a new checkpoint is made.
+    /// A new checkpoint is made each time the log has grown by this many bytes.
     pub checkpoint_bytes: u64,
     /// Set if the end of this node's log was lost to disk damage. The node then neither votes nor
     /// campaigns until it has regained every entry that it may have acknowledged.
@@ -24,7 +25,7 @@ pub struct ReplicaConfig {
     /// Retention policy, applied while this node leads.
     pub retention: Retention,
     /// How long the leader waits before it raises the cluster's feature level, once all members
-    /// support a higher one. Normally [`LEVEL_WAIT`]; shorter in tests.
+    /// support a higher level. The default is [`LEVEL_WAIT`]; tests use a shorter wait.
     pub level_wait: Duration,
 }
 
@@ -36,19 +37,20 @@ pub const LEVEL_WAIT: Duration = Duration::from_secs(3600);
 /// count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Log size to keep. Older records are trimmed, but never so many that the log gets smaller
-    /// than this.
+    /// Target size of the log in bytes. Retention trims the oldest records beyond this size, but
+    /// never shrinks the log below it.
     pub bytes: Option<u64>,
     /// Records older than this are trimmed; `None` for no age limit.
     pub age: Option<Duration>,
-    /// Maximum share of the log's records, in thousandths, that one trim by age removes.
+    /// Maximum fraction of the log's records, in thousandths, that a single age-based trim may
+    /// remove.
     pub share_thousandths: u32,
 }
 
 impl Default for Retention {
     fn default() -> Retention {
-        // One trim by age removes at most a quarter of the records, so that a wrong clock or
-        // setting is noticed before all records are gone.
+        // A single age-based trim removes at most a quarter of the records, so that a wrong clock
+        // or setting is noticed before all records are gone.
         Retention { bytes: None, age: None, share_thousandths: 250 }
     }
 }

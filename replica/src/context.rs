@@ -24,22 +24,24 @@ pub(crate) struct Context {
     pub(crate) disk: DiskQueue,
     pub(crate) members: MemberHistory,
     pub(crate) replies: PendingReplies,
-    /// The commit index according to the Raft core's outputs processed so far. The core's own
-    /// commit index may be ahead, and cover entries that are not in `log` yet.
+    /// The commit index, as of the Raft core's outputs that the replica has processed so far. The
+    /// core's own commit index may be higher, and may cover entries that are not in `log` yet.
     pub(crate) committed: u64,
-    /// The last index that the embedded state machine has applied. Without a state machine: the
-    /// last index that is committed and durable here.
+    /// The last index that the embedded state machine has applied. If there is no state machine,
+    /// this is the last index that is committed and durable on this node.
     pub(crate) applied: u64,
     /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
     /// serves no requests and does not vote.
     pub(crate) diverged: bool,
     pub(crate) effects: VecDeque<Effect>,
-    /// The last id given to an `Effect::Load` or `Effect::Fetch`, to match it with its result.
+    /// The last id given to an `Effect::Load` or `Effect::Fetch`. The id matches each such effect
+    /// with its result.
     pub(crate) last_token: u64,
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
-    /// The latest due time up to which this leader has decided to deliver scheduled records.
+    /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
+    /// if it has made no such decision.
     pub(crate) schedule_fence: Option<Fence>,
 }
 
@@ -67,12 +69,13 @@ impl Context {
         self.core.role() == Role::Leader
     }
 
-    /// The feature level in force, from the newest membership entry.
+    /// The cluster's current feature level, taken from the newest membership entry.
     pub(crate) fn feature_level(&self) -> u32 {
         self.members.newest().map_or(1, |members| members.feature_level)
     }
 
-    /// The rejection of a request that needs a higher feature level; `None` if the level suffices.
+    /// The error for a request that needs the feature level `needed`; `None` if the cluster's
+    /// feature level is high enough.
     pub(crate) fn below_level(&self, needed: u32) -> Option<Rejection> {
         (self.feature_level() < needed).then_some(Rejection::Level { needed })
     }
@@ -112,13 +115,14 @@ impl Context {
         (!self.leads() || self.diverged).then(|| self.not_leader())
     }
 
-    /// The rejection for an append if this node does not lead or lacks disk space; otherwise
-    /// `None`.
+    /// The error with which an append must be refused because this node is not the leader or lacks
+    /// disk space; `None` if neither is the case.
     pub(crate) fn refusal(&self) -> Option<Rejection> {
         self.not_serving().or_else(|| self.no_room())
     }
 
-    /// The rejection for an append if disk space is lacking; `None` if there is enough.
+    /// The error with which an append must be refused for lack of disk space; `None` if there is
+    /// enough space.
     pub(crate) fn no_room(&self) -> Option<Rejection> {
         match self.core.cluster_space() {
             ClusterSpace::Here => None,
@@ -139,8 +143,8 @@ impl Context {
     /// Delays the answers in `judged` until the log is committed up to `index` and a new heartbeat
     /// round has confirmed that this node still leads.
     ///
-    /// The commit alone is not enough: delayed acknowledgements can complete it after another
-    /// leader was elected.
+    /// The commit alone is not enough: delayed acknowledgements can complete the commit even after
+    /// another leader was elected.
     pub(crate) fn hold(&mut self, now: Now, index: u64, judged: Vec<Ready>) {
         if judged.is_empty() {
             return;

@@ -25,7 +25,8 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// An id that the caller chooses for a request. The [`Effect::Answer`] to the request repeats it.
+/// An id that the caller chooses for a request. The [`Effect::Answer`] to the request carries the
+/// same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -38,11 +39,11 @@ pub enum Effect {
     Send { to: NodeId, message: Message },
     /// Send log entries to a follower (Raft's AppendEntries); `frames` may be empty.
     SendAppend { to: NodeId, head: AppendHead, frames: Vec<Frame> },
-    /// Run this job on the log after all earlier jobs, then call
+    /// Run this disk job after all earlier disk jobs, then call
     /// [`crate::replica::Replica::disk_done`].
     Disk(DiskJob),
-    /// Read log entries from disk for a follower that needs entries older than the cached ones,
-    /// then call [`crate::replica::Replica::loaded`].
+    /// Read log entries from disk, then call [`crate::replica::Replica::loaded`]. A follower needs
+    /// these entries, and they are no longer cached in memory.
     Load(Load),
     /// Fetch a checkpoint from a peer, then call [`crate::replica::Replica::fetched`], also on
     /// failure.
@@ -50,10 +51,11 @@ pub enum Effect {
     /// Fetch the file of a named snapshot from any peer, then call
     /// [`crate::replica::Replica::snapshot_fetched`], also on failure.
     FetchSnapshot { name: String, snapshot: SnapshotMeta },
-    /// Delete the file of a snapshot that the log no longer refers to.
+    /// Delete the file of the named snapshot with this id, because the log no longer refers to that
+    /// snapshot.
     DeleteSnapshot(u64),
-    /// Ask the other members for their entry at an index, then call
-    /// [`crate::replica::Replica::compared`], also on failure.
+    /// Ask the other members which log entry they have at a given index. Then call
+    /// [`crate::replica::Replica::compared`], even if asking failed.
     Compare(Compare),
     /// Send the client the outcome of the request that was submitted with the id `request`.
     Answer { request: RequestId, answer: Result<Answer, Rejection> },
@@ -67,8 +69,8 @@ pub enum Effect {
     },
     /// Report a condition that needs an operator's attention.
     Alarm(Alarm),
-    /// This node, which had lost the end of its log, has regained every entry that it may have
-    /// acknowledged. It votes again from now on, also after a restart.
+    /// This node had lost the end of its log, and has now regained every entry that it may have
+    /// acknowledged. The node votes again from now on, even after a restart.
     Recovered,
 }
 
@@ -78,12 +80,13 @@ pub enum Effect {
 pub struct DiskJob {
     /// Number of the job, counted from 1. Completions are reported by this number, in order.
     pub sequence: u64,
-    /// Commit index when the job was created. It is stored as a hint for the next start.
+    /// The commit index when this disk job was created. The log stores it as a hint for the next
+    /// startup.
     pub commit: u64,
     /// Term and vote to write before the frames.
     pub hard_state: Option<HardState>,
-    /// Log entries to append. If the first one's index is already in the log, the log is truncated
-    /// there first.
+    /// Log entries to append. If the log already has an entry at the first frame's index, the log
+    /// is truncated at that index before the append.
     pub frames: Vec<Frame>,
     /// A file operation to run once the rest of the job is durable.
     pub chore: Option<Chore>,
@@ -92,16 +95,17 @@ pub struct DiskJob {
 /// A file operation that does not append entries.
 #[derive(Debug, Clone)]
 pub enum Chore {
-    /// Save a checkpoint of this node. On a full disk it is skipped, and the job still completes.
+    /// Save a checkpoint of this node's state. On a full disk the save is skipped, and the disk job
+    /// still completes.
     Save(Arc<Checkpoint>),
-    /// Save a checkpoint from a peer, and replace the log with an empty one that begins after the
+    /// Save a checkpoint from a peer, and replace the log with an empty log that begins after the
     /// checkpoint. On a full disk nothing is changed.
     Install(Arc<Checkpoint>),
-    /// Delete the log up to this index, which a durable checkpoint covers, and delete older
-    /// checkpoints.
+    /// Delete the log up to this index, and delete the checkpoints before this index. A durable
+    /// checkpoint covers the deleted entries.
     Release(u64),
-    /// Remove the on-disk marker that says the end of the log was lost. Runs once all entries that
-    /// this node may have acknowledged are durable again.
+    /// Remove the marker file which records that the end of the log was lost. This operation runs
+    /// once all entries that this node may have acknowledged are durable again.
     Recovered,
 }
 
@@ -121,9 +125,11 @@ pub struct Fetch {
 pub struct Compare {
     /// The index at which this node's log differs from the leader's.
     pub index: u64,
-    /// The leader whose entry differs from this node's. It need not be asked.
+    /// The leader whose entry differs from this node's entry. The host need not ask this leader for
+    /// its entry.
     pub leader: NodeId,
-    /// Whether the last comparison gave too few answers. The host then pauses before asking again.
+    /// Whether this is a retry, because too few members answered the previous comparison of log
+    /// entries. The host then pauses before asking again.
     pub again: bool,
 }
 
@@ -132,11 +138,12 @@ pub struct Compare {
 pub struct Load {
     /// Identifies the read in [`crate::replica::Replica::loaded`].
     pub token: u64,
-    /// The first index to read: the next entry that the follower needs.
+    /// Index of the first log entry to read, which is the next entry that the follower needs.
     pub first: u64,
     /// The last index to read, inclusive. `max_bytes` may end the read earlier.
     pub last: u64,
-    /// Size limit of the result; at least one frame is returned.
+    /// Limit on the total size of the frames read. At least one frame is returned, even if it
+    /// exceeds the limit.
     pub max_bytes: usize,
 }
 
@@ -144,7 +151,7 @@ pub struct Load {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Answer {
-    /// A result whose type the feature defines; see [`Answer::of`].
+    /// A result whose type is defined by the module that handles the request; see [`Answer::of`].
     Typed(Typed),
     /// The append is committed, and durable on a majority.
     Appended(Placed),
@@ -153,7 +160,7 @@ pub enum Answer {
     /// The result of a linearizable read. Every append acknowledged before the request has an
     /// offset below `next_offset`, and can be read on this node.
     ReadIndex { next_offset: u64 },
-    /// The target of the leader transfer now leads, or already did.
+    /// The target of the leadership transfer is now the leader, or was the leader already.
     Transferred,
     /// The membership change is committed, or the cluster already had the requested members.
     MembersChanged,
@@ -170,7 +177,8 @@ pub enum Answer {
         /// Offset of the oldest record that the log still has.
         first_offset: u64,
     },
-    /// A majority of the voters stores the uploaded snapshot, and readers of its name now get it.
+    /// The uploaded snapshot is committed under its name. A majority of the voters stores it, and
+    /// clients that read that name now get this snapshot.
     SnapshotNamed { offset: u64 },
     /// The snapshot's name was deleted. Each node then deletes its copy of the file.
     SnapshotDropped,
@@ -178,24 +186,27 @@ pub enum Answer {
     TokenChanged,
     /// A put or delete in the key-value table is committed.
     KeyChanged {
-        /// The revision of the change; 0 if there was no key to delete.
+        /// The key-value table's revision for this change; 0 if the request was to delete a key
+        /// that did not exist.
         revision: u64,
     },
-    /// A lease was opened. The client must keep renewing it by the id `lease`.
+    /// A lease was opened with the id `lease`. The client must keep renewing the lease.
     LeaseOpened { lease: u64 },
-    /// The leases are renewed for their full duration from now on.
+    /// The leases in the request are renewed: each lasts for its full time to live again.
     LeasesRenewed {
-        /// Leases that had already ended and were not renewed.
+        /// Ids of the requested leases that could not be renewed, because they had already ended.
         ended: Vec<u64>,
     },
-    /// The lease has ended, which releases all locks held with it.
+    /// The lease has ended, which releases all locks that were held under that lease.
     LeaseEnded,
-    /// The client's claim on a lock is queued: it either holds the lock or waits for it.
+    /// The client's request for a lock is committed. The client now either holds the lock or waits
+    /// in the lock's queue.
     LockClaimed {
-        /// The fencing token if the claim holds the lock; `None` while it waits.
+        /// The fencing token if the client holds the lock; `None` while the client waits for the
+        /// lock.
         fence: Option<u64>,
     },
-    /// The client's claim no longer holds its lock or waits for it.
+    /// The client has released the lock, or has stopped waiting for the lock.
     LockReleased,
     /// The stream was created by this request, or existed already.
     StreamOpened {
@@ -205,7 +216,8 @@ pub enum Answer {
     },
     /// The command that changes the stream is committed.
     StreamChanged,
-    /// The checks before a snapshot upload passed, so the client may send the data.
+    /// The leader's checks before a snapshot upload have passed, so the client may send the
+    /// snapshot's data.
     Welcome,
     /// The position of a named cursor after a request to move it.
     CursorAt {
@@ -261,7 +273,7 @@ impl Eq for Typed {}
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Rejection {
-    /// An error that the client receives as it is; see [`Rejection::refused`].
+    /// An error that is passed to the client unchanged; see [`Rejection::refused`].
     Failed(Box<Failure>),
     /// Refused: only the leader handles this request. The client should retry at `leader`.
     NotLeader {
@@ -275,7 +287,7 @@ pub enum Rejection {
         leader: Option<NodeId>,
     },
     /// Refused: the append is conditional on an expected offset, and the log ends at a different
-    /// one.
+    /// offset.
     Conflict {
         /// The offset that the next appended record will get.
         next_offset: u64,
@@ -285,34 +297,35 @@ pub enum Rejection {
         /// The end of the log, which is the highest offset that a trim may name.
         next_offset: u64,
     },
-    /// Refused: the trim would remove records after the named snapshot `name`, which its readers
-    /// need to catch up.
+    /// Refused: the trim would remove records that come after the named snapshot `name`. A client
+    /// that loads that snapshot needs those records to catch up.
     NeededBySnapshot { name: String, offset: u64 },
-    /// Refused: the request names an offset beyond the end of the log, or of the stream that it
-    /// refers to.
+    /// Refused: the request names an offset beyond the end of the log or, for a request about a
+    /// stream, beyond the end of that stream.
     Beyond {
         /// The highest offset that the request could have named.
         next_offset: u64,
     },
-    /// Refused: records after the snapshot's offset are trimmed, so a reader could not continue
-    /// from it.
+    /// Refused: records after the snapshot's offset are already trimmed, so a client that loads the
+    /// snapshot could not continue reading the log.
     TrimmedAway {
         /// Offset of the oldest record that the log still has.
         first_offset: u64,
     },
-    /// Refused: the name already refers to a snapshot at a later offset.
+    /// Refused: the requested snapshot name already refers to a snapshot at a later offset.
     OlderSnapshot {
-        /// The offset of the snapshot that the name refers to now.
+        /// The offset of the snapshot that is currently stored under the requested name.
         current: u64,
     },
     /// Refused: another snapshot with this name is being uploaded.
     SnapshotComing,
     /// Refused: the limit of snapshot names or concurrent uploads is reached.
     TooManySnapshots,
-    /// Refused: before the uploaded snapshot was committed, its name was deleted or given to a
+    /// Refused: before the uploaded snapshot was committed, its name was deleted or reassigned to a
     /// later snapshot.
     SnapshotReplaced,
-    /// Refused: the snapshot name does not exist, counting entries that are not committed yet.
+    /// Refused: no snapshot has the requested name, even when uncommitted log entries are taken
+    /// into account.
     NoSuchSnapshot,
     /// Refused: the cluster's feature level is too low for the request.
     Level {
@@ -324,21 +337,22 @@ pub enum Rejection {
         /// The lowest fencing token that is accepted now.
         fence: u64,
     },
-    /// Refused: the change is conditional on a revision of the key, and the key has a different
-    /// one.
+    /// Refused: the change is conditional on an expected revision of the key, but the key has a
+    /// different revision.
     KeyConflict {
         /// The key's revision; 0 if it does not exist.
         revision: u64,
     },
     /// Refused: the lease that the request names has expired or was ended by its client.
     LeaseEnded,
-    /// Refused: the client has already released this claim on the lock.
+    /// Refused: the client has already withdrawn this request for the lock.
     ClaimGivenUp,
-    /// Refused: the append's fencing token does not belong to a held lock.
+    /// Refused: the append carries a lock's fencing token, but no lock is held with that token.
     LockLost,
     /// Refused: the stream does not exist or was dropped.
     StreamGone,
-    /// Refused by a check of the stream itself, for example because the stream is closed.
+    /// Refused: the stream's state does not allow the request, for example because the stream is
+    /// closed.
     Stream(StreamRefusal),
     /// Refused: the idempotency key was used for different records.
     KeyReused,
@@ -356,7 +370,7 @@ pub enum Rejection {
     },
     /// Refused: there is no disk space for new records. A trim can free some.
     DiskFull,
-    /// Refused: leadership is moving to another node; retry there.
+    /// Refused: leadership is moving to another node. The client should retry at the new leader.
     Transferring,
     /// Refused: the target of the leader transfer is unknown or unreachable.
     TransferFailed,
@@ -413,20 +427,20 @@ pub struct View {
     pub durable_index: u64,
     /// The highest index that readers may see: committed, and synced on this node.
     pub readable_index: u64,
-    /// The highest index applied by the embedded state machine; equal to `readable_index` if the
+    /// The highest index applied by the embedded state machine. It equals `readable_index` if the
     /// node has no state machine.
     pub applied_index: u64,
     /// Offset of the oldest record that is not trimmed.
     pub first_offset: u64,
     /// The offset after the last record that readers may see.
     pub next_offset: u64,
-    /// Whether this node's log conflicts with its leader's. It serves no requests until the
-    /// conflict is resolved.
+    /// Whether this node's log conflicts with the leader's log. If so, this node serves no requests
+    /// until the conflict is resolved.
     pub diverged: bool,
     pub disk_full: bool,
     /// Whether this node is restoring lost entries or installing a checkpoint; it does not vote
     /// meanwhile.
     pub recovering: bool,
-    /// Start time of the oldest unfinished write.
+    /// Start time of the oldest disk write that is not synced yet.
     pub unsynced_since: Option<Tick>,
 }

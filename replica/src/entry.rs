@@ -1,4 +1,4 @@
-//! Extracts from a log entry what the Raft core and the session table need.
+//! Decodes the parts of a log entry that the Raft core and the session table need.
 
 use graven_frame::{Frame, FrameError, GroupHeader, Kind, RecordRef};
 use graven_protocol::streams::StreamHeadRef;
@@ -15,7 +15,8 @@ use crate::transactions::entry::Stamp;
 pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     let header = frame.header();
     frame.check_groups()?;
-    // A plain record entry needs no check by the tables, which never reject one.
+    // Skip the replicated tables' check for an entry that contains only records, because the tables
+    // never reject such an entry.
     if header.kind != Kind::Records || header.has_commands() {
         Tables::check(frame)?;
     }
@@ -71,8 +72,8 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
             let mut first = header.base_offset;
             for start in frame.group_starts() {
                 let (group, record) = start?;
-                // The stream offset is stored only for appends with a session or an idempotency
-                // key.
+                // Look up the append's offset within its stream only if the append has a session or
+                // an idempotency key. The session table stores no result for other appends.
                 let own = group.session.and_then(|_| own_number(&group, &record)).unwrap_or(first);
                 sessions.append(&group, placed(&group, header.index, own, header.term, header.timestamp_ms));
                 first += u64::from(group.count);

@@ -1,14 +1,14 @@
-//! A hash map for ids that the cluster assigns. Callers cannot choose them, so the hash needs no
-//! secret key.
+//! A hash map for ids that the cluster assigns. Clients cannot choose these ids, so the hash
+//! function needs no secret key against collision attacks.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Values by id.
+/// A hash map whose keys are ids that the cluster assigns.
 pub type IdMap<V> = HashMap<u64, V, BuildHasherDefault<IdHasher>>;
 
-/// Fibonacci hashing. Both halves of the product are mixed, because the map uses the lowest and the
-/// highest bits.
+/// Fibonacci hashing of an id. The high and low halves of the product are mixed, because `HashMap`
+/// uses both the lowest and the highest bits of a hash.
 #[derive(Debug, Default)]
 pub struct IdHasher(u64);
 

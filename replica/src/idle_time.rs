@@ -12,62 +12,67 @@
 //! Time with a full disk is an outage too, because no use can be logged.
 //!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
-//! To limit that error, the leader writes timestamp entries while anything can expire.
-//! One is due when a quarter of the time from the last entry to the next expiry has passed. So each
-//! election extends a stream's life by at most that quarter.
+//! To limit that error, the leader writes timestamp entries while anything can expire. Such an
+//! entry is due when a quarter of the time from the last entry to the next expiry has passed. So
+//! each election extends a stream's life by at most that quarter.
 //!
 //! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]),
 //! sessions expire by log position, and records by their timestamps.
 
-/// The lowest feature level at which all nodes understand the entries that exclude an outage from
-/// the time to live of streams and idempotency keys.
+/// The lowest feature level at which all nodes understand the log entries that postpone the expiry
+/// of streams and idempotency keys by the length of an outage.
 pub const IDLE_TIME_LEVEL: u32 = 7;
-/// The lowest feature level at which all nodes understand the entries that exclude an outage for
-/// consumer groups, replays and the leases of workers.
+/// The lowest feature level at which all nodes understand the log entries that postpone the expiry
+/// of consumer groups, replays and workers' leases by the length of an outage.
 pub const OUTAGE_LEVEL: u32 = 9;
-/// An idle leader writes an entry that only records the time, after 1/`TIME_PARTS` of the wait for
-/// the next stream expiry. That makes about forty entries for a stream that lives a week.
+/// An idle leader writes a log entry with only a timestamp when 1/`TIME_PARTS` of the time until
+/// the next stream expiry has passed. For a stream with a time to live of a week, that makes about
+/// forty such entries.
 const TIME_PARTS: u64 = 4;
-/// Minimum interval between the entries that an idle leader writes only to record the time.
+/// Minimum interval between the timestamp-only log entries that an idle leader writes.
 const TIME_EVERY_MS: u64 = 1_000;
 
-/// Tracks the outage before this leader's election, until a log entry excludes it from the time to
-/// live of streams and idempotency keys.
+/// Tracks the outage that preceded this leader's election, until a log entry postpones the expiry
+/// of streams and idempotency keys by the length of that outage.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTime {
-    /// Start of the outage: the log's last timestamp at the election. `None` once the outage has
-    /// been excluded from expiry times.
+    /// Start of the outage before this leader's election, which is the log's last timestamp at that
+    /// election. `None` once expiry times have been postponed by the outage.
     uncounted_since: Option<u64>,
-    /// Like `uncounted_since`, but for groups, replays and workers' leases; see [`OUTAGE_LEVEL`].
+    /// Like `uncounted_since`, but for the expiry of consumer groups, replays and workers' leases;
+    /// see [`OUTAGE_LEVEL`].
     pub(crate) outage_since: Option<u64>,
 }
 
 impl IdleTime {
-    /// Called when this node becomes leader. `last_ms` is the timestamp of the log's last entry.
+    /// Starts tracking the outage that ended with this node's election as leader. `last_ms` is the
+    /// timestamp of the log's last entry.
     pub(crate) fn begins(&mut self, last_ms: u64) {
         (self.uncounted_since, self.outage_since) = (Some(last_ms), Some(last_ms));
     }
 
-    /// Called while the disk is full. Starts an outage at `time_ms`, unless one has begun.
+    /// Records that the disk is full, which counts as an outage. The outage starts at `time_ms`,
+    /// unless an outage is already being tracked.
     pub(crate) fn pause(&mut self, time_ms: u64) {
         self.uncounted_since.get_or_insert(time_ms);
         self.outage_since.get_or_insert(time_ms);
     }
 
-    /// Called once the outage is excluded from the expiry of streams and idempotency keys, or when
-    /// there are none.
+    /// Stops tracking the outage, because the expiry of streams and idempotency keys has been
+    /// postponed, or because no streams or keys can expire.
     pub(crate) fn counted(&mut self) {
         self.uncounted_since = None;
     }
 
-    /// Whether the outage before this leader's election still has to be excluded from expiry times.
-    /// Nothing may expire until then.
+    /// Whether expiry times still have to be postponed by the outage before this leader's election.
+    /// Nothing may expire until they are.
     pub(crate) fn is_uncounted(&self) -> bool {
         self.uncounted_since.is_some()
     }
 
-    /// Whether the leader must write an entry about time now. Returns the length of the outage to
-    /// exclude from expiry times, or 0 if the entry only records the time; `None` if none is due.
+    /// Decides whether the leader must now write a log entry that records an outage or the current
+    /// time. Returns the length of the outage, 0 for an entry with only a timestamp, or `None` if
+    /// no entry is due.
     ///
     /// `time_ms` is the cluster's clock, `last_ms` the log's last timestamp, and `next_end` the
     /// time of the next expiry.
@@ -120,7 +125,8 @@ mod tests {
         assert_eq!((streams.ended(92_999), streams.ended(93_000)), (vec![], vec![1]));
         streams.truncate(2);
         assert_eq!(streams.ended(6_000), [1]);
-        // Excluding more time than has passed must not move the last use into the future.
+        // Even an outage longer than the elapsed time must not move the stream's time of last use
+        // into the future.
         streams.note(&entry(2, 90_000, encode_excluded(u64::MAX))).expect("good");
         assert_eq!(streams.next_end(), Some(95_000));
     }
@@ -143,8 +149,8 @@ mod tests {
         let mut node = TestNode::open(&disk, Now { wall_ms: stopped_at.wall_ms + 3_600_000, ..stopped_at });
         node.pass(500);
         assert!(node.replica.streams().named("chat").is_some(), "nobody could use it for an hour");
-        // The stream has three to five seconds left: its two idle seconds before the stop count
-        // only up to the last timestamp entry.
+        // The stream has three to five seconds left to live. It was idle for two seconds before the
+        // node stopped, but that time counts only up to the last timestamp in the log.
         for _ in 0..5 {
             node.pass(1_000);
         }
@@ -174,7 +180,8 @@ mod tests {
         while node.append() {}
         node.pass(3_600_000);
         disk.full(None);
-        // A trim may use the reserved space. Writing it reveals that the disk has room again.
+        // A trim may use the disk's reserved space. By writing the trim entry, the node learns that
+        // the disk has free space again.
         node.replica.trim(node.now, RequestId(2), 1);
         node.pass(2_000);
         assert!(node.append());

@@ -1,7 +1,7 @@
 //! Log messages about committed changes that cannot be undone.
 //!
-//! Every node logs a change when it is committed and durable there, so that an operator can find
-//! the time for `graven restore --until`. A node that installs a checkpoint does not log the
+//! Every node logs a change when it is committed and durable on that node, so that an operator can
+//! find the time for `graven restore --until`. A node that installs a checkpoint does not log the
 //! changes that the checkpoint covers.
 //!
 //! Retention may trim many times a second, and thousands of streams may expire together. So trims
@@ -37,17 +37,20 @@ pub(crate) struct Journal {
     since: Tick,
     written: usize,
     left_out: usize,
-    /// The log's first offset before and after the trims that have no log message yet.
+    /// The log's first offset before and after the recent trims that have not been reported in a
+    /// message yet.
     trimmed: Option<(u64, u64)>,
     trim_told: Option<Tick>,
-    /// Number of expired streams that are not logged yet, and the name of the last one.
+    /// Number of expired streams that have not been reported in a message yet, and the name of the
+    /// last such stream.
     expired: Option<(usize, Arc<str>)>,
     expired_told: Option<Tick>,
 }
 
 impl Journal {
-    /// Logs the trims, token changes and deletions in the entries up to `index`. Call it before
-    /// `Tables::pass`, which discards the pending commands that it reads.
+    /// Writes messages about the trims, access-token changes and deletions in the log entries up to
+    /// `index`. Call this method before `Tables::pass`, because `pass` discards the pending
+    /// commands that this method reads.
     pub(crate) fn note(&mut self, tables: &Tables, index: u64, now: Tick) {
         let first = tables.trims.visible().first_offset;
         if let Some(to) = tables.trims.pending_up_to(index).copied().max().filter(|to| *to > first) {
@@ -82,7 +85,8 @@ impl Journal {
         }
     }
 
-    /// Logs the deleted cursors of streams, and the deleted and expired consumer groups.
+    /// Writes messages about deleted stream cursors, and about consumer groups that were deleted or
+    /// have expired.
     fn note_stream_cursors(&mut self, tables: &Tables, entry: &CursorEntry, now: Tick) {
         match entry {
             CursorEntry::Batch(batch) => {
@@ -130,8 +134,8 @@ impl Journal {
         }
     }
 
-    /// Logs the members that were removed by entries up to `commit`. Call it before
-    /// `MemberHistory::commit`, which discards the earlier memberships.
+    /// Writes a message for each member that was removed by the log entries up to `commit`. Call
+    /// this method before `MemberHistory::commit`, which discards the earlier memberships.
     pub(crate) fn note_members(&mut self, members: &MemberHistory, commit: u64, now: Tick) {
         let committed = members.entries().partition_point(|(index, _)| *index <= commit);
         for pair in members.entries()[..committed].windows(2) {

@@ -10,8 +10,8 @@
 //!
 //! - an append is acknowledged when its entry is committed, and a node counts towards a commit only
 //!   after its own fsync;
-//! - votes, vote requests and acknowledgements are sent only after the disk job that they depend
-//!   on;
+//! - votes, vote requests and acknowledgements are sent only after the disk job that they depend on
+//!   has completed;
 //! - received frames are checked against the log's hash chain before the core processes them;
 //! - readers see an entry once it is committed and durable on this node.
 

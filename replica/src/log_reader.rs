@@ -18,11 +18,12 @@ pub struct ReadCursor {
     next: u64,
     /// Index of the next log entry to read; `None` if it must be looked up from the offset `next`.
     entry: Option<u64>,
-    /// The offset of the last [`Step::CaughtUp`], so that each offset is reported only once.
+    /// The offset that was last reported in a [`Step::CaughtUp`]. It is kept so that no offset is
+    /// reported twice.
     told: Option<u64>,
     /// All records in the log entries up to this index have been returned to the reader.
     passed: u64,
-    /// Records that were read from the archive ahead of the reader.
+    /// Records that were prefetched from the archive and not yet returned to the reader.
     archived: Archived,
 }
 
@@ -33,14 +34,14 @@ pub enum Step {
     Read,
     /// Tell the reader that the records `from..to` were trimmed. Reading continues at `to`.
     Trimmed {
-        /// The first offset that the reader misses.
+        /// The offset of the first trimmed record that the reader will not receive.
         from: u64,
-        /// The first offset that still exists.
+        /// The offset of the first record that still exists after the trimmed range.
         to: u64,
     },
     /// Tell the reader that it has all committed records.
     CaughtUp {
-        /// The end of the committed log, where the reader now stands.
+        /// The next offset of the committed log, which is also the reader's current position.
         next_offset: u64,
     },
     /// There is nothing to read. Wait until the replica publishes a new [`View`].
@@ -54,7 +55,8 @@ impl ReadCursor {
         ReadCursor { next, entry: None, told: None, passed: 0, archived: Archived::default() }
     }
 
-    /// Offset of the next record to return. It jumps forward when records are trimmed unread.
+    /// Offset of the next record to return. The offset jumps forward if records are trimmed before
+    /// the reader gets them.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.next
@@ -86,8 +88,8 @@ impl ReadCursor {
         if self.next < view.next_offset {
             return Step::Read;
         }
-        // The cursor may be beyond the end of the view: a state machine restored from a snapshot
-        // can be ahead of the commit index that this node knows.
+        // The read cursor may be beyond the committed end of the log, because a state machine that
+        // was restored from a snapshot can be ahead of the commit index that this node knows.
         if self.next >= view.next_offset {
             self.passed = self.passed.max(view.readable_index);
         }
@@ -98,7 +100,8 @@ impl ReadCursor {
         Step::Wait
     }
 
-    /// Whether the cursor is at a gap that the last read found in the archive.
+    /// Whether the read cursor has reached a gap in the archive, that is, a range of trimmed
+    /// records that the last read found.
     #[must_use]
     pub fn is_at_gap(&self) -> bool {
         self.next < self.next_stored()
@@ -114,7 +117,8 @@ impl ReadCursor {
         &frames[frames.partition_point(|frame| frame.next_offset() <= self.next)..]
     }
 
-    /// Moves the cursor past about `max_bytes` of archived frames, up to a gap. Returns them.
+    /// Returns about `max_bytes` of the frames that were prefetched from the archive, and moves the
+    /// read cursor past them. Stops early at a gap in the archive.
     fn take_archived(&mut self, max_bytes: usize) -> Vec<Frame> {
         let (mut found, mut bytes) = (Vec::new(), 0);
         while bytes <= max_bytes
@@ -129,16 +133,16 @@ impl ReadCursor {
         found
     }
 
-    /// Frees the archived frames already returned, because they take memory or keep their file
-    /// open.
+    /// Frees the archive frames that the reader has already received, because they use memory or
+    /// keep their archive file open.
     fn forget_archived(&mut self) {
         if (1..=self.next).contains(&self.archived.end) {
             self.archived = Archived::default();
         }
     }
 
-    /// Reads the next frames that contain records, up to about `max_bytes` and no further than
-    /// `view` lets readers see. The first frame may begin with records before
+    /// Reads the next frames that contain records, up to about `max_bytes` and up to the last
+    /// readable entry in `view`. The first frame may begin with records before
     /// [`ReadCursor::next_offset`], which the caller must skip.
     ///
     /// # Errors
@@ -168,7 +172,7 @@ impl ReadCursor {
             }
             let frames = match reader.frames(from, view.readable_index, max_bytes) {
                 // The entry was deleted, but the next record may still exist in a later entry or in
-                // the archive. Look it up again by offset.
+                // the archive. Look that record up again by its offset.
                 Err(ReadError::Trimmed { .. }) => {
                     self.entry = None;
                     continue;
@@ -200,7 +204,7 @@ impl ReadCursor {
         self.take_archived(max_bytes)
     }
 
-    /// Moves the cursor past these frames; returns those that contain records.
+    /// Moves the read cursor past `frames`, and returns the frames that contain records.
     fn take(&mut self, mut frames: Vec<Frame>) -> Vec<Frame> {
         let Some(last) = frames.last() else { return frames };
         self.entry = Some(last.header().index + 1);

@@ -1,8 +1,8 @@
 //! In-memory view of the log, used without disk reads.
 //!
-//! The view holds a [`Mark`] (index, term, hash and offset) for each entry that readers may not see
-//! yet, to validate new entries and undo truncated ones. It also holds a bounded ring buffer of
-//! recent frames for followers. Another thread reads older frames from the log's files.
+//! The view holds a [`Mark`] (index, term, hash and offset) for each entry that is not yet visible
+//! to readers, to validate new entries and undo truncated ones. It also holds a bounded ring buffer
+//! of recent frames for followers. Another thread reads older frames from the log's files.
 //!
 //! Invariants, checked by [`LogView::check`]: marks are contiguous from `readable + 1` to `last`;
 //! the ring is contiguous and ends at `last`; every frame that is not durable yet is in the ring,
@@ -63,13 +63,13 @@ impl From<LogBase> for Mark {
 pub struct LogView {
     /// The newest entry that readers may see: committed, and durable on this node.
     readable: Mark,
-    /// Position and hash of each entry that readers may not see yet, oldest first.
+    /// Position and hash of each log entry that is not yet visible to readers, oldest first.
     tail: VecDeque<Mark>,
     ring: VecDeque<Frame>,
     ring_bytes: usize,
     ring_bytes_max: usize,
     tail_bytes: usize,
-    /// The log's last index, and since when it has been unchanged.
+    /// The log's last index, and the time at which that index last changed.
     idle: (u64, Tick),
 }
 
@@ -98,7 +98,8 @@ impl LogView {
         self.tail.back().copied().unwrap_or(self.readable)
     }
 
-    /// Position and hash of the newest entry that readers may see: committed, and durable here.
+    /// Position and hash of the newest entry that readers may see: committed, and durable on this
+    /// node.
     #[must_use]
     pub fn readable(&self) -> Mark {
         self.readable
@@ -191,8 +192,8 @@ impl LogView {
     }
 
     /// Evicts all committed, durable frames from the cache if the log has not grown for
-    /// [`IDLE_US`]. A cached frame keeps alive the network buffers that it arrived in, which are
-    /// several times its size.
+    /// [`IDLE_US`]. This saves memory, because a cached frame holds a reference to its network
+    /// buffers, which are several times larger than the frame.
     pub(crate) fn maybe_release(&mut self, durable: u64, now: Tick) {
         let last = self.last().index;
         if self.idle.0 != last {
@@ -230,8 +231,8 @@ impl LogView {
         self.ring.front().map_or(self.last().index + 1, |frame| frame.header().index)
     }
 
-    /// Memory use: bytes of all cached frames, bytes of the entries that readers may not see yet,
-    /// and the number of those entries.
+    /// Memory use: the total size of the cached frames, then the total size and the number of the
+    /// entries that are not yet visible to readers.
     pub(crate) fn footprint(&self) -> (usize, usize, usize) {
         (self.ring_bytes, self.tail_bytes, self.tail.len())
     }
@@ -240,7 +241,7 @@ impl LogView {
     /// is still cached.
     ///
     /// # Panics
-    /// If one is violated.
+    /// If either invariant is violated.
     pub fn check(&self, durable: u64) {
         for (index, mark) in (self.readable.index + 1..).zip(&self.tail) {
             assert_eq!(mark.index, index, "marks have a hole");

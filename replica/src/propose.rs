@@ -17,8 +17,8 @@ use crate::trims::retention::{cluster_time, timestamp};
 use crate::work::table::encode_outage;
 
 impl Replica {
-    /// Proposes entries for queued requests, if this node leads and its last write is complete.
-    /// Returns whether it proposed any.
+    /// Proposes entries for queued requests, if this node leads and its last disk write is
+    /// complete. Returns whether any entry was proposed.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
         self.refuse_without_room(now);
         if self.ctx.leads()
@@ -29,7 +29,8 @@ impl Replica {
         }
         let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
-            // The remaining commands free disk space, so they may be proposed on a full disk.
+            // The disk is full. The commands that are still queued can free disk space, so they may
+            // be proposed anyway.
             let time_ms = cluster_time(&self.ctx, &self.reports, now).filter(|_| !self.ctx.disk.is_writing());
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }
@@ -37,11 +38,11 @@ impl Replica {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
-        // These proposals come first. They exclude the outage before the election from expiry
-        // times, which the requests below are checked against.
+        // First propose the entries that postpone expiry times by the outage before this leader's
+        // election. The requests below must be checked against the postponed expiry times.
         let counted = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
-        // Table commands share a disk write with the appends. Otherwise each kind would have to
-        // wait for the other's write.
+        // Table commands share a disk write with the appends. Otherwise commands and appends would
+        // have to wait for each other's writes.
         let moved = counted + self.propose_commands(now, time_ms, |_| true);
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
@@ -64,7 +65,8 @@ impl Replica {
         match self.ctx.no_room() {
             None => {}
             Some(Rejection::DiskFull) => {
-                // The refusals are delayed until the entries already in the log are committed.
+                // Refuse the queued requests because the disk is full, but send the refusals only
+                // once the entries already in the log are committed.
                 let refused =
                     self.proposals.drain_without_room().map(|request| (request, Err(Rejection::DiskFull))).collect();
                 self.ctx.hold(now, self.ctx.log.last().index, refused);
@@ -149,8 +151,9 @@ impl Replica {
         (&mut *proposals.commands.0[at], leader)
     }
 
-    /// Proposes an entry that excludes the outage before the election from expiry times, or one
-    /// that only records the time; see [`crate::idle_time`]. Returns its size; 0 if none is due.
+    /// Proposes a log entry that postpones expiry times by the outage before this leader's
+    /// election, or an entry with only a timestamp; see [`crate::idle_time`]. Returns the entry's
+    /// size, or 0 if no entry is due.
     fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
@@ -175,8 +178,8 @@ impl Replica {
         bytes
     }
 
-    /// The time of the next expiry that outages postpone, such as a stream's. `last_ms` is the
-    /// log's last timestamp.
+    /// The next time at which a stream expires, or anything else whose expiry an outage would
+    /// postpone. `last_ms` is the log's last timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
@@ -185,12 +188,12 @@ impl Replica {
         others.chain(streams.next_end()).min()
     }
 
-    /// Proposes an entry that excludes the last outage for groups, replays and the leases of
-    /// workers. Returns its size; 0 if none is due.
+    /// Proposes a log entry that postpones the expiry of consumer groups, replays and workers'
+    /// leases by the length of the last outage. Returns the entry's size, or 0 if no entry is due.
     fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
         if self.ctx.feature_level() < OUTAGE_LEVEL {
-            // Below this feature level outages are not recorded, so treat all time until the
-            // upgrade as an outage.
+            // The cluster's feature level is too low to record outages, so treat all time until the
+            // level is raised as one outage.
             self.idle_time.outage_since = Some(0);
             return 0;
         }
@@ -207,8 +210,9 @@ impl Replica {
         bytes
     }
 
-    /// Refuses the requests of an entry that the Raft core did not accept. The answers in `judged`
-    /// are replaced by refusals too, because they may depend on that entry.
+    /// Refuses the client requests in a log entry that the Raft core did not accept. `judged` holds
+    /// the answers to requests that were checked at the same time but added nothing to the entry.
+    /// Those answers become refusals too, because they may depend on the refused entry.
     fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, judged: Vec<Ready>) {
         let rejection = self.ctx.not_proposed(error);
         self.ctx.replies.refuse(requests.chain(judged.into_iter().map(|(request, _)| request)), &rejection);

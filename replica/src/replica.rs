@@ -63,8 +63,8 @@ pub struct Replica {
     pub(crate) deadlines: Deadlines,
     pub(crate) journal: Journal,
     pub(crate) stage_timer: StageTimer,
-    /// Frames just received or proposed. The Raft core sees only their metadata, so they wait here
-    /// until it asks for them to be persisted.
+    /// Frames just received or proposed. The Raft core sees only their metadata, so the frames wait
+    /// in this queue until the core asks to persist them.
     pub(crate) stash: VecDeque<Frame>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) recovery: Recovery,
@@ -124,11 +124,13 @@ impl Replica {
         tables.pass(commit);
         let (log_begins, front) = (restored.base.next_offset, tables.archive.latest().list().front);
         let first_offset = tables.first_offset(if front < log_begins { log_begins } else { 0 });
-        // Discard the list of dropped streams: their log messages were written before the restart.
+        // Discard the list of dropped streams that the replay of the log has produced. The node
+        // already reported those streams to the operator before it restarted.
         drop(tables.streams.take_dropped());
         sessions.commit(commit);
         members.commit(commit);
-        // A state machine replays the log from its first entry.
+        // An embedded state machine replays the log from its first entry, so none of the log's
+        // entries counts as applied yet.
         let applied = if config.state_machine { restored.base.index } else { commit };
         let core = core_of(&config, restored, &log, &members, applied, now);
         let mut replica = Replica {
@@ -260,7 +262,8 @@ impl Replica {
         let ctx = &mut self.ctx;
         ctx.disk.settle_durable(ctx.log.last().index);
         if ctx.disk.is_full {
-            // The leader must learn of the full disk before the acknowledgements make it send more.
+            // Report the full disk to the leader first. Otherwise the acknowledgements of the
+            // completed writes would make the leader send more entries.
             ctx.core.set_disk_full(now.tick, true);
             self.drain_core(now);
         }
@@ -295,7 +298,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Raises the limit on in-flight append bytes to `peer`; see [`graven_raft::Core::set_window`].
+    /// Raises the limit on the unacknowledged bytes of log entries sent to `peer`; see
+    /// [`graven_raft::Core::set_window`].
     pub fn set_window(&mut self, peer: NodeId, bytes: u64) {
         self.ctx.core.set_window(peer, bytes);
     }
@@ -307,7 +311,7 @@ impl Replica {
     }
 
     /// Reports whether this node's log has known damage. A damaged leader tries to hand over
-    /// leadership on each call, so keep calling while the damage lasts.
+    /// leadership on each call, so keep calling this method while the damage lasts.
     pub fn note_damage(&mut self, now: Now, damaged: bool) {
         self.recovery.note_damage(&mut self.ctx, now.tick, damaged);
         self.update_abstention(now);
@@ -334,8 +338,9 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Reports that the checkpoint at entry `index` was damaged and has been removed. A new one is
-    /// made at once, because followers and this node's next start need it.
+    /// Reports that the checkpoint at entry `index` was damaged and has been removed. The replica
+    /// makes a new checkpoint immediately, because lagging followers and this node's next startup
+    /// need a checkpoint.
     pub fn checkpoint_lost(&mut self, now: Now, index: u64) {
         self.checkpoints.lost(&self.ctx, index);
         self.settle(now);
@@ -348,7 +353,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Reports that the file of a named snapshot is missing or damaged; it is fetched again.
+    /// Reports that the file of a named snapshot is missing or damaged. The replica then fetches
+    /// the file from a peer again.
     pub fn snapshot_lost(&mut self, now: Now, id: u64) {
         self.snapshot_files.lost(&mut self.reports, id);
         self.settle(now);
@@ -509,8 +515,8 @@ impl Replica {
         self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
         self.tables.truncate(from);
         self.sessions.truncate(from);
-        // Keep the snapshot files that the truncated entries refer to. Those entries can come back:
-        // the new leader may fail, and a node that still has them may be elected.
+        // Keep the snapshot files that the truncated entries refer to. Those entries can return to
+        // this log: the new leader may fail, and a node that still has the entries may be elected.
         self.snapshot_files.doubt();
     }
 
@@ -522,8 +528,8 @@ impl Replica {
             for index in range.start().0..=range.end().0 {
                 let (frame, fresh) = self.frame_for(index, write.term, now);
                 if fresh {
-                    // The error is ignored: the frame was validated on receipt. If it still does
-                    // not decode, it comes from a faulty peer and changes no session.
+                    // The error is ignored: the frame was validated on receipt. A frame that fails
+                    // to decode nevertheless comes from a faulty peer, and changes no session.
                     let _ = apply_to_sessions(&mut self.sessions, &frame);
                 }
                 // The error is ignored: received frames were validated before the Raft core
@@ -551,8 +557,9 @@ impl Replica {
         }));
     }
 
-    /// The frame of the new entry `index`: taken from `stash`, or else built as a new leader's
-    /// no-op. The flag tells whether the frame must still be applied to the session table.
+    /// Returns the frame for the new log entry `index`. The frame is taken from `stash`; if it is
+    /// not there, a new leader's no-op is built instead. The returned boolean tells whether the
+    /// frame must still be applied to the session table.
     fn frame_for(&mut self, index: u64, term: Term, now: Now) -> (Frame, bool) {
         if let Some(first) = self.stash.front().map(|frame| frame.header().index)
             && let Some(frame) = index.checked_sub(first).and_then(|at| self.stash.get(usize::try_from(at).ok()?))
@@ -587,7 +594,7 @@ impl Replica {
     }
 
     /// Proposes `frame` as the next entry. The frame reaches the in-memory log only in
-    /// [`Replica::drain_core`], so call that before validating another request.
+    /// [`Replica::drain_core`], so call `drain_core` before validating another request.
     pub(crate) fn propose_frame(
         &mut self,
         now: Now,
@@ -603,9 +610,9 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes one entry that no client request is queued for: the end of a joint membership, a
-    /// higher feature level, the commit of a snapshot or an archive file, an automatic trim, or the
-    /// abort of transactions. Returns whether there was one.
+    /// Proposes at most one log entry on the leader's own initiative. The entry completes a joint
+    /// membership, raises the feature level, commits a snapshot or an archive file, trims the log,
+    /// or aborts transactions. Returns whether an entry was proposed.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -647,9 +654,9 @@ impl Replica {
         }
         ctx.log.shrink(ctx.disk.durable);
         let at = ctx.log.readable();
-        // Discard the sessions' undo records only up to the readable index, although the commit
-        // index may be higher. A checkpoint must be able to roll the sessions back to the readable
-        // index.
+        // Discard the session table's undo records only up to the last entry that is both committed
+        // and durable on this node, even if the commit index is higher. A checkpoint must be able
+        // to roll the session table back to that entry.
         self.sessions.commit(at.index);
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
@@ -690,18 +697,19 @@ impl Replica {
         self.ctx.core.answer_install(now.tick, from, base, saved);
     }
 
-    /// Frees space on a full disk for the checkpoint at `base` that the leader offers, by releasing
-    /// all records committed on this node.
+    /// Frees space on a full disk so that the leader's checkpoint, which ends at `base`, can be
+    /// installed. To do so, deletes all records that are committed on this node.
     ///
     /// Those records are trimmed or archived: a leader offers a checkpoint only after deleting the
-    /// entry that this node needs next, and it deletes only such records. For the same reason, any
-    /// transactions staged in that part of the log have finished.
+    /// entry that this node needs next, and a leader deletes only trimmed or archived records. For
+    /// the same reason, any transactions staged in that part of the log have finished.
     ///
     /// The uncommitted end of the log stays until the checkpoint replaces it. This node has
     /// acknowledged those entries, and its votes depend on them.
     fn trim_for_install(&mut self, base: LogId) {
         if base.index <= self.ctx.core.commit() {
-            // The checkpoint offer is stale: this node has received the entries in the meantime.
+            // The leader's offer of a checkpoint is stale, because this node has meanwhile received
+            // the entries that the checkpoint covers.
             return;
         }
         self.checkpoints.needs_no_log_before(self.ctx.log.readable().next_offset);

@@ -68,9 +68,10 @@ impl Replica {
     }
 
     /// Answers an append with an idempotency key while the disk is full. If an earlier attempt is
-    /// in the log, the client gets that result instead of a refusal.
+    /// in the log, the client gets the result of that attempt instead of a refusal.
     pub(crate) fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
-        // Check key expiry against the log's last timestamp, which does not advance on a full disk.
+        // Check the expiry of the idempotency key against the log's last timestamp, which does not
+        // advance while the disk is full.
         let now_ms = self.ctx.log.last().timestamp_ms;
         match self.sessions.judge_at(header, u64::MAX, now_ms) {
             Verdict::Duplicate(placed) if placed.index > self.ctx.log.readable().index => Err(Rejection::KeyUndecided),
@@ -80,31 +81,32 @@ impl Replica {
         }
     }
 
-    /// Proposes the queued appends, unless a disk write is still in flight. Call it once after a
-    /// batch of appends, so that they share a log entry.
+    /// Proposes the queued appends, unless a disk write is still in flight. Call this method once
+    /// after a batch of appends, so that they share a log entry.
     pub fn flush(&mut self, now: Now) {
         self.settle(now);
     }
 
-    /// Requests a new session, within which retried appends are deduplicated. Answered with the
-    /// session's id once it is committed.
+    /// Requests a new session, within which retried appends are deduplicated. The answer contains
+    /// the session's id, and is sent once the session's log entry is committed.
     pub fn open_session(&mut self, now: Now, request: RequestId) {
         self.open_tagged_session(now, request, 0);
     }
 
-    /// Requests a new session whose id contains `tag`, which identifies a restricted client.
+    /// Requests a new session whose id contains `tag`. The tag identifies a client whose access is
+    /// restricted.
     pub fn open_tagged_session(&mut self, now: Now, request: RequestId, tag: u32) {
         if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(SCOPES_LEVEL).filter(|_| tag > 0)) {
             return self.ctx.answer(request, Err(rejection));
         }
-        // All session requests share queue 0, so a client that opens many sessions does not delay
-        // the appends of others.
+        // All requests to open a session are queued as client 0 in the fair queue, so that a client
+        // that opens many sessions does not delay the appends of other clients.
         self.proposals.push(0, Proposal::Session(request, tag));
         self.settle(now);
     }
 
-    /// Requests a linearizable read. The answer's offset is past every append acknowledged before
-    /// this call.
+    /// Requests a linearizable read. The answer contains an offset that is higher than the offsets
+    /// of all appends acknowledged before this call.
     pub fn read_index(&mut self, now: Now, request: RequestId) {
         let round = self.ctx.next_round();
         match self.ctx.core.read(now.tick, round) {
@@ -115,19 +117,22 @@ impl Replica {
     }
 
     /// Tells the leader that readers are waiting for new records on this node. The leader then
-    /// sends each new commit index at once. Call it at least every half second while readers wait.
+    /// sends each new commit index at once. Call this method at least every half second while
+    /// readers wait.
     pub fn tell_of_readers(&mut self, now: Now) {
         self.ctx.core.report_readers(now.tick);
         self.settle(now);
     }
 
-    /// Requests a leader transfer to `to`. Answered when the transfer has succeeded or failed.
+    /// Requests a leadership transfer to `to`. The request is answered when the transfer has
+    /// succeeded or failed.
     pub fn transfer(&mut self, now: Now, request: RequestId, to: NodeId) {
         self.transfers.begin(&mut self.ctx, now, request, to);
         self.settle(now);
     }
 
-    /// Requests a membership change. Answered when the change's last log entry is committed.
+    /// Requests a membership change. The request is answered when the last log entry of the change
+    /// is committed.
     pub fn change_members(&mut self, now: Now, request: RequestId, change: &MemberChange) {
         let archive = Holders::new(&self.reports, &self.tables);
         if let Some(members) = self.membership_change.request(&mut self.ctx, archive, now, request, change) {
@@ -148,8 +153,8 @@ impl Replica {
         self.ctx.replies.on_commit(index, request, Answer::MembersChanged);
     }
 
-    /// Requests to raise the feature level now, without the usual wait after an upgrade. Answered
-    /// with the resulting level once it is committed.
+    /// Requests to raise the feature level now, without the usual wait after an upgrade. The answer
+    /// contains the resulting level, and is sent once the change is committed.
     pub fn finish_upgrade(&mut self, now: Now, request: RequestId) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
@@ -186,7 +191,7 @@ impl Replica {
     }
 
     /// Requests to set the fence, the lowest fencing token that an append may carry. The new value
-    /// may be lower than the old one. Answered when it is committed.
+    /// may be lower than the old value. The request is answered when the change is committed.
     pub fn set_fence(&mut self, now: Now, request: RequestId, fence: u64) {
         if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(FENCE_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
@@ -203,7 +208,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to add an access token. Answered when it is committed.
+    /// Requests to add an access token. The request is answered when the change is committed.
     pub fn add_token(&mut self, now: Now, request: RequestId, name: String, token: Token) {
         let tokens = self.tables.tokens.latest();
         let rejection = match tokens.get(&name) {
@@ -227,7 +232,8 @@ impl Replica {
         self.change_tokens(now, request, rejection, &TokenCommand::Add(name, token));
     }
 
-    /// Requests to revoke an access token. Answered when it is committed.
+    /// Requests to revoke an access token. The request is answered when the revocation is
+    /// committed.
     pub fn revoke_token(&mut self, now: Now, request: RequestId, name: String) {
         let unknown = || Rejection::refused(ErrorCode::Usage, "no token has that name; see `graven certs token list`");
         let rejection = self.tables.tokens.latest().get(&name).is_none().then(unknown);
@@ -235,8 +241,8 @@ impl Replica {
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        // Allow revocations on a full disk, because a leaked token may be what fills it. The
-        // reserve has room for all of them.
+        // Allow revoking an access token on a full disk, because a leaked token may have been used
+        // to fill the disk. The reserved disk space is enough to revoke all tokens.
         let is_revocation = matches!(command, TokenCommand::Revoke(_));
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
         if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
@@ -249,8 +255,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to trim all records before offset `before`. Answered with the log's new first
-    /// offset when the trim is committed.
+    /// Requests to trim all records before offset `before`. The answer contains the log's new first
+    /// offset, and is sent when the trim is committed.
     pub fn trim(&mut self, now: Now, request: RequestId, before: u64) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
@@ -272,8 +278,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Submits a client's command for a replicated table; see [`crate::commands`]. Answered when it
-    /// is committed.
+    /// Submits a client's command for a replicated table; see [`crate::commands`]. The request is
+    /// answered when the command is committed.
     pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, by: impl Into<Submitter>, command: C) {
         let mut by = by.into();
         if self.ctx.feature_level() < SHARES_LEVEL {
@@ -287,9 +293,9 @@ impl Replica {
         }
     }
 
-    /// Requests the streams that exceed their retention, at most `most`. The answer is a
-    /// [`DueStreams`], based on this node's clock and tables; [`crate::streams::trim`] plans their
-    /// trims.
+    /// Requests a list of up to `most` streams that hold more records than their retention policy
+    /// allows. The answer is a [`DueStreams`], based on this node's clock and tables.
+    /// [`crate::streams::trim`] then plans the trims of those streams.
     pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
@@ -308,7 +314,8 @@ impl Replica {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);
         if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
-            // If the proposal fails, the next leader plans this archiving step again.
+            // If the proposal fails, the next leader will plan the same change to the archive
+            // again.
             let _ = self.propose(now, entry);
         }
         self.settle(now);
@@ -327,8 +334,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Checks whether a snapshot of `name` at `offset` may be uploaded. Called both before and
-    /// after the upload.
+    /// Checks whether a snapshot of `name` at `offset` may be uploaded. Call this method both
+    /// before and after the upload.
     ///
     /// # Errors
     /// The rejection to send to the client.
@@ -336,8 +343,9 @@ impl Replica {
         self.snapshot_files.may_offer(&self.ctx, &self.tables, name, offset)
     }
 
-    /// Proposes an uploaded snapshot, whose file is durable on this node, as the new version of
-    /// `name`. Answered once a majority of the voters stores the file and the change is committed.
+    /// Proposes an uploaded snapshot as the new version of `name`. The snapshot's file must be
+    /// durable on this node. The request is answered once a majority of the voters stores the file
+    /// and the change is committed.
     pub fn offer(&mut self, now: Now, request: RequestId, name: String, snapshot: SnapshotMeta) {
         let command = SnapshotCommand::Offer(name.clone(), snapshot).encode();
         let offered = self.may_offer(&name, snapshot.offset).and_then(|()| {
@@ -354,7 +362,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to delete a named snapshot. Answered when it is committed.
+    /// Requests to delete a named snapshot. The request is answered when the deletion is committed.
     pub fn drop_snapshot(&mut self, now: Now, request: RequestId, name: &str) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

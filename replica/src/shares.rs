@@ -1,8 +1,9 @@
 //! Shares: per-client quotas that keep one client from filling a replicated table.
 //!
-//! A table takes any change while it is less than three quarters full. Beyond that, a caller may
-//! grow only as long as it holds no more than a sixteenth of the table. Rows therefore record their
-//! [`Owner`]. Unrestricted admins are exempt, because they can delete the rows of others anyway.
+//! A table accepts any change while it is less than three quarters full. In a fuller table, a
+//! client may add data only while that client holds at most a sixteenth of the table. Rows
+//! therefore record their [`Owner`]. Unrestricted admins are exempt, because they can delete the
+//! rows of others anyway.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,8 +15,9 @@ use crate::codec::Fields;
 /// The lowest cluster feature level at which table rows store their owner, for per-client quotas.
 pub(crate) const SHARES_LEVEL: u32 = 7;
 
-/// The client whose quota a table row counts against, as a hash of its name. Clients with the same
-/// hash share one quota. The default value means that nobody is charged.
+/// Identifies the client that is charged for a row of a replicated table, by a hash of the client's
+/// name. Clients with the same hash share one quota. The default value means that no client is
+/// charged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Owner(u32);
 
@@ -45,14 +47,15 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// The client with this name. If `is_exempt`, no per-client quota applies to it.
+    /// Creates a submitter for the client called `name`. If `is_exempt` is set, no per-client quota
+    /// applies to that client.
     #[must_use]
     pub fn new(name: Arc<str>, is_exempt: bool) -> Submitter {
         Submitter { owner: if is_exempt { Owner::default() } else { Owner::of(&name) }, name }
     }
 }
 
-/// Makes a client with this name that is exempt from quotas.
+/// Converts a client's name into a submitter that is exempt from per-client quotas.
 impl From<&str> for Submitter {
     fn from(name: &str) -> Submitter {
         Submitter::new(name.into(), true)
@@ -101,10 +104,11 @@ impl Capacity {
     }
 
     /// Checks a change against the quota of the client `name`. `used` is the total usage after the
-    /// change, and `own` is that client's part of it.
+    /// change, and `own` is that client's part of the total.
     ///
     /// # Errors
-    /// `conflict`, with the details `share` and `caller`.
+    /// The client would exceed its quota. The error has the code `conflict`, and the details
+    /// `share` and `caller`.
     pub fn check(self, name: &str, used: usize, own: usize) -> Result<(), Failure> {
         let (Capacity { limit, of }, share) = (self, self.limit / 16);
         if !self.is_scarce(used) || own <= share {

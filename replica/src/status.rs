@@ -23,17 +23,19 @@ use crate::tables::table::LogTable;
 use crate::tokens::table::Tokens;
 use crate::topics::producers::KafkaProducer;
 
-/// Sizes of all collections of a replica that can grow.
+/// The sizes of all of a replica's collections that can grow. Tests use them to check that memory
+/// use is bounded.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Footprint {
     /// Requests that are not in the log yet.
     pub intake: usize,
-    /// Requests waiting for a commit, a heartbeat round or an index.
+    /// Number of requests that wait for a commit, for a heartbeat round to confirm the leader, or
+    /// for this node to reach a read index.
     pub waiting: usize,
     pub jobs: usize,
-    /// Messages held until a disk job completes.
+    /// Number of outgoing messages that are delayed until a disk job completes.
     pub held: usize,
     pub loads: usize,
     pub transfers: usize,
@@ -43,9 +45,9 @@ pub struct Footprint {
     pub stash: usize,
     /// Size of the cache of recent frames.
     pub ring_bytes: usize,
-    /// Size of the entries that are not yet both committed and durable here.
+    /// Total size of the log entries that are not yet both committed and durable on this node.
     pub tail_bytes: usize,
-    /// Number of entries that are not yet both committed and durable here.
+    /// Number of entries that are not yet both committed and durable on this node.
     pub marks: usize,
     pub sessions: usize,
     /// Append results that sessions keep to answer retries.
@@ -54,14 +56,15 @@ pub struct Footprint {
     pub keys: usize,
     /// Log entries for which the session table still keeps undo records.
     pub undo: usize,
-    /// Followers that are offered a checkpoint.
+    /// Number of followers to which this leader is offering a checkpoint.
     pub offers: usize,
-    /// Work on named snapshots: pending commands, uploads in progress, and files to fetch.
+    /// Number of unfinished tasks for named snapshots: pending commands, uploads in progress, and
+    /// files to fetch.
     pub names: usize,
 }
 
 impl Replica {
-    /// A copy of the current state for other threads.
+    /// A copy of the replica's current role and log positions, for other threads to read.
     #[must_use]
     pub fn view(&self) -> View {
         let ctx = &self.ctx;
@@ -127,20 +130,20 @@ impl Replica {
         self.ctx.members.index()
     }
 
-    /// The feature level in force, from the newest membership entry.
+    /// The cluster's current feature level, taken from the newest membership entry.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.ctx.feature_level()
     }
 
     /// Sets the highest feature level that this node claims to support. The default is the highest
-    /// one that this software implements.
+    /// level that this software implements.
     pub fn knows_level(&mut self, known: u32) {
         self.feature_levels.known = known;
     }
 
     /// Detects that the cluster uses features that this software lacks, in which case the node must
-    /// stop. Returns the cluster's feature level and the highest supported one.
+    /// stop. Returns the cluster's feature level and the highest level that this node supports.
     #[must_use]
     pub fn outgrown(&self) -> Option<(u32, u32)> {
         let (in_force, known) = (self.feature_level(), self.feature_levels.known);
@@ -152,21 +155,21 @@ impl Replica {
         self.lags.iter()
     }
 
-    /// The audit log, as committed and durable here.
+    /// The audit log, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn audit(&self) -> &crate::audit::table::Audit {
         self.tables.audit.visible()
     }
 
-    /// The files of the archive, as committed and durable here.
+    /// The list of archive files, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn archive(&self) -> &Arc<FileList> {
         self.tables.archive.visible().list()
     }
 
-    /// The next task for the thread that maintains the archive's files. With `until`, a leader may
-    /// plan to archive the log up to that offset; building the task then takes time linear in the
-    /// number of streams.
+    /// The next task for the thread that maintains the archive's files. If `until` is given, a
+    /// leader may plan to archive the log up to that offset. Building the task then takes time
+    /// linear in the number of streams.
     #[must_use]
     pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
         ArchiveTask::of(&self.ctx, &self.tables, until)
@@ -178,25 +181,27 @@ impl Replica {
         RecordReader::new(log, disk, Arc::clone(&self.checkpoints.first_offset), Arc::clone(self.archive()))
     }
 
-    /// The table of streams, with both its committed state and its state at the end of the log.
+    /// The table of streams, in two versions: the committed state, and the state that includes
+    /// uncommitted entries.
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.tables.streams
     }
 
-    /// Kafka's idempotent producers in the streams with these ids, by stream.
+    /// The state of the idempotent Kafka producers that write to the given `streams`, grouped by
+    /// stream id.
     #[must_use]
     pub fn kafka_producers(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
         self.tables.producers.visible().of_streams(streams)
     }
 
-    /// Ids of the streams that changed for readers since the last call; `None` if any stream may
-    /// have changed.
+    /// Ids of the streams with changes that became visible to readers since the last call; `None`
+    /// if any stream may have changed.
     pub fn take_changed_streams(&mut self) -> Option<std::collections::HashSet<u64>> {
         self.tables.streams.take_changed()
     }
 
-    /// Leases and locks, as of the last entry that is committed and durable here.
+    /// Leases and locks, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn locks(&self) -> &Locks {
         self.tables.locks.visible()
@@ -214,7 +219,7 @@ impl Replica {
         self.tables.cursors.visible().after(name)
     }
 
-    /// The cursors of streams, as of the last entry that is committed and durable here.
+    /// The cursors of streams, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn stream_cursors(&self) -> &crate::work::table::StreamCursors {
         self.tables.stream_cursors.visible()
@@ -226,19 +231,19 @@ impl Replica {
         self.tables.cursors.version()
     }
 
-    /// Named snapshots, as of the last entry that is committed and durable here.
+    /// Named snapshots, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn names(&self) -> &SnapshotCatalogue {
         self.tables.snapshots.visible()
     }
 
-    /// Access tokens, as of the last entry that is committed and durable here.
+    /// Access tokens, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn tokens(&self) -> &Tokens {
         self.tables.tokens.visible()
     }
 
-    /// The key-value table, as of the last entry that is committed and durable here.
+    /// The key-value table, as of the last entry that is committed and durable on this node.
     #[must_use]
     pub fn keys(&self) -> &Keys {
         self.tables.keys.visible()
@@ -285,17 +290,20 @@ impl Replica {
         self.stage_timer.stages()
     }
 
-    /// For latency statistics: records when the thread that writes the log received `job`.
+    /// Records, for latency statistics, when the thread that writes the log received the disk job
+    /// `job`.
     pub fn note_handed(&self, job: &DiskJob, now: Tick) {
         self.stage_timer.handed(job, now);
     }
 
-    /// For latency statistics: records when an append arrived. Called once the append is committed.
+    /// Records, for latency statistics, when an append arrived at this node. Call this method once
+    /// the append is committed.
     pub fn note_arrived(&self, placed: &Placed, arrived: Tick) {
         self.stage_timer.arrived(placed, arrived);
     }
 
-    /// For latency statistics: records when the acknowledgements for `records` records were sent.
+    /// Records, for latency statistics, when appends were acknowledged to their clients. `records`
+    /// is the number of records in those appends.
     pub fn note_answered(&self, records: u64, now: Tick) {
         self.stage_timer.answered(records, now);
     }
@@ -307,8 +315,8 @@ impl Replica {
         (self.proposals.len(), self.ctx.replies.waiting())
     }
 
-    /// Position and running hash of the last entry that is committed and durable here. Nodes with
-    /// the same index must have the same hash.
+    /// Position and running hash of the last entry that is committed and durable on this node. Two
+    /// nodes that return the same index must also return the same hash.
     #[must_use]
     pub fn readable_mark(&self) -> Mark {
         self.ctx.log.readable()
@@ -317,7 +325,7 @@ impl Replica {
     /// Asserts the replica's invariants. Tests and the simulator call it after every step.
     ///
     /// # Panics
-    /// If one is violated.
+    /// If an invariant is violated.
     pub fn check(&self) {
         let ctx = &self.ctx;
         ctx.log.check(ctx.disk.durable);

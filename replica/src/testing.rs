@@ -17,8 +17,8 @@ use crate::replica::Replica;
 /// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 
-/// Node 1 of a cluster, with a disk that completes jobs synchronously. The other nodes only grant
-/// votes.
+/// A test replica that is node 1 of a cluster, with a disk that completes jobs synchronously. The
+/// other nodes are simulated, and do nothing but grant votes.
 pub(crate) struct TestNode {
     pub(crate) replica: Replica,
     pub(crate) wal: Wal<SimDisk>,
@@ -35,7 +35,8 @@ impl TestNode {
         TestNode::start_at_level(disk, nodes, now, NEWEST_LEVEL)
     }
 
-    /// [`TestNode::start`] with software that supports only `feature_level`.
+    /// Like [`TestNode::start`], but simulates older software whose highest supported feature level
+    /// is `feature_level`.
     pub(crate) fn start_at_level(disk: &SimDisk, nodes: u64, now: Now, feature_level: u32) -> TestNode {
         let member = |id| Member {
             id,

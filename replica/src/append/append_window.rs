@@ -1,12 +1,13 @@
 //! The append window: a limit on the bytes that are proposed but not committed yet.
 //!
 //! Entries are written, sent and acknowledged in order, so one client's bytes in flight delay the
-//! next append of every other client. A single client may therefore use all that replication
-//! allows, but several clients share a limit of [`SHARED_BYTES`].
+//! next append of every other client. A client that is alone may have as many bytes in flight as
+//! replication allows, but several clients share a limit of [`SHARED_BYTES`].
 //!
 //! Clients are served round-robin, [`TURN_BYTES`] per turn. A larger entry delays everything that
-//! arrives after it. So once it is committed, clients that exceeded their turn pause for as long as
-//! the entry took. This leaves the log free for the other clients half of the time.
+//! arrives after it. So once such an entry is committed, clients that exceeded their byte quota
+//! pause for as long as the entry took to commit. This leaves the log free for the other clients
+//! half of the time.
 
 use std::collections::VecDeque;
 
@@ -14,16 +15,17 @@ use graven_raft::Tick;
 
 use crate::append::fair_queue::{Ahead, TURN_BYTES};
 
-/// After appends from two different clients, the log counts as shared for this long. Long enough to
-/// notice a client that appends once a second.
+/// After two different clients have appended, the limit on uncommitted bytes for a shared log
+/// applies for this long. The time is long enough to notice a client that appends once a second.
 const SHARED_US: u64 = 2_000_000;
 /// Limit on the uncommitted bytes while several clients append. It equals the maximum size of an
 /// entry that batches several appends.
 const SHARED_BYTES: usize = 256 << 10;
-/// A client pauses after a large entry for as long as the entry took to commit, but at most this
-/// long. The cap matters if the disk hung for seconds.
+/// A client must pause after appending a large log entry, for as long as that entry took to commit.
+/// This constant caps the pause, which matters if the disk hung for seconds.
 const REST_MAX_US: u64 = 20_000;
-/// Maximum number of in-flight entries that are timed. There are rarely more than a few.
+/// Maximum number of uncommitted log entries whose size and proposal time are tracked. There are
+/// rarely more than a few.
 const UNDER_WAY_MAX: usize = 64;
 
 /// Limits the uncommitted bytes while several clients append, so that no client delays the others
@@ -31,11 +33,11 @@ const UNDER_WAY_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct AppendWindow {
     last_client: Option<u64>,
-    /// Whether an append came from a different client than the previous one, since the last
+    /// Whether two consecutive appends came from different clients since the last call of
     /// [`AppendWindow::look`].
     another: bool,
     shared_until: Tick,
-    /// Entries that are proposed but not yet committed and durable here.
+    /// Log entries that are proposed, but not yet committed and durable on this node.
     under_way: VecDeque<UnderWay>,
     /// End of the pause that follows a large entry. Until then, clients that exceeded their
     /// round-robin byte quota may not append.
@@ -46,8 +48,8 @@ pub(crate) struct AppendWindow {
 struct UnderWay {
     index: u64,
     since: Tick,
-    /// The client that the entry is charged to. The entry may also contain appends of other
-    /// clients.
+    /// The client whose bytes in flight include this log entry. The entry may also contain appends
+    /// of other clients.
     client: u64,
     bytes: usize,
 }
@@ -57,8 +59,8 @@ impl AppendWindow {
         self.another |= self.last_client.replace(client).is_some_and(|last| last != client);
     }
 
-    /// Ends an expired pause, and notes whether several clients are appending. Call it before
-    /// [`AppendWindow::limit`].
+    /// Ends the pause of heavy clients if it has expired, and records whether several clients are
+    /// appending. Call this method before [`AppendWindow::limit`].
     pub(crate) fn look(&mut self, now: Tick) {
         self.rest_until = self.rest_until.filter(|until| now < *until);
         if std::mem::take(&mut self.another) {
@@ -78,16 +80,16 @@ impl AppendWindow {
 
     /// The limit on uncommitted bytes that applies to the append `next`, if any.
     ///
-    /// A client with less than [`TURN_BYTES`] in flight is exempt. It delays nobody, and waiting
-    /// for other clients' entries would double its latency.
+    /// A client with less than [`TURN_BYTES`] in flight is exempt. Such a client delays nobody, and
+    /// waiting for other clients' entries would double its latency.
     pub(crate) fn limit_for(&self, now: Tick, next: Option<Ahead>) -> Option<usize> {
         let is_light = |next: Ahead| self.under_way_of(next.client) + next.bytes < TURN_BYTES;
         self.limit(now).filter(|_| !next.is_some_and(is_light))
     }
 
     /// Whether the append `next` may join the current disk write, which has `proposed` bytes so
-    /// far. The first append of a write must not come from a pausing client; later ones must fit
-    /// the byte limit.
+    /// far. The first append of a write must not come from a client that is paused after a large
+    /// entry. Later appends must fit within the limit on uncommitted bytes.
     pub(crate) fn is_due(&self, now: Tick, next: Ahead, proposed: usize) -> bool {
         match proposed {
             0 => self.rest_until.is_none() || !next.owes,
@@ -107,8 +109,9 @@ impl AppendWindow {
         }
     }
 
-    /// Stops tracking the entries up to `index`, which are now committed and durable. If one was
-    /// large and several clients are appending, heavy clients pause to let the others through.
+    /// Stops tracking the entries up to `index`, which are now committed and durable. If one of
+    /// those entries was large and several clients are appending, the clients that exceeded their
+    /// byte quota must pause, so that the other clients can append.
     pub(crate) fn readable(&mut self, index: u64, now: Tick) {
         while let Some(entry) = self.under_way.front().copied().filter(|entry| entry.index <= index) {
             self.under_way.pop_front();
@@ -176,11 +179,11 @@ mod tests {
             (window.limit_for(now, Some(greedy)), window.limit_for(now, Some(small))),
             (Some(SHARED_BYTES), None)
         );
-        // The limit also applies to a client once its small appends in flight add up to
-        // `TURN_BYTES`.
+        // The limit on uncommitted bytes also applies to a client with only small appends, once its
+        // appends in flight add up to `TURN_BYTES`.
         window.proposed(2, (2, TURN_BYTES), now);
         assert_eq!(window.limit_for(now, Some(small)), Some(SHARED_BYTES));
-        // After the large append, only its client pauses.
+        // After the large append is committed, only the client that sent it has to pause.
         window.readable(1, Tick(3007));
         assert!(!window.is_due(Tick(3007), Ahead { owes: true, ..greedy }, 0) && window.is_due(Tick(3007), small, 0));
         window.look(Tick(6007));

@@ -2,14 +2,14 @@
 //! and Varghese 1995, 3).
 //!
 //! Without turns, a client with ten thousand queued appends would delay the next append of every
-//! other client. Bytes that a client took while it was alone are charged to its turn when another
-//! client arrives, so a client that appends rarely precedes the next append of a greedy one. The
-//! order within a client is kept, as its sessions require.
+//! other client. When a second client arrives, the first client is still charged for the last item
+//! that it sent alone. So an occasional append is served before the next append of a greedy client.
+//! Each client's items stay in order, as its sessions require.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Bytes that a client may send in one round-robin turn. Small appends of many clients share an
-/// entry; a large append uses up many turns.
+/// Bytes that a client may send in one round-robin turn. Small appends of many clients can thus
+/// share a log entry, while one large append costs its client many turns.
 pub(crate) const TURN_BYTES: usize = 16 << 10;
 const TURN: i64 = TURN_BYTES as i64;
 /// Bytes charged for each item on top of its size, for the work of queueing, validating and
@@ -80,8 +80,8 @@ impl<T> FairQueue<T> {
         self.len -= 1;
         self.bytes -= bytes;
         if lane.credit <= 0 {
-            // No other client is waiting. Cancel this client's earlier debt, so that a newcomer
-            // finds it charged only for this item.
+            // No other client is waiting, so reset this client's byte quota. If another client
+            // arrives, this client is then charged only for the current item.
             lane.credit = TURN;
         }
         lane.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;
@@ -97,8 +97,9 @@ impl<T> FairQueue<T> {
         Some(thing)
     }
 
-    /// Rotates through the clients, crediting each with one turn, until the first one has a
-    /// positive credit. A debt of 16 MiB takes a thousand cheap iterations.
+    /// Gives each client in rotation the byte quota of one turn, until the client at the front of
+    /// the queue has a positive quota. For a client that overdrew its quota by 16 MiB, this takes a
+    /// thousand cheap iterations.
     fn settle(&mut self) {
         while self.order.len() > 1
             && let Some(lane) = self.order.front().and_then(|client| self.lanes.get_mut(client))
@@ -183,7 +184,8 @@ mod tests {
             assert_eq!(queue.front(), Some(&"now and then"));
             assert_eq!(queue.pop(), Some("now and then"));
         }
-        // Client 1 is charged only for its last append, not for all that it sent while alone.
+        // Client 1 is charged only for its last append, not for everything that it sent while it
+        // was the only client.
         (0..200).for_each(|_| queue.push(2, "as greedy", 16 << 10));
         let before = std::iter::from_fn(|| queue.pop()).position(|who| who == "greedy");
         assert!(before.is_some_and(|before| (25..=40).contains(&before)), "{before:?} went before it");

@@ -1,15 +1,16 @@
 //! Group commit: batches concurrent appends into one log entry. Each entry costs every node a sync,
 //! several thread switches and a packet per follower, however few records it has. Commands for the
-//! tables count as appends here, because they share the sync.
+//! replicated tables count as appends here, because they share the sync.
 //!
 //! Queued appends wait for two things, one after the other:
 //!
 //! 1. The commit of the previous entry, for at most [`COMMIT_WAIT_US`].
-//! 2. The next appends of the clients that this commit answered, until 7/8 of them have arrived or
-//!    none has for [`ARRIVAL_WAIT_US`].
+//! 2. The next appends of the clients that this commit answered, until 7/8 of those appends have
+//!    arrived, or until no append has arrived for [`ARRIVAL_WAIT_US`].
 //!
-//! Clients that append at random times make the second wait useless. After two waits in vain, only
-//! one entry in [`PROBE_ENTRIES`] waits. Measurements: `docs/decisions/replication.md`.
+//! Clients that append at random times make the second wait useless. After two such waits have
+//! failed, the leader tries the second wait only once every [`PROBE_ENTRIES`] entries.
+//! Measurements: `docs/decisions/replication.md`.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ use graven_raft::Tick;
 /// Decides how long queued appends wait for others to share their log entry.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCommit {
-    /// Index and number of appends of each entry that is not committed yet.
+    /// For each uncommitted log entry, its index and the number of appends that it contains.
     in_flight: VecDeque<(u64, usize)>,
     wait: Option<Wait>,
     /// The time and the number of queued appends at the last call of [`GroupCommit::count`].
@@ -31,20 +32,22 @@ pub(crate) struct GroupCommit {
 #[derive(Debug, Clone, Copy)]
 struct Wait {
     until: Tick,
-    /// The wait for further appends; `None` until the previous entry is committed.
+    /// State of the wait for further appends to batch. `None` until the previous log entry is
+    /// committed.
     arrivals: Option<Arrivals>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Arrivals {
-    /// Number of appends expected soon: as many as the last commit acknowledged.
+    /// Number of appends that are expected soon. Each client whose append was in the last committed
+    /// entry is expected to append again.
     expected: usize,
     arrived: usize,
     since: Tick,
 }
 
 impl GroupCommit {
-    /// Updates the timers, given the number of queued appends.
+    /// Updates the timers of group commit. `waiting` is the number of queued appends.
     pub(crate) fn count(&mut self, now: Tick, waiting: usize) {
         let came = waiting.saturating_sub(self.waiting);
         (self.now, self.waiting) = (now, waiting);
@@ -54,7 +57,8 @@ impl GroupCommit {
             return;
         };
         if now >= *until {
-            // If no append was queued during the wait, the wait cost nothing.
+            // Count the wait for more appends as a failure only if it delayed an append that was
+            // already queued.
             if waiting > came {
                 self.vain_waits = if 2 * *arrived < *expected { self.vain_waits.saturating_add(1) } else { 0 };
             }
@@ -67,12 +71,14 @@ impl GroupCommit {
         }
     }
 
-    /// Whether the queued appends should wait for more to arrive, although the disk is free.
+    /// Whether the queued appends should wait for more appends to batch with, although the disk is
+    /// idle.
     pub(crate) fn holds(&self) -> bool {
         self.wait.is_some()
     }
 
-    /// The time at which queued appends stop waiting for more, if a timer is running.
+    /// The time at which the queued appends stop waiting for more appends to batch with; `None` if
+    /// no timer is running.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         self.wait.map(|wait| wait.until)
     }
@@ -98,12 +104,14 @@ impl GroupCommit {
     }
 }
 
-/// The longest wait for the previous entry's commit. With a distant majority, an entry is proposed
-/// at this interval.
+/// Maximum time for which queued appends wait for the previous log entry to commit. If the round
+/// trip to a majority takes longer, the leader proposes a new entry at this interval.
 const COMMIT_WAIT_US: u64 = 10_000;
-/// The longest wait for the next append. Coarse timers may add a millisecond.
+/// Maximum time for which queued appends wait for one more append to arrive. Coarse timers may add
+/// a millisecond.
 const ARRIVAL_WAIT_US: u64 = 1_000;
-/// The longest wait for all expected appends, so that a trickle cannot delay an entry for long.
+/// Maximum total time for which queued appends wait for more appends. It keeps a slow trickle of
+/// appends from delaying a log entry for long.
 const ARRIVALS_WAIT_MAX_US: u64 = 5_000;
 const VAIN_WAITS_MAX: u32 = 2;
 const PROBE_ENTRIES: u64 = 64;

@@ -1,12 +1,12 @@
 //! Idempotency keys, which deduplicate retried appends that have no session, on any node.
 //!
 //! An append with a key stores a digest of the key in its session field, and a digest of its
-//! records in its sequence field. So older software can store and read it too. [`KEY_BIT`]
-//! distinguishes a key from a session id, which is an entry index and never that large.
+//! records in its sequence field. So older software can store and read such an append too.
+//! [`KEY_BIT`] distinguishes a key from a session id, which is an entry index and never that large.
 //!
 //! The table of keys is a deterministic function of the log, and the leader checks appends against
 //! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are
-//! valid, new ones are refused; none expires early. Outages of the cluster do not count towards a
+//! valid, new keys are refused; no key expires early. Outages of the cluster do not count towards a
 //! key's lifetime ([`crate::idle_time`]).
 
 use std::collections::{HashMap, VecDeque};
@@ -21,7 +21,7 @@ use crate::codec::{Fields, put_varint};
 pub const KEY_BIT: u64 = 1 << 63;
 /// The lowest feature level at which all nodes support idempotency keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
-/// Lifetime of a key, which exceeds any client's timeout.
+/// How long an idempotency key stays valid. This is longer than any client's timeout.
 pub const KEY_MS: u64 = 5 * 60 * 1000;
 /// Maximum number of unexpired idempotency keys, which allows about 400 new ones a second. A key
 /// takes 80 bytes in memory and about 20 in a checkpoint.
@@ -36,11 +36,11 @@ pub fn has_key(group: &GroupHeader) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyVerdict {
     New,
-    /// The same records are already in the log under this key.
+    /// The same records are already in the log under this idempotency key.
     Duplicate(Placed),
-    /// The key was used for different records.
+    /// The idempotency key was already used for different records.
     OtherRecords,
-    /// The limit of valid keys is reached.
+    /// The table already holds the maximum number of unexpired idempotency keys.
     Full,
 }
 
@@ -48,12 +48,12 @@ pub(crate) enum KeyVerdict {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IdempotencyKeys {
     appends: VecDeque<KeyedAppend>,
-    /// For each key, the number of its newest append. Appends are numbered consecutively, and
-    /// `appends[0]` has the number `first`.
+    /// Maps each idempotency key to the serial number of the newest append with that key. Appends
+    /// are numbered consecutively, and `appends[0]` has the number `first`.
     numbers: HashMap<u64, u64>,
     first: u64,
-    /// Uncommitted entries that extended the keys' lifetime, as (index, milliseconds). Kept to undo
-    /// them on truncation.
+    /// The uncommitted log entries that extended the lifetime of all idempotency keys, as (index,
+    /// milliseconds). They are kept so that a truncation can undo the extension.
     excluded: VecDeque<(u64, u64)>,
 }
 
@@ -96,18 +96,18 @@ impl IdempotencyKeys {
         self.appends.push_back(KeyedAppend { key, placed });
     }
 
-    /// Extends the lifetime of all keys by `ms`, the length of an outage. `index` and `now_ms` are
-    /// the index and timestamp of the entry that records the outage.
+    /// Extends the lifetime of all idempotency keys by `ms`, the length of an outage. `index` and
+    /// `now_ms` are the index and timestamp of the entry that records the outage.
     pub(crate) fn exclude(&mut self, index: u64, ms: u64, now_ms: u64) {
         let Some(newest) = self.appends.back() else { return };
-        // No key's timestamp may move past `now_ms`, or later appends would break the ascending
-        // order.
+        // Cap the extension so that no key's timestamp moves past `now_ms`. Otherwise later appends
+        // would break the ascending order of the timestamps.
         let ms = ms.min(now_ms.saturating_sub(newest.placed.timestamp_ms));
         self.appends.iter_mut().for_each(|append| append.placed.timestamp_ms += ms);
         self.excluded.push_back((index, ms));
     }
 
-    /// Number of keys that have not expired at `now_ms`.
+    /// Number of idempotency keys that have not expired at `now_ms`.
     pub(crate) fn held(&self, now_ms: u64) -> usize {
         self.appends.len() - self.appends.partition_point(|append| !append.holds(now_ms))
     }
@@ -116,8 +116,8 @@ impl IdempotencyKeys {
         self.appends.is_empty()
     }
 
-    /// Handles the commit of the entries up to `index`: forgets the keys that had expired by the
-    /// newest committed append with a key.
+    /// Handles the commit of the entries up to `index`. Forgets the idempotency keys that had
+    /// already expired at the time of the newest committed append that carries a key.
     pub(crate) fn commit(&mut self, index: u64) {
         while self.excluded.front().is_some_and(|(at, _)| *at <= index) {
             self.excluded.pop_front();
@@ -144,8 +144,8 @@ impl IdempotencyKeys {
         let kept = self.appends.partition_point(|append| append.placed.index < index);
         if kept < self.appends.len() {
             self.appends.truncate(kept);
-            // Rebuild the lookup map: a key of a removed append may also belong to an earlier
-            // append.
+            // Rebuild the map from idempotency keys to appends, because the key of a truncated
+            // append may also belong to an earlier append.
             self.numbers = (self.first..).zip(&self.appends).map(|(number, append)| (append.key, number)).collect();
         }
     }
@@ -154,7 +154,8 @@ impl IdempotencyKeys {
         self.appends.len()
     }
 
-    /// Encodes the table; see `snapshot/FORMAT.md`. `None` if it is empty.
+    /// Encodes the table of idempotency keys as described in `snapshot/FORMAT.md`. Returns `None`
+    /// if the table is empty.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         if self.appends.is_empty() {
             return None;
@@ -187,8 +188,8 @@ impl IdempotencyKeys {
         for _ in 0..count {
             let (key, sequence) = (from.u64()?, from.u64()?);
             let index = before.index.checked_add(from.varint_u64()?)?;
-            // This delta may wrap: an append to a stream stores the stream's own offset, so offsets
-            // can decrease.
+            // The difference between two offsets may wrap around. An append to a stream stores an
+            // offset within that stream, so consecutive offsets can decrease.
             let first = before.first.wrapping_add(from.varint_u64()?);
             let count = u32::try_from(from.varint_u64()?).ok()?;
             let term = before.term.checked_add(from.varint_u64()?)?;

@@ -1,9 +1,10 @@
-//! A lazily updated min-heap, used to find the session or result to evict.
+//! A lazily updated min-heap, used to find the next client session or stored append result to
+//! evict.
 //!
 //! Each id has a log position that mostly increases. An ordered set would need two removals and two
 //! insertions per append, although the minimum is needed only when the session table is full. This
-//! heap is not told of increases. A stored position may thus be too low, and is corrected when it
-//! reaches the top.
+//! heap is not updated when a position increases. A stored position may thus be too low, and is
+//! corrected when it reaches the top.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,8 +16,8 @@ use std::collections::binary_heap::PeekMut;
 pub(crate) struct LowWatermark(BinaryHeap<Reverse<(u64, u64)>>);
 
 impl LowWatermark {
-    /// Adds `id` at position `place`. Needed only for a new id, or if its position may have
-    /// decreased.
+    /// Adds `id` to the heap at position `place`. The call is needed only for a new id, or if the
+    /// id's position may have decreased.
     pub(crate) fn note(&mut self, place: u64, id: u64) {
         self.0.push(Reverse((place, id)));
     }

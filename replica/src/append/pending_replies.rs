@@ -18,15 +18,16 @@ pub(crate) type Ready = (RequestId, Result<Answer, Rejection>);
 /// Replies that wait for a commit or for a heartbeat round that confirms the leader.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplies {
-    /// Answers that wait for nothing more. They are sent when the replica has processed its current
+    /// Answers that are ready to send. They are sent when the replica has processed its current
     /// input.
     pub(crate) ready: Vec<Ready>,
-    /// Answers to send on commit, by the index of their entry.
+    /// Answers to send when a log entry is committed, grouped by the index of that entry.
     placed: VecDeque<(u64, Vec<(RequestId, Answer)>)>,
     /// Answers held until the log is committed up to an index.
     held: VecDeque<(u64, Ready)>,
-    /// Answers that wait for a heartbeat round, by round id. Each comes with the log index that
-    /// must be committed too. A `BTreeMap`, so that draining it is deterministic.
+    /// Answers that wait for a heartbeat round to confirm the leader, by round id. Each answer is
+    /// stored with a log index that must also be committed first. The map is a `BTreeMap`, so that
+    /// draining it is deterministic.
     rounds: BTreeMap<u64, Vec<(u64, Ready)>>,
     /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
     reads: HashMap<u64, RequestId>,
@@ -42,8 +43,8 @@ impl PendingReplies {
         }
     }
 
-    /// Holds an answer that depends on the log up to `index` until heartbeat round `id` confirms
-    /// the leader.
+    /// Delays an answer until heartbeat round `id` confirms the leader and the log is committed up
+    /// to `index`.
     pub(crate) fn hold_for_round(&mut self, id: u64, index: u64, ready: Ready) {
         self.rounds.entry(id).or_default().push((index, ready));
     }
@@ -58,7 +59,7 @@ impl PendingReplies {
         self.ready.extend(requests.map(|request| (request, Err(rejection.clone()))));
     }
 
-    /// Releases the answers that wait for a commit up to `index`.
+    /// Marks as ready to send the answers that waited for the log to be committed up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
         while self.placed.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, list)) = self.placed.pop_front()
@@ -72,9 +73,9 @@ impl PendingReplies {
         }
     }
 
-    /// Handles heartbeat round `id`, which confirmed the leader with the read index `index`.
-    /// Answers that depend on entries after `committed` move to `held`. That queue stays sorted,
-    /// because rounds end in order.
+    /// Handles the success of heartbeat round `id`, which confirmed the leader with the read index
+    /// `index`. Answers that depend on entries above the index `committed` move to the queue
+    /// `held`. That queue stays sorted by index, because heartbeat rounds end in order.
     pub(crate) fn round_confirmed(&mut self, id: u64, index: u64, committed: u64) {
         for (at, ready) in self.rounds.remove(&id).into_iter().flatten() {
             if at <= committed {
@@ -111,8 +112,8 @@ impl PendingReplies {
         });
     }
 
-    /// Answers all requests that wait for a commit after a loss of leadership: their outcome is
-    /// unknown.
+    /// Handles a loss of leadership. Every request that waits for a commit is told that its outcome
+    /// is unknown.
     pub(crate) fn deposed(&mut self, rejection: &Rejection) {
         let placed = self.placed.drain(..).flat_map(|(_, list)| list).map(|(request, _)| request);
         let held = self.held.drain(..).map(|(_, (request, _))| request);

@@ -1,6 +1,7 @@
 //! The result of an append: where its records are in the log.
 
-/// Where an append's records are in the log. Sessions store this to answer retries.
+/// Where an append's records are in the log. The session table stores this position to answer
+/// retries of the append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Placed {

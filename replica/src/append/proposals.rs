@@ -1,9 +1,9 @@
 //! The leader's queue of appends and session requests.
 //!
-//! Appends that arrive while the leader's last write is in flight are queued, and form the next
-//! entries when it ends. So a single append on an idle disk is written immediately, and a thousand
-//! concurrent ones share a sync. [`super::group_commit`] decides whether appends wait longer to
-//! share an entry, and [`super::append_window`] limits the bytes in flight.
+//! Appends that arrive while the leader's last write is in flight are queued, and form the next log
+//! entries when that write completes. So a single append on an idle disk is written immediately,
+//! and a thousand concurrent ones share a sync. [`super::group_commit`] decides whether appends
+//! wait longer to share an entry, and [`super::append_window`] limits the bytes in flight.
 
 use graven_frame::{Body, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc};
 use graven_protocol::locks::LOCK_BIT;
@@ -30,21 +30,22 @@ use crate::transactions::judge::Queued;
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
 /// flight to a follower, so that several entries can be pipelined.
 const FRAME_BYTES: usize = 256 << 10;
-/// Size limit of the entries in one write. Larger writes would delay the next appends more than
-/// necessary.
+/// Limit on the total size of the log entries in one disk write. Larger writes would delay the next
+/// appends more than necessary.
 const ROUND_BYTES: usize = 1 << 20;
-/// Limit on the bytes that are proposed but not yet committed and durable here. It is reached when
-/// followers or the local disk are slow.
+/// Limit on the bytes that are proposed but not yet committed and durable on this node. The limit
+/// is reached when followers or the local disk are slow.
 ///
-/// Four full writes keep all followers busy. A higher limit would cost memory and reserved disk
-/// space: on a disk that fills up, a trim entry must still fit after these bytes.
+/// The limit equals four disk writes of maximum size, which is enough to keep all followers busy. A
+/// higher limit would cost memory and reserved disk space: on a disk that fills up, a trim entry
+/// must still fit after these bytes.
 const TAIL_BYTES_MAX: usize = 4 << 20;
-/// A lower limit on the uncommitted bytes, applied before an append larger than [`TAIL_BYTES_MAX`].
-/// The free space of a disk is guaranteed to fit one such append, but not the usual uncommitted
-/// bytes too.
+/// A stricter limit on the uncommitted bytes, which applies before the leader proposes an append
+/// larger than [`TAIL_BYTES_MAX`]. A disk's free space is guaranteed to fit one such append, but
+/// not that append plus the usual amount of uncommitted bytes.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
-/// The tables that appends are validated against, at the end of the log.
+/// The tables that appends are validated against. They include the effects of uncommitted entries.
 type AppendTables<'a> = (&'a mut Sessions, &'a mut Streams, &'a Locks, &'a Producers, &'a TransactionalIds);
 
 /// A request that may become part of a log entry.
@@ -118,22 +119,24 @@ impl ProposalQueue {
         self.queue.drain().map(Proposal::request).chain(self.commands.drain())
     }
 
-    /// Removes all requests except the commands that may use the reserve of a full disk.
+    /// Removes all queued requests because the disk is full. Only the commands that may use the
+    /// disk's reserved space stay queued.
     pub(crate) fn drain_without_room(&mut self) -> impl Iterator<Item = RequestId> + '_ {
         self.queue.drain().map(Proposal::request).chain(self.commands.drain_without_room())
     }
 
-    /// Whether queued requests should wait for others to share their write. Updates the timers, so
-    /// it must be called before [`ProposalQueue::may_propose`].
+    /// Whether the queued requests should wait for more requests to share their disk write. This
+    /// method also updates the group-commit timers, so call it before
+    /// [`ProposalQueue::may_propose`].
     pub(crate) fn gathers(&mut self, now: Tick) -> bool {
         self.window.look(now);
         let waiting = self.len();
         self.group_commit.count(now, waiting);
-        // A full entry gains nothing from waiting.
+        // If the queued appends already fill a log entry, waiting for more appends gains nothing.
         waiting > 0 && self.queue.bytes() < self.frame_bytes(now) && self.group_commit.holds()
     }
 
-    /// The time at which the queued requests are proposed even if no further one arrives.
+    /// The time at which the queued requests are proposed even if no further request arrives.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         let rests_until = self.window.rests_until().filter(|_| self.queue.len() > 0);
         rests_until.into_iter().chain(self.group_commit.deadline().filter(|_| self.len() > 0)).min()
@@ -170,15 +173,16 @@ impl ProposalQueue {
         ctx.leads() && !writing && ctx.log.tail_bytes() < tail_max && keeps_pace
     }
 
-    /// Removes the next request if it is about a transaction, and so gets an entry of its own.
+    /// Removes and returns the next queued request if it is a transaction or a staged batch. Such a
+    /// request gets a log entry of its own.
     pub(crate) fn next_transaction(&mut self) -> Option<Proposal> {
         let (Proposal::Transaction(..) | Proposal::Staged(..)) = self.queue.front()? else { return None };
         self.queue.pop()
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
-    /// appends against the sessions, streams and locks at the end of the log, and updates sessions
-    /// and streams.
+    /// appends against the sessions, streams and locks, including uncommitted changes, and updates
+    /// the sessions and streams.
     pub(crate) fn next_entry(
         &mut self,
         ctx: &Context,
@@ -222,14 +226,15 @@ impl ProposalQueue {
         draft
     }
 
-    /// Tells flow control and group commit about the entry just proposed at `index`. Its bytes are
-    /// charged to `client`.
+    /// Tells flow control and group commit about the entry just proposed at `index`. The entry's
+    /// bytes are charged to `client`.
     pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), appends: usize, now: Tick) {
         self.window.proposed(index, (client, bytes), now);
         self.group_commit.closed(index, appends);
     }
 
-    /// Records that the entry at `index` contains the commands of `requests` requests.
+    /// Records that the log entry at `index` contains table commands. `requests` is the number of
+    /// client requests behind those commands.
     pub(crate) fn proposed_commands(&mut self, index: u64, requests: usize) {
         if requests > 0 {
             self.group_commit.closed(index, requests);
@@ -239,12 +244,13 @@ impl ProposalQueue {
 
 pub(crate) struct Draft {
     pub(crate) spec: HeaderSpec,
-    /// The client at the front of the fair queue, to which the entry's bytes are charged.
+    /// The client that is charged for this log entry's bytes: the client at the front of the fair
+    /// queue.
     pub(crate) client: u64,
     chunks: Vec<bytes::Bytes>,
     bytes: usize,
     crc: u32,
-    /// The feature bits that the entry's groups require.
+    /// The feature bits that the appends in this log entry require.
     features: u32,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
@@ -254,7 +260,8 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// Builds the entry's frame. `chain` is the log's running hash after the previous entry.
+    /// Encodes the log entry as a frame. `chain` is the log's running hash after the previous
+    /// entry.
     pub(crate) fn seal(&mut self, chain: graven_frame::Chain) -> Frame {
         let body = Body::from_chunks(std::mem::take(&mut self.chunks));
         Frame::seal_requiring(self.features, self.spec, chain, body, self.crc)
@@ -270,8 +277,9 @@ impl Draft {
         self.chunks.extend(group.body().chunks().iter().cloned());
     }
 
-    /// Validates queued appends in order and adds the accepted ones, up to `most` bytes. Refuses an
-    /// append that does not fit into `room`, because it would block all later entries.
+    /// Validates queued appends in order, and adds the accepted ones to the log entry, up to `most`
+    /// bytes. Refuses an append that does not fit into the free disk space `room`, because that
+    /// append would block all later entries.
     fn gather(
         &mut self,
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
@@ -288,8 +296,8 @@ impl Draft {
             let Some(Proposal::Append(request, group)) = queue.pop() else { return };
             let HeaderSpec { index, term, timestamp_ms, base_offset, count, .. } = self.spec;
             let at = base_offset + u64::from(count);
-            // Appends to a stream use the stream's offsets, both for the expected offset and in the
-            // answer.
+            // An append to a stream uses offsets within that stream, both for its expected offset
+            // and in the answer to the client.
             let stream = stream_of(group.header().fence);
             let (row, record) = (stream.and_then(|id| streams.latest(id)), group.first_record());
             let first = row.map_or(at, |row| row.info.next_offset);
@@ -368,8 +376,8 @@ impl Draft {
     }
 }
 
-/// Whether the lock whose fencing token the append carries is still held; `true` if the append
-/// names no lock.
+/// Whether the lock that the append depends on is still held. The append names that lock by its
+/// fencing token. Returns `true` if the append names no lock.
 fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
     let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
     fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))

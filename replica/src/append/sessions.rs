@@ -1,9 +1,9 @@
 //! The session table, which deduplicates retried appends.
 //!
-//! The table is a deterministic function of the log, so every node computes the same one. It
-//! includes uncommitted entries, and keeps undo records for them: a truncation applies the records
-//! in reverse order, a commit discards them. So a new leader has the correct table as soon as it is
-//! elected.
+//! The table is a deterministic function of the log, so every node computes the same table. The
+//! table includes uncommitted entries, and keeps undo records for them. A truncation applies the
+//! undo records in reverse order, and a commit discards them. So a new leader has the correct table
+//! as soon as it is elected.
 //!
 //! A verdict that depends on uncommitted entries may be undone. Its answer is therefore held until
 //! everything up to the checked index is committed; see [`crate::append::pending_replies`].
@@ -13,7 +13,7 @@
 //!
 //! Limits are [`SESSIONS_MAX`] sessions, [`RESULTS_PER_SESSION`] results for each, and
 //! [`RESULTS_MAX`] results in all. Eviction goes by log position, not by a clock, so that all nodes
-//! evict the same: the session with the oldest last append, or the oldest result, goes first.
+//! make the same choice. The least recently used session, or the oldest result, is evicted first.
 //! Source: Raft thesis 6.3.
 
 mod codec;
@@ -27,11 +27,11 @@ use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
-/// Maximum number of sessions. A client uses only one or a few, so the limit is reached only with
+/// Maximum number of sessions. A client uses only a few sessions, so the limit is reached only with
 /// thousands of concurrent processes.
 pub const SESSIONS_MAX: usize = 4096;
-/// Number of append results that a session keeps to answer retries. It is twice the appends that a
-/// client may have in flight, so every retry finds its result.
+/// Number of append results that a session keeps to answer retries. This is twice the number of
+/// appends that a client may have in flight, so every retry finds its result.
 pub const RESULTS_PER_SESSION: usize = 512;
 /// Maximum number of append results in all sessions together: about 10 MiB. Enough for a thousand
 /// clients with all their appends in flight.
@@ -42,25 +42,28 @@ pub const RESULTS_MAX: usize = 262_144;
 /// connection. These results take at most a quarter of [`RESULTS_MAX`].
 const RESULTS_KEPT: usize = 16;
 
-/// The fencing token that the client chose for an append. `None` if there is none, or if the top
-/// two bits mark the field as a lock's token or a stream id.
+/// The fencing token that the client chose for an append. Returns `None` if the append's `fence`
+/// field is empty, or if its top two bits say that the field holds a lock's token or a stream id
+/// instead.
 fn plain_fence(group: &GroupHeader) -> Option<u64> {
     group.fence.filter(|fence| fence >> 62 == 0)
 }
 
-/// The lowest feature level that allows an explicit request to set the fence, the minimum fencing
-/// token for appends.
+/// The lowest feature level at which a client may explicitly set the minimum fencing token for
+/// appends.
 pub(crate) const FENCE_LEVEL: u32 = 4;
 
 const FENCE_VERSION: u32 = 1;
 const TAG_VERSION: u32 = 3;
 
-/// The id of the session that the entry at `index` opens for a client with this tag.
+/// Computes a session's id from the index of the log entry that opens the session and from the
+/// client's `tag`.
 pub(crate) fn session_id(index: u64, tag: u32) -> u64 {
     index | u64::from(tag) << SESSION_TAG_SHIFT
 }
 
-/// Body of an entry that opens a session: empty for tag 0, else version (4: 3) and tag (4).
+/// Encodes the body of a log entry that opens a session. The body is empty for tag 0. Otherwise it
+/// holds the format version 3 and the tag, in four bytes each.
 pub(crate) fn encode_open(tag: u32) -> Vec<u8> {
     if tag == 0 { Vec::new() } else { [TAG_VERSION.to_le_bytes(), tag.to_le_bytes()].concat() }
 }
@@ -73,10 +76,11 @@ pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionEntry {
-    /// Opens a session with this tag in its id; see [`session_id`].
+    /// Opens a client session. The number is the client's tag, which becomes part of the session
+    /// id; see [`session_id`].
     Open(u32),
     Fence(u64),
-    /// A change of access tokens; see [`crate::tokens::table`].
+    /// The entry adds or revokes an access token; see [`crate::tokens::table`].
     Tokens,
 }
 
@@ -116,15 +120,16 @@ pub enum Verdict {
     Accept,
     /// The append is a retry: an earlier attempt is already in the log at this position.
     Duplicate(Placed),
-    /// The session is unknown or has expired, or the result of this sequence number was evicted.
+    /// The session is unknown or has expired, or the stored result of the append with this sequence
+    /// number was evicted.
     Expired,
     /// An earlier append of the session is missing: the sequence number is too high.
     Gap {
         /// The sequence number that the session must use next.
         expected: u64,
     },
-    /// The append is conditional on an expected offset, and its first record would get a different
-    /// one.
+    /// The append is conditional on an expected offset, but its first record would get a different
+    /// offset.
     Conflict {
         /// The offset that the append's first record would get.
         next_offset: u64,
@@ -141,18 +146,21 @@ pub enum Verdict {
 }
 
 /// The state that detects retried appends: sessions with their recent results, idempotency keys,
-/// and the highest fencing token. It includes uncommitted entries, and can undo them.
+/// and the highest fencing token. The state includes the effects of uncommitted entries, and can
+/// undo those effects.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
     table: HashMap<u64, Session>,
-    /// Sessions by the index of their last append, to find the least recently used one.
+    /// Sessions ordered by the log index of their last append, to find the least recently used
+    /// session.
     idle: LowWatermark,
-    /// Sessions by the index of their oldest evictable result, to find the next result to evict.
+    /// Sessions ordered by the log index of their oldest evictable append result, to find the next
+    /// result to evict.
     offers: LowWatermark,
     results: usize,
     fence: u64,
     keys: IdempotencyKeys,
-    /// Undo records of uncommitted entries, by index.
+    /// Undo records of uncommitted log entries, each with the index of its entry.
     undo: VecDeque<(u64, Undo)>,
 }
 
@@ -168,8 +176,9 @@ struct Session {
 }
 
 impl Session {
-    /// Log index of this session's oldest result; `None` if the session has no more than the
-    /// [`RESULTS_KEPT`] results that are safe from eviction.
+    /// Log index of this session's oldest stored append result, which is its candidate for
+    /// eviction. `None` if the session has at most [`RESULTS_KEPT`] results, because that many are
+    /// never evicted.
     fn offer(&self) -> Option<u64> {
         self.results.front().filter(|_| self.results.len() > RESULTS_KEPT).map(|oldest| oldest.index)
     }
@@ -223,12 +232,13 @@ impl Sessions {
         Verdict::Accept
     }
 
-    /// Opens a session. Its id is the index of the entry.
+    /// Opens a session whose id is `index`, the index of the log entry that opens it.
     pub fn open(&mut self, index: u64) {
         self.open_as(index, index);
     }
 
-    /// [`Sessions::open`] for a session whose id differs from the index of its entry.
+    /// Like [`Sessions::open`], but the session gets the id `id` instead of the index of its log
+    /// entry.
     pub(crate) fn open_as(&mut self, index: u64, id: u64) {
         self.table.insert(id, Session { active_at: index, ..Session::default() });
         self.idle.note(index, id);
@@ -241,9 +251,9 @@ impl Sessions {
         }
     }
 
-    /// Removes all sessions, because the entry at `index` starts a recovered cluster that may have
-    /// lost their appends. The minimum fencing token stays, so that fenced-off writers remain
-    /// blocked.
+    /// Removes all sessions after a disaster recovery, which may have lost some of their appends.
+    /// `index` is the log entry that records the recovery. The minimum fencing token stays, so that
+    /// fenced-off writers remain blocked.
     pub fn void(&mut self, index: u64) {
         self.undo.extend(self.table.drain().map(|(id, session)| (index, Undo::Evicted { id, session })));
         self.results = 0;
@@ -267,7 +277,7 @@ impl Sessions {
     }
 
     /// Records that the append `group` was written at `placed`, so that a retry gets the same
-    /// result. May evict the oldest results.
+    /// result. This may evict the stored results of the oldest appends.
     pub fn append(&mut self, group: &GroupHeader, placed: Placed) {
         let index = placed.index;
         if let Some(fence) = plain_fence(group).filter(|fence| *fence > self.fence) {
@@ -339,7 +349,8 @@ impl Sessions {
         then
     }
 
-    /// The idempotency keys, which have their own section in a checkpoint.
+    /// The table of idempotency keys. A checkpoint stores this table in a section of its own, apart
+    /// from the sessions.
     pub(crate) fn keys(&self) -> &IdempotencyKeys {
         &self.keys
     }
@@ -354,7 +365,8 @@ impl Sessions {
         self.table.len()
     }
 
-    /// Memory use: the numbers of sessions, of stored results, and of entries with undo records.
+    /// Memory use, as three counts: sessions, stored append results, and log entries that have undo
+    /// records.
     pub(crate) fn footprint(&self) -> (usize, usize, usize) {
         let entries: BTreeSet<u64> = self.undo.iter().map(|(at, _)| *at).collect();
         (self.table.len(), self.results, entries.len())
@@ -373,11 +385,12 @@ impl Sessions {
         self.offers = sessions().filter_map(|(id, session)| Some((session.offer()?, *id))).collect();
     }
 
-    /// Applies an undo record. The caller must then call [`Sessions::order`].
+    /// Undoes one change to the session table. The caller must then call [`Sessions::order`] to
+    /// rebuild the eviction heaps.
     fn take_back(&mut self, step: Undo) {
         match step {
-            // The session has no results left to subtract: its appends were undone before this
-            // step.
+            // The total count of stored results needs no update, because all appends of this
+            // session were already undone.
             Undo::Opened { id } => _ = self.table.remove(&id),
             Undo::Evicted { id, session } => {
                 self.results += session.results.len();
@@ -545,8 +558,8 @@ mod tests {
             }
             (0..=RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
             assert!(sessions.footprint().1 <= RESULTS_MAX);
-            // Results that each busy session must still have. The `- 1` leaves room for the result
-            // of the idle session.
+            // The number of append results that each busy session must still have. The `- 1` leaves
+            // room for the result of the idle session.
             let each = (RESULTS_MAX / open.len() - 1).min(RESULTS_PER_SESSION - 1) as u64;
             for (id, sequence) in [open[0], open[open.len() - 1]] {
                 assert!(matches!(sessions.judge(&group(id, sequence + 1 - each), 0), Verdict::Duplicate(_)));
@@ -594,8 +607,8 @@ mod tests {
         before.encode(&mut expected);
         sessions.encode(&mut found);
         assert!(expected == found);
-        // The original, the rolled-back and the decoded table must all evict the same results from
-        // now on.
+        // Three copies of the session table must evict the same append results from now on: the
+        // original, the rolled-back copy and the decoded copy.
         let back = Sessions::decode(&mut Fields::new(&found)).expect("whole");
         let later = [before, sessions, back].map(|mut sessions| {
             let (mut open, mut index) = (open_before.clone(), index);
@@ -640,7 +653,8 @@ mod tests {
         assert_eq!(sessions.judge(&header, 8), Verdict::Fenced { fence: 3 });
     }
 
-    /// Mostly small numbers and timestamps as in a real log, sometimes arbitrary or extreme ones.
+    /// Generates test numbers: mostly small values and timestamps as in a real log, and sometimes
+    /// arbitrary or extreme values.
     fn number() -> impl Strategy<Value = u64> {
         prop_oneof![4 => 0u64..300, 2 => Just(1_700_000_000_000u64), 1 => any::<u64>(), 1 => Just(u64::MAX)]
     }

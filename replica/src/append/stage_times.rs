@@ -13,12 +13,12 @@ use graven_raft::{Message, NodeId, Tick};
 use crate::append::sessions::Placed;
 use crate::effect::DiskJob;
 
-/// Number of recent frames whose proposal time is kept: more than a healthy follower has
-/// outstanding. Acknowledgements of older frames are left out of the statistics.
+/// Number of recent log entries whose proposal time is kept. This is more than a healthy follower
+/// leaves unacknowledged. Acknowledgements of older entries are left out of the latency statistics.
 const FRAMES_MAX: usize = 256;
 
-/// Latency histograms of all stages since startup. Lock-free: written where a stage ends, read by
-/// any thread.
+/// Latency histograms for all stages of an append, since startup. They are lock-free: the thread
+/// that completes a stage writes its histogram, and any thread may read.
 #[derive(Debug, Default)]
 pub struct Stages([Histogram; Stage::ALL.len()]);
 
@@ -75,7 +75,8 @@ struct Closed {
 }
 
 impl StageTimer {
-    /// Records when the entry `index` was proposed, which is the start time of its later stages.
+    /// Records when the log entry `index` was proposed. The latencies of the entry's later stages
+    /// are measured from this time.
     pub(crate) fn closed(&mut self, index: u64, records: u32, now: Tick) {
         if self.closed.len() == FRAMES_MAX {
             self.closed.pop_front();
@@ -136,7 +137,7 @@ impl StageTimer {
 
     /// Records how long a committed append waited in the queue, from `arrived` to its proposal.
     pub(crate) fn arrived(&self, placed: &Placed, arrived: Tick) {
-        // Skip retries that arrived after the original append was proposed.
+        // Record no queueing time for a retry that arrived after the original append was proposed.
         if let Some(closed) = self.closed_at(placed.index).filter(|closed| *closed >= arrived) {
             self.stages.note(Stage::Queue, closed.since(arrived), placed.count.into());
         }

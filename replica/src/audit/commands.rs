@@ -1,5 +1,5 @@
-//! Requests to add to the [audit log](super::table). Each gets its own log entry, so that a log
-//! index identifies one event.
+//! Requests to add to the [audit log](super::table). Each request gets its own entry in the Raft
+//! log, so that a log index identifies one audit event.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::audit::AUDIT_LEVEL;
@@ -9,7 +9,7 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;
 
-/// Additions to the audit log that are not in the log yet.
+/// The leader's queue of audit commands that are not in the Raft log yet.
 #[derive(Debug, Default)]
 pub struct AuditQueue(Waiting<AuditCommand>);
 

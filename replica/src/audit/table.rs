@@ -19,27 +19,32 @@ const ENTRY_VERSION: u32 = 7;
 pub(crate) const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
-/// Maximum number of CA certificates. Beyond it, the oldest is evicted.
+/// Maximum number of CA certificates in the audit table. Adding one more evicts the oldest
+/// certificate.
 const AUTHORITIES_MAX: usize = 64;
-/// Maximum size of an event's encoding; enough for the longest name of a stream.
+/// Maximum encoded size of an audit event. It is enough for an event that contains the longest
+/// stream name.
 pub(crate) const EVENT_BYTES_MAX: usize = 900;
 pub(crate) const AUTHORITY_BYTES_MAX: usize = 4096;
-/// Upper bound of the table's size in a checkpoint, where an event also has its index.
+/// Upper bound on the audit table's size in a checkpoint, which stores each event together with its
+/// log index.
 pub(crate) const AUDIT_BYTES_MAX: usize =
     EVENTS_MAX * (EVENT_BYTES_MAX + 9) + AUTHORITIES_MAX * AUTHORITY_BYTES_MAX + 16;
-/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
+/// Memory limit for decoding the audit table. Bincode counts each integer at its size in memory,
+/// which can exceed its encoded size.
 const DECODED_BYTES_MAX: usize = 4 * AUDIT_BYTES_MAX;
 
-/// An addition to the table; see [`Replica::submit`](crate::Replica::submit). Part of the log's
-/// format.
+/// A command that adds to the audit table; see [`Replica::submit`](crate::Replica::submit). Its
+/// encoding is part of the log's on-disk format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AuditCommand {
-    /// Adds an event. Its index becomes that of the entry.
+    /// Adds an audit event. The event's index is set to the index of the log entry that carries it.
     Event(AuditEvent),
-    /// Adds the certificate of an authority, in DER.
+    /// Adds the certificate of a certificate authority (CA), in DER encoding.
     Authority(Vec<u8>),
-    /// Like `Event`, but a full table evicts the oldest event of the caller with the most events.
-    /// From feature level 9 on, the leader logs every `Event` in this form.
+    /// Like `Event`, but if the audit table is full, the evicted event is the oldest one of the
+    /// client that has the most events. From feature level 9 on, the leader logs every `Event` in
+    /// this form.
     FairEvent(AuditEvent),
 }
 
@@ -57,23 +62,23 @@ pub(crate) fn changes_audit(body: &[u8]) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct Audit {
     events: VecDeque<Arc<AuditEvent>>,
-    /// Number of events by each caller.
+    /// Number of stored audit events for each client that caused any.
     counts: BTreeMap<String, usize>,
     authorities: VecDeque<Vec<u8>>,
 }
 
 impl Audit {
-    /// The events in entries after `index`, oldest first.
+    /// The audit events whose log index is above `index`, oldest first.
     pub fn after(&self, index: u64) -> impl DoubleEndedIterator<Item = &AuditEvent> {
         self.events.range(self.events.partition_point(|event| event.index <= index)..).map(|event| &**event)
     }
 
-    /// The certificates of the authorities, in DER.
+    /// The certificates of the cluster's current and past certificate authorities, in DER encoding.
     pub fn authorities(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.authorities.iter()
     }
 
-    /// Whether `command` repeats an earlier one.
+    /// Whether `command` is a duplicate of a command that the audit table already contains.
     pub(crate) fn has(&self, command: &AuditCommand) -> bool {
         match command {
             AuditCommand::Event(new) | AuditCommand::FairEvent(new) => self
@@ -88,7 +93,8 @@ impl Audit {
         self.events.push_back(Arc::new(event));
     }
 
-    /// Position of the oldest event of the caller with the most events.
+    /// Finds the client with the most audit events, and returns the position of that client's
+    /// oldest event.
     fn oldest_of_busiest(&self) -> usize {
         let busiest = self.counts.iter().max_by_key(|(_, count)| **count).map(|(by, _)| by);
         self.events.iter().position(|event| Some(&event.by) == busiest).unwrap_or(0)

@@ -27,7 +27,8 @@ pub use crate::{
     work::commands as stream_cursors,
 };
 
-/// The leader's command queues, one per replicated table. Their entries are logged in this order.
+/// The leader's command queues, one per replicated table. The leader proposes their log entries in
+/// the order of this list.
 #[derive(Debug)]
 pub(crate) struct Queues(pub(crate) Vec<Box<dyn Queue>>);
 
@@ -35,8 +36,8 @@ impl Default for Queues {
     fn default() -> Queues {
         Queues(vec![
             Box::<CursorQueue>::default(),
-            // Locks come before keys, so that the end of a lease and the deletion of its keys share
-            // one disk write.
+            // The lock queue comes before the key queue, so that one disk write both ends a lease
+            // and deletes the keys that are bound to that lease.
             Box::<LockQueue>::default(),
             Box::<KeyQueue>::default(),
             Box::<StreamQueue>::default(),

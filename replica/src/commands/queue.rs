@@ -18,11 +18,11 @@ pub trait Command: Send + 'static {
     /// The leader's queue in which this command waits until it is put into a log entry.
     type Queue: Any;
 
-    /// The lowest feature level at which all nodes understand the command's entry.
+    /// The lowest feature level at which all nodes can decode the log entry for this command.
     fn level(&self) -> u32;
 
-    /// Whether the command can free disk space. Such a command is accepted on a full disk, so its
-    /// queue's [`Queue::drain_without_room`] must not remove it.
+    /// Whether the command can free disk space. Such a command is accepted on a full disk, so
+    /// [`Queue::drain_without_room`] must leave the command in the queue.
     fn frees_space(&self) -> bool {
         false
     }
@@ -34,7 +34,8 @@ pub trait Command: Send + 'static {
     fn enqueue(self, queue: &mut Self::Queue, request: RequestId, by: Submitter) -> Result<(), Rejection>;
 }
 
-/// The leader's queue of commands for one replicated table that are not in the log yet.
+/// The leader's queue for one replicated table. It holds the table's commands that are not in the
+/// log yet.
 pub(crate) trait Queue: Any + Debug + Send {
     fn len(&self) -> usize;
 
@@ -46,12 +47,14 @@ pub(crate) trait Queue: Any + Debug + Send {
         self.drain()
     }
 
-    /// Builds the next log entry from the valid queued commands. Called before every log write,
-    /// even if the queue is empty, so that the leader can add its own changes, such as expiries.
+    /// Builds the next log entry from the valid queued commands. The leader calls this before every
+    /// log write, even if the queue is empty, so that it can add changes of its own, such as
+    /// expiries.
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft;
 
-    /// Called after each [`Queue::draft`]. `index` is the log index of the drafted entry, which the
-    /// tables already include; `None` if no entry was logged.
+    /// A hook that the leader calls after each [`Queue::draft`]. `index` is the log index of the
+    /// drafted entry, or `None` if no entry was logged. The tables already include the entry's
+    /// changes.
     fn finish(&mut self, _leader: &mut Leader<'_>, _index: Option<u64>) {}
 
     /// Called on loss of leadership. Removes and returns the requests that wait for a future entry,
@@ -67,11 +70,11 @@ pub(crate) struct Leader<'a> {
     pub(crate) tables: &'a Tables,
     pub(crate) leases: &'a mut LeaseTimers,
     pub(crate) now: Now,
-    /// Wall-clock time in milliseconds since the epoch: the latest that a majority of the nodes'
-    /// clocks has reached.
+    /// The cluster's wall-clock time, in milliseconds since the epoch. It is the latest time that
+    /// the clocks of a majority of the nodes have reached.
     pub(crate) time_ms: u64,
-    /// Whether the leaderless time before this term was already excluded from the streams' idle
-    /// time. Until then, no stream may expire.
+    /// Whether streams may expire. This is `false` until the leader has logged that the outage
+    /// before its election does not count towards the streams' time to live.
     pub(crate) counts_idle_time: bool,
 }
 
@@ -81,25 +84,26 @@ pub(crate) struct Draft {
     /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
     /// to log.
     pub(crate) body: Option<Vec<u8>>,
-    /// Whether to log the entry with kind `Trim`, which may use the space reserved for a full disk.
+    /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
+    /// space of a full disk.
     pub(crate) uses_reserve: bool,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
-    /// Requests in the entry whose answer is known only after it is applied. [`Queue::finish`]
-    /// answers them.
+    /// Requests whose commands are in this log entry, but whose answers are known only after the
+    /// entry is applied. [`Queue::finish`] answers these requests.
     pub(crate) deferred: Vec<RequestId>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
     pub(crate) judged: Vec<Ready>,
 }
 
 impl Draft {
-    /// Whether there is nothing to log and nothing to answer, as before most appends.
+    /// Whether the draft has no commands to log and no requests to answer. This is the usual case.
     pub(crate) fn is_empty(&self) -> bool {
         self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.judged.is_empty()
     }
 }
 
-/// Commands in the order of their arrival, at most [`WAITING_MAX`].
+/// A first-in, first-out queue of at most [`WAITING_MAX`] table commands.
 #[derive(Debug)]
 pub(crate) struct Waiting<T>(VecDeque<(RequestId, T)>);
 
@@ -148,6 +152,6 @@ pub(crate) fn busy(things: &str) -> Rejection {
     )
 }
 
-/// Maximum number of commands in one queue. It equals the capacity of the channel that brings
-/// requests to the protocol thread.
+/// Maximum number of commands in one queue. It equals the capacity of the channel that delivers
+/// client requests to the thread that runs the replica.
 const WAITING_MAX: usize = 16_384;

@@ -1,4 +1,5 @@
-//! Requests to move and delete the [cursors of the log](super::table).
+//! Requests to move and delete [named cursors](super::table), which store the positions of
+//! consumers in the log.
 
 use std::collections::BTreeMap;
 
@@ -53,8 +54,8 @@ impl Queue for CursorQueue {
 }
 
 impl CursorQueue {
-    /// Validates the queued cursor changes and builds a log entry from the valid ones. `latest` and
-    /// `next_offset` are the cursors and the next record offset as of the end of the log.
+    /// Validates the queued cursor changes and builds a log entry from the valid ones. `latest` is
+    /// the cursor table and `next_offset` the next record offset; both include uncommitted entries.
     fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> Draft {
         let (mut draft, mut moves, mut count) = (Draft::default(), Vec::new(), latest.len());
         let mut owners = Vec::new();
@@ -109,8 +110,8 @@ mod tests {
         Move::Drop(name.into())
     }
 
-    /// Builds the log entry for the moves `wanted`, given the cursors `existing` and a log that
-    /// ends at offset 100.
+    /// Builds the log entry for the cursor changes in `wanted`. The test's log ends at offset 100,
+    /// and `existing` holds its current cursors.
     fn draft(existing: BTreeMap<String, u64>, wanted: impl IntoIterator<Item = Move>) -> Draft {
         let mut section = (existing.len() as u32).to_le_bytes().to_vec();
         for (name, offset) in existing {

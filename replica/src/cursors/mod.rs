@@ -1,4 +1,5 @@
-//! Named positions in the whole log. The cursors of streams are in [`crate::work`].
+//! Named cursors, which store positions in the whole log. Cursors within a single stream are in
+//! [`crate::work`].
 
 pub mod commands;
 pub mod table;

@@ -6,14 +6,14 @@
 //! error.
 //!
 //! Changes that arrive while the leader's last write is in flight share one entry. The leader
-//! validates them against the cursors at the end of its log. When the entry takes effect, every
-//! node applies the same rules again: advances never go backwards, there are at most
-//! [`CURSORS_MAX`] cursors, and none is beyond the last record.
+//! validates them against the cursor table, including uncommitted changes. When the entry takes
+//! effect, every node applies the same rules again: advances never go backwards, there are at most
+//! [`CURSORS_MAX`] cursors, and no cursor is beyond the last record.
 //!
 //! An entry's body, little-endian: version 1 (`u32`), number of changes (`u32`, 1 to 1,024), then
 //! the changes. Each has a type (`u8`: 1 advance, 2 set, 3 drop), the length of the name (`u8`), an
-//! offset (`u64`, zero for a drop), and the name. From feature level 7, the owner (`u32`) of each
-//! change may follow the last one. Checkpoint format: `snapshot/FORMAT.md`.
+//! offset (`u64`, zero for a drop), and the name. From feature level 7, the list of changes may be
+//! followed by one owner (`u32`) per change. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -32,17 +32,18 @@ use crate::tables::table::Table;
 use crate::work::table::changes_stream_cursors;
 
 const ENTRY_VERSION: u32 = 1;
-/// Maximum number of cursors. Every checkpoint contains all of them; with the longest names they
-/// take 75 KiB.
+/// Maximum number of cursors. Every checkpoint contains all cursors, which take 75 KiB if all have
+/// names of maximum length.
 pub const CURSORS_MAX: usize = 1024;
-/// Maximum number of cursor changes in one log entry. With the longest names they take 75 KiB, less
-/// than a full entry of records.
+/// Maximum number of cursor changes in one log entry. Even with names of maximum length, the
+/// changes take only 75 KiB, which is less than a full entry of records.
 pub(crate) const MOVES_MAX: usize = 1024;
 
 /// A change of a named cursor, which stores a consumer's position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
-    /// Move the cursor forward to an offset, or leave it if it is already past it.
+    /// Move the cursor forward to the given offset. A cursor that is already past that offset stays
+    /// where it is.
     Advance(String, u64),
     /// Move the cursor to an offset in either direction.
     Set(String, u64),
@@ -121,7 +122,8 @@ fn decode_moves(body: &[u8], next_offset: u64) -> Option<Moves> {
     from.rest().is_empty().then_some(Moves { next_offset, moves, owners })
 }
 
-/// Encodes the owner of each change or cursor. Writes nothing if none has an owner.
+/// Encodes `owners`: for each cursor or cursor change, the client whose quota it counts against.
+/// Writes nothing if no client is charged.
 pub(crate) fn encode_owners(owners: &[Owner], out: &mut Vec<u8>) {
     if owners.iter().any(|owner| owner.is_some()) {
         for owner in owners {
@@ -137,11 +139,12 @@ fn decode_owners(from: &mut Fields<'_>, count: usize) -> Option<Vec<Owner>> {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
-    /// Offset of the next record when the entry was written; no cursor may exceed it.
+    /// The log's next record offset when this entry was written. No cursor may move beyond that
+    /// offset.
     next_offset: u64,
     pub(crate) moves: Vec<Move>,
-    /// For each change, the owner of the cursor that it may create; empty if no change has an
-    /// owner.
+    /// For each cursor change, the client whose quota is charged if the change creates a cursor.
+    /// Empty if no client is charged.
     owners: Vec<Owner>,
 }
 

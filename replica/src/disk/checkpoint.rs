@@ -1,11 +1,11 @@
 //! Checkpoints: snapshots of the replicated state after one entry, which allow the log before that
 //! entry to be deleted ("released").
 //!
-//! A checkpoint covers entries that are committed and durable on this node. One is made each time
-//! the log grows by a segment, and a disk job saves it. The session table includes later entries,
-//! so a copy is rolled back to the checkpoint's index. When the log is trimmed past a durable
-//! checkpoint, the segments before that checkpoint are released. Records that are neither trimmed
-//! nor [archived](crate::archive) are never released.
+//! A checkpoint covers entries that are committed and durable on this node. A checkpoint is made
+//! each time the log grows by a segment, and a disk job saves it. The live session table also
+//! includes later entries, so a copy of the table is rolled back to the checkpoint's index. When
+//! the log is trimmed past a durable checkpoint, the segments before that checkpoint are released.
+//! Records that are neither trimmed nor [archived](crate::archive) are never released.
 //!
 //! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged,
 //! so each uses a format version that the cluster's feature level allows.
@@ -27,37 +27,39 @@ use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
 use crate::tables::Tables;
 
-/// The oldest checkpoint format, which has no sections for tables. Software of feature level 1
-/// reads only this one.
+/// The oldest checkpoint format, which has no sections for tables. Software that supports only
+/// feature level 1 can read no other format.
 const STATE_WITHOUT_TABLES: u32 = 1;
 const STATE_WITH_TABLES: u32 = 2;
-/// The current checkpoint format, with delta-encoded sessions. In the older formats, four busy
-/// sessions took 97 KiB, more than a thousandth of a log segment.
+/// The current checkpoint format, with delta-encoded sessions. The older formats needed 97 KiB for
+/// just four busy sessions.
 const STATE_VERSION: u32 = 3;
 /// The lowest feature level at which all members can read [`STATE_VERSION`].
 const DELTAS_LEVEL: u32 = 3;
 /// Maximum number of checkpoint saves in flight; each holds a copy of the state in memory. Several
-/// are allowed because under load the next checkpoint is due before the last one is durable.
+/// are allowed because under load the next checkpoint is due before the previous checkpoint is
+/// durable.
 pub(crate) const SAVING_MAX: usize = 4;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
 /// tables, which can take ten milliseconds.
 const ROOM_US: u64 = 1_000_000;
-/// Between two checkpoints, the log must grow by at least this multiple of the large tables' size
-/// (keys, streams and archive list). Otherwise checkpoints would dominate disk use.
+/// Spaces out large checkpoints, which would otherwise dominate disk use. Between two checkpoints,
+/// the log must grow by at least this factor times the total size of the key table, the stream
+/// table and the list of archive files.
 const TABLES_SPACING: u64 = 16;
-/// Typical size of one archive file's entry in a checkpoint.
+/// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
 
 #[derive(Debug)]
 pub(crate) struct State {
-    /// Index of the membership entry in force.
+    /// Log index of the membership entry that is in force at the checkpoint.
     pub(crate) members_index: u64,
     pub(crate) members: Members,
     pub(crate) sessions: Sessions,
     pub(crate) tables: Tables,
 }
 
-/// A checkpoint's state cannot be decoded.
+/// The error returned when the replicated state in a checkpoint cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the state in a checkpoint cannot be read: {0}")]
 pub struct StateError(&'static str);
@@ -134,39 +136,43 @@ pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
 /// A replica's checkpoints, and when to make the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    /// Durable checkpoints, oldest first. The oldest is offered to followers that need entries
-    /// which were already deleted.
+    /// Durable checkpoints, oldest first. The leader offers the oldest checkpoint to a follower
+    /// that needs log entries that were already deleted.
     pub(crate) kept: Vec<Kept>,
     /// Log growth in bytes since the last checkpoint.
     pub(crate) grown: u64,
     saving: usize,
-    /// When the last save failed because the disk was full; `None` if it succeeded.
+    /// The time at which the last save of a checkpoint failed because the disk was full; `None` if
+    /// the last save succeeded.
     refused: Option<Tick>,
     released: u64,
-    /// The offset at which the log began at startup or after the last install.
+    /// The log's first record offset at startup, or after the last checkpoint was installed from
+    /// the leader.
     pub(crate) log_begins: u64,
     /// The first offset that readers saw at startup; see [`Tables::first_offset`].
     pub(crate) first_at_start: u64,
     /// The log before this offset is archived or trimmed, so this node may delete it even without a
     /// trim entry.
     unneeded: u64,
-    /// Index of the first staged entry of the oldest unfinished transaction.
+    /// Log index of the first batch that the oldest unfinished transaction has staged.
     pub(crate) first_staged: Option<u64>,
     /// The leader has finished all transactions that staged an entry at or before this index.
     pub(crate) finished_up_to: u64,
-    /// The log's first offset, for readers. It is raised before any segment is released.
+    /// The log's first offset, shared with reader threads. This value is raised before any log
+    /// segment is deleted.
     pub(crate) first_offset: Arc<AtomicU64>,
 }
 
 impl Checkpoints {
-    /// Creates the state at startup. `kept` are the checkpoints on disk, `grown` is the size of the
-    /// log after the newest one, and `base` is the entry before the log's first one.
+    /// Creates the checkpoint bookkeeping at startup. `kept` lists the checkpoints on disk, `grown`
+    /// is the size of the log after the newest checkpoint, and `base` is the entry just before the
+    /// log's first entry.
     pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: u64) -> Checkpoints {
         let (released, log_begins, first_offset) = (base.index, base.next_offset, Arc::new(first_at_start.into()));
         Checkpoints { kept, grown, released, log_begins, first_at_start, first_offset, ..Checkpoints::default() }
     }
 
-    /// Allows the log before `offset` to be released, because its records are archived or trimmed.
+    /// Allows the log before `offset` to be deleted, because its records are archived or trimmed.
     pub(crate) fn needs_no_log_before(&mut self, offset: u64) {
         self.unneeded = self.unneeded.max(offset);
     }
@@ -186,8 +192,9 @@ impl Checkpoints {
         }
         let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
         let table_bytes = tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes;
-        // Entries that are not readable yet count towards the next checkpoint. Otherwise a node
-        // with a slow disk could be left without one for many segments.
+        // Leave out the bytes of entries that are not yet committed and durable: this checkpoint
+        // cannot cover them, so they count towards the next checkpoint. Otherwise a node with a
+        // slow disk could go without a checkpoint for many log segments.
         let grown = self.grown.saturating_sub(ctx.log.tail_bytes() as u64);
         if grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
             return;
@@ -204,10 +211,12 @@ impl Checkpoints {
         ctx.chore(Chore::Save(Arc::clone(&checkpoint)), After::Saved(Kept::of(&checkpoint.base), grown));
     }
 
-    /// Handles the end of a checkpoint save. `grown` is the log growth that made it due.
+    /// Handles the completion of a checkpoint save. `grown` is the log growth in bytes that
+    /// triggered this checkpoint.
     ///
-    /// If the disk was full, the checkpoint stays due. A full log cannot grow to trigger another
-    /// one, and a trim can free space only up to a checkpoint.
+    /// If the save failed because the disk was full, it is retried. The retry is needed because the
+    /// log cannot grow on a full disk to trigger another checkpoint, and a trim can free space only
+    /// up to a checkpoint.
     pub(crate) fn on_saved(&mut self, now: Tick, kept: Kept, grown: u64, saved: bool) {
         self.saving -= 1;
         self.refused = (!saved).then_some(now);
@@ -218,15 +227,15 @@ impl Checkpoints {
         }
     }
 
-    /// Handles the loss of a damaged checkpoint: a new one is due at once.
+    /// Handles the removal of a damaged checkpoint by making a new checkpoint due immediately.
     pub(crate) fn lost(&mut self, ctx: &Context, index: u64) {
         self.kept.retain(|kept| kept.index != index);
         self.grown = self.grown.max(ctx.config.checkpoint_bytes);
     }
 
-    /// Compacts the log up to a checkpoint. It keeps unarchived records from `first_offset` on, all
-    /// records from `state_needs` on, and the staged entries of unfinished transactions. `pins` may
-    /// keep more of the log for followers that are catching up.
+    /// Deletes the log up to a checkpoint. Keeps the unarchived records from `first_offset` on, all
+    /// records from the state machine's offset `state_needs` on, and the staged entries of
+    /// unfinished transactions. `pins` may keep more of the log for followers that are catching up.
     pub(crate) fn maybe_release(
         &mut self,
         ctx: &mut Context,
@@ -340,8 +349,9 @@ mod tests {
         assert!(State::decode(&bytes).expect_err("version 4").to_string().contains("newer"));
     }
 
-    /// Encoded states of versions 1 to 3, written by an independent program from
-    /// `snapshot/FORMAT.md`. Any change to these bytes needs a new format version.
+    /// Golden files with a checkpoint's state in the format versions 1 to 3. An independent program
+    /// wrote them by following `snapshot/FORMAT.md`. Any change to these bytes needs a new format
+    /// version.
     const GOLDEN: [&[u8]; 3] =
         [include_bytes!("golden/state-v1"), include_bytes!("golden/state-v2"), include_bytes!("golden/state-v3")];
 
@@ -407,7 +417,7 @@ mod tests {
         sessions
     }
 
-    /// The maximum number of cursors, with the longest names.
+    /// Builds tables that hold the maximum number of cursors, each with a name of maximum length.
     fn all_cursors() -> Tables {
         let mut bytes = (CURSORS_MAX as u32).to_le_bytes().to_vec();
         for nth in 0..CURSORS_MAX {
@@ -420,7 +430,7 @@ mod tests {
         Tables::decode(&mut Fields::new(&section)).expect("as described").0
     }
 
-    /// Size of a checkpoint relative to a segment of the default size, in thousandths.
+    /// Size of a checkpoint, in thousandths of the default size of a log segment.
     fn share(sessions: &Sessions, tables: &Tables) -> u64 {
         let members = Members { feature_level: NEWEST_LEVEL, ..Members::default() };
         let bytes = encode_state((1, &members), sessions, tables).expect("small").len();
@@ -439,7 +449,8 @@ mod tests {
         let disk = SimDisk::new(1);
         let mut alone = TestNode::start(&disk, 1, START);
         (0..40).for_each(|_| assert!(alone.append()));
-        // Trim up to the newest checkpoint, so that all log before it is deleted.
+        // Trim up to the newest checkpoint, so that all log segments before that checkpoint are
+        // deleted.
         let newest = alone.checkpoints().last().copied().expect("some");
         alone.replica.trim(alone.now, RequestId(2), newest);
         alone.settle();
@@ -450,7 +461,8 @@ mod tests {
         alone.replica.trim(alone.now, RequestId(2), next);
         alone.settle();
         assert!(!alone.append(), "a trim needs a checkpoint behind what it lets go of, and that needs room");
-        // Free 16 KiB: enough for a checkpoint, but less than a log segment.
+        // Leave 16 KiB of the disk free, which is enough for a checkpoint but less than a log
+        // segment.
         disk.full(Some(disk.used_bytes() + (16 << 10)));
         alone.now.tick = alone.now.tick.after(2_000_000);
         alone.replica.tick(alone.now);

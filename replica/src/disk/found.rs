@@ -22,8 +22,8 @@ pub struct Restored {
     pub checkpoint: Option<Checkpoint>,
     /// All durable checkpoints, oldest first.
     pub kept: Vec<Kept>,
-    /// Sampled offsets, sizes and timestamps of the log before the checkpoint. Retention needs
-    /// them, because that part of the log is not read at startup.
+    /// Sampled offsets, sizes and timestamps of the log before the checkpoint. The retention policy
+    /// needs these samples, because that part of the log is not read at startup.
     pub waypoints: Vec<Waypoint>,
     /// Ids of the named snapshots whose files are durable.
     pub snapshots: Vec<u64>,
@@ -50,12 +50,13 @@ impl Kept {
     }
 }
 
-/// The durable snapshots of a node's embedded state machine. Each is given as the offset of the
-/// first record that it does not cover; 0 means that there is none.
+/// The oldest and newest durable snapshots of a node's embedded state machine. Each snapshot is
+/// given as the offset of the first record that it does not cover; 0 means that there is no
+/// snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StatesKept {
-    /// Offset of the newest snapshot. The leader trims the log up to the offset that the snapshots
-    /// of a majority of the voters have reached.
+    /// Offset of the state machine's newest snapshot. The leader trims the log up to the highest
+    /// offset that a majority of the voters has snapshotted.
     pub newest: u64,
     /// Offset of the oldest usable snapshot. The node keeps its log from there on, in case the
     /// newest snapshot turns out to be unreadable.

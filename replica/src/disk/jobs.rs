@@ -9,41 +9,41 @@ use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
 use crate::disk::checkpoint::SAVING_MAX;
 use crate::effect::{Chore, DiskJob};
 
-/// The report of completed disk jobs that the thread writing the log sends to the replica.
+/// The log-writer thread's report to the replica about completed disk jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskReport {
     /// All jobs up to this sequence number are durable.
     pub sequence: u64,
-    /// Free space after the completed jobs.
+    /// Free disk space after the completed disk jobs.
     pub room: FreeSpace,
     /// Whether the next job is blocked by a full disk.
     pub waits: bool,
-    /// The checkpoints that the completed jobs made durable. A save that found the disk full is
-    /// missing here.
+    /// The checkpoints that the completed jobs made durable. A checkpoint whose save failed on a
+    /// full disk is not listed.
     pub saved: Saved,
 }
 
 /// The outcome of one call of [`run`]: how far the queued disk jobs got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ran {
-    /// Sequence number of the last durable job, if any.
+    /// Sequence number of the last disk job that became durable; `None` if no job did.
     pub done: Option<u64>,
     /// Whether the remaining jobs wait for disk space.
     pub disk_full: bool,
     /// The checkpoints that became durable, whether made here or installed from a peer.
     pub saved: Saved,
-    /// The index up to which the log may now be deleted. Pass it to [`let_go_step`], which deletes
-    /// the files.
+    /// The index up to which the log may now be deleted. Pass this index to [`let_go_step`], which
+    /// deletes the files.
     pub released: Option<u64>,
 }
 
-/// Checkpoints that were made durable, identified by their last entry. Each is listed separately,
-/// because on a nearly full disk any of them may have failed.
+/// The checkpoints that were made durable, each identified by the index of its last entry. They are
+/// listed individually, because on a nearly full disk the save of any checkpoint may fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Saved([u64; SAVED_MAX]);
 
-/// Maximum number of checkpoints in one report: all local saves in flight, plus one install from a
-/// peer.
+/// Maximum number of checkpoints in one report of completed disk jobs. It allows for all local
+/// saves in flight, plus one checkpoint installed from a peer.
 const SAVED_MAX: usize = SAVING_MAX + 1;
 
 impl Saved {
@@ -61,7 +61,7 @@ impl Saved {
     }
 }
 
-/// Why a job failed. The log accepts no further writes.
+/// The reason why a disk job failed. After such an error, the log accepts no further writes.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
     /// Appending to the log's files or syncing them failed.
@@ -70,7 +70,7 @@ pub enum DiskError {
     /// A checkpoint operation failed for a reason other than a full disk.
     #[error("{0}; pending writes are not acknowledged: check the disk, then start this node again")]
     Checkpoint(std::sync::Arc<CheckpointError>),
-    /// The marker file that says the end of the log was lost could not be removed.
+    /// A marker file could not be removed. That file records that the end of the log was lost.
     #[error("{0}; check the disk, then start this node again")]
     Marker(std::sync::Arc<MarkerError>),
 }
@@ -112,8 +112,9 @@ pub fn run_with<D: Disk>(
             let vote = hard_state.vote.map(|node| node.0);
             match wal.set_hard_state(HardState { term: hard_state.term.0, vote }) {
                 Ok(()) => {}
-                // Even the space reserved for votes is used up, which can happen after a crash on a
-                // full disk. The job stays queued, and so do the messages that depend on it.
+                // Even the disk space reserved for votes is used up, which can happen after a crash
+                // on a full disk. The disk job stays queued, and the messages that depend on the
+                // job keep waiting.
                 Err(AppendError::DiskFull { .. }) => {
                     ran.disk_full = true;
                     break;
@@ -134,8 +135,8 @@ pub fn run_with<D: Disk>(
                 Err(error) => return Err(error.into()),
             }
         }
-        // Record the commit index only after the append. Before it, that index could refer to old
-        // entries that the job's frames overwrite.
+        // Record the commit index only after appending the frames. Before the append, that index
+        // could refer to old entries that the frames are about to overwrite.
         wal.note_commit(job.commit);
         if let Some(chore) = job.chore.take() {
             do_chore(wal, &chore, &mut ran)?;
@@ -153,8 +154,8 @@ pub fn run_with<D: Disk>(
     Ok(ran)
 }
 
-/// Runs the queued deletions of trimmed log ahead of their turn, because the first job in the queue
-/// is waiting for disk space.
+/// Runs the queued deletions of trimmed log segments out of order, because the first job in the
+/// queue is waiting for disk space.
 ///
 /// This is safe: a deletion is queued only when its trim is committed and its checkpoint is
 /// durable, so it depends on no other queued job.
@@ -190,7 +191,8 @@ pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -
     Ok(if is_letting_go(wal, released)? { wal.release_step_open()? } else { None })
 }
 
-/// Deletes some old checkpoints if no segment is left. Returns whether more may have to be deleted.
+/// Deletes a few old checkpoints once all trimmed log segments are deleted. Returns whether more
+/// files may remain to be deleted.
 fn is_letting_go<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bool, DiskError> {
     let Some(index) = *released else { return Ok(false) };
     if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
@@ -214,15 +216,15 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
         }
         Chore::Install(checkpoint) => {
             match wal.prepare_reset() {
-                // Even the reserved disk space is used up. Skip the install and leave the log
-                // unchanged, so that queued deletions can free space.
+                // Even the reserved disk space is used up. Skip installing the checkpoint and leave
+                // the log unchanged, so that queued deletions can free space.
                 Err(AppendError::DiskFull { .. }) => return Ok(()),
                 prepared => prepared?,
             }
             let Some(index) = save(checkpoint, |it| graven_snapshot::stage(wal.disk(), it))? else { return Ok(()) };
             match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
-                // Skip the install and leave the log unchanged. The checkpoint written under its
-                // temporary name is ignored at startup.
+                // The disk is full, so skip installing the checkpoint and leave the log unchanged.
+                // A leftover checkpoint file with a temporary name is ignored at startup.
                 Err(error) if error.is_full() => return Ok(()),
                 noted => noted?,
             }
@@ -235,12 +237,13 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
         }
         Chore::Recovered => Marker::remove(wal.disk())?,
         Chore::Release(index) => {
-            // Ignore a read error: the checkpoint's position is optional in the release record. A
-            // damaged checkpoint is repaired by the scrubber, and must not block freeing space.
+            // Ignore a read error. The file that records the log's new start does not need the
+            // checkpoint's position. A damaged checkpoint is repaired by the background scrubber,
+            // and must not prevent freeing disk space.
             let base = graven_snapshot::read_base(wal.disk(), *index).ok();
             match graven_snapshot::note_released(wal.disk(), *index, base) {
-                // Delete nothing: files may be deleted only after the log's new start is recorded
-                // on disk.
+                // The disk is full, so delete nothing. Log files may be deleted only after the
+                // log's new start is recorded on disk.
                 Err(error) if error.is_full() => return Ok(()),
                 noted => noted?,
             }
@@ -257,7 +260,8 @@ fn save(
 ) -> Result<Option<u64>, DiskError> {
     match with(checkpoint) {
         Ok(()) => Ok(Some(checkpoint.base.index)),
-        // A full disk is not an error: the partial file was removed, and nothing depends on it.
+        // A full disk is not an error: the partly written file was removed, and nothing depends on
+        // that file.
         Err(error) if error.is_full() => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -412,8 +416,8 @@ mod tests {
         Frame::seal(spec, tail.chain, group.body().clone(), group.crc())
     }
 
-    /// A job can be blocked by a full disk if a follower accepted an append before it knew that the
-    /// disk was full.
+    /// A disk job can be blocked by a full disk if a follower accepted an append before it knew
+    /// that its disk was full.
     #[test]
     fn a_release_makes_room_for_the_job_that_waits_before_it() {
         let disk = SimDisk::new(1);

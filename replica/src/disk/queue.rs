@@ -19,9 +19,9 @@ use graven_wal::FreeSpace;
 use crate::disk::found::Kept;
 use crate::log_view::LogView;
 
-/// With this many disk jobs in flight, the node takes no more entries. It is twice the number of
-/// append messages that a leader may have in flight. Votes may still be queued, at most one per
-/// election timeout.
+/// With this many disk jobs in flight, the node accepts no more log entries. The limit is twice the
+/// number of append messages that a leader may have in flight. Disk jobs for votes may still be
+/// queued, at most one per election timeout.
 pub(crate) const JOBS_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,7 @@ pub(crate) struct Job {
     sequence: u64,
     /// The term and last index to report to the Raft core as durable when the job completes.
     pub(crate) persist: Option<(Term, Index)>,
-    /// First index written; `None` if the job writes no entries.
+    /// Index of the first log entry that this disk job writes; `None` if the job writes no entries.
     first: Option<u64>,
     pub(crate) after: After,
     bytes: usize,
@@ -38,7 +38,8 @@ pub(crate) struct Job {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum After {
     Nothing,
-    /// The job saves this checkpoint. The number is the log growth in bytes since the previous one.
+    /// The job saves this checkpoint. The number is the log growth in bytes since the previous
+    /// checkpoint.
     Saved(Kept, u64),
     /// The job installs a checkpoint received from a peer.
     Installed,
@@ -72,7 +73,7 @@ impl DiskQueue {
         }
     }
 
-    /// Adds a job without entries; returns its sequence number.
+    /// Queues a disk job that writes no log entries, and returns the job's sequence number.
     pub(crate) fn push(&mut self, after: After) -> u64 {
         self.sequence += 1;
         self.jobs.push_back(Job { sequence: self.sequence, persist: None, first: None, bytes: 0, after });
@@ -90,8 +91,8 @@ impl DiskQueue {
         self.sequence
     }
 
-    /// Holds a message until all queued disk jobs are durable. If none is queued, returns the
-    /// message for sending at once.
+    /// Holds a message until all queued disk jobs are durable. If no job is queued, returns the
+    /// message so that the caller can send it immediately.
     pub(crate) fn hold(&mut self, to: NodeId, message: Message) -> Option<Message> {
         match self.jobs.back() {
             Some(job) => {
@@ -102,7 +103,8 @@ impl DiskQueue {
         }
     }
 
-    /// Pops the oldest job if it is complete, given that all jobs up to `sequence` are.
+    /// Removes and returns the oldest disk job if it is complete. `sequence` is the number of the
+    /// last completed job.
     pub(crate) fn next_done(&mut self, sequence: u64) -> Option<Job> {
         if self.jobs.front()?.sequence > sequence {
             return None;
@@ -110,8 +112,8 @@ impl DiskQueue {
         self.jobs.pop_front()
     }
 
-    /// Pops the oldest held message if it may be sent, given that all jobs up to `sequence` are
-    /// complete.
+    /// Removes and returns the oldest delayed message if the disk job that it waits for is
+    /// complete. `sequence` is the number of the last completed job.
     pub(crate) fn next_message(&mut self, sequence: u64) -> Option<(NodeId, Message)> {
         if self.messages.front()?.0 > sequence {
             return None;
@@ -119,8 +121,8 @@ impl DiskQueue {
         self.messages.pop_front().map(|(_, to, message)| (to, message))
     }
 
-    /// Lowers the durable index so that it covers neither entries that queued jobs will overwrite,
-    /// nor entries after `last`, the end of the log.
+    /// Lowers the durable index if the log was truncated. The durable index must not exceed `last`,
+    /// the end of the log, and must not cover entries that queued disk jobs will overwrite.
     pub(crate) fn settle_durable(&mut self, last: u64) {
         let superseded = self.jobs.iter().filter_map(|job| job.first).min().unwrap_or(u64::MAX);
         self.durable = self.durable.min(superseded - 1).min(last);
@@ -140,8 +142,8 @@ impl DiskQueue {
         self.free_bytes = Some(bytes.saturating_sub(self.jobs.iter().map(|job| job.bytes as u64).sum()));
     }
 
-    /// The free disk space that will remain once all queued jobs are written, if `promised` bytes
-    /// of the file system must stay free.
+    /// The disk space that will be free once all queued disk jobs are written. `promised` bytes of
+    /// the file system are set aside and do not count as free.
     pub(crate) fn room_beside(&self, promised: u64) -> FreeSpace {
         match self.free_bytes {
             Some(free) if promised > 0 => self.room.with_largest_segment(free.saturating_sub(promised)),
@@ -157,8 +159,8 @@ impl DiskQueue {
         self.jobs.len() >= JOBS_MAX
     }
 
-    /// How many of the leader's `frames` to accept: all before the first new one that does not fit
-    /// on the disk or in the job queue.
+    /// The number of the leader's `frames` that this follower accepts. The follower stops at the
+    /// first new frame that does not fit on the disk or in the queue of disk jobs.
     pub(crate) fn frames_with_room(&self, log: &LogView, frames: &[Frame]) -> usize {
         let mut room = self.room;
         let is_held = |frame: &Frame| {

@@ -4,9 +4,9 @@
 //! elections depend on the voters' logs (Raft paper 5.4.1). Such a node accepts and acknowledges
 //! entries, but votes again only when it has every entry that it may have acknowledged.
 //!
-//! A node with damage in the middle of its log repairs it while running. If it leads, it hands over
-//! leadership, because it could not send the damaged entries to a lagging follower. It still
-//! accepts and acknowledges new entries, which the damage does not affect.
+//! A node with damage in the middle of its log repairs the damage while running. If it leads, it
+//! hands over leadership, because it could not send the damaged entries to a lagging follower. It
+//! still accepts and acknowledges new entries, which the damage does not affect.
 
 use graven_raft::{AppendHead, Follower, NodeId, Role, Tick};
 
@@ -20,10 +20,10 @@ use crate::effect::{Chore, Effect};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recovering {
     lost: LostEnd,
-    /// The index that this node must reach before it votes again: the highest previous-entry or
-    /// commit index in the appends of term `told`.
+    /// The log index that this node must reach before it may vote again. It is the highest `prev`
+    /// index or commit index that the leader of term `told` has sent in an append.
     until: u64,
-    /// The highest term whose leader has sent an append since startup.
+    /// The highest term in which this node has received an append from a leader since startup.
     told: u64,
 }
 
@@ -33,26 +33,28 @@ impl Recovering {
     }
 
     /// Whether this node has regained all entries that it may have acknowledged. `index` and `term`
-    /// belong to its last committed entry, which must be from the current leader's term.
+    /// identify this node's last committed entry, which must be from the current leader's term.
     fn is_over(&self, index: u64, term: u64) -> bool {
-        // If a later term has committed an entry, all older committed entries are here too. The
-        // other lost entries will never return, so the log need not reach its old length.
+        // If this node has a committed entry from a term after the loss, it also has all older
+        // committed entries. Any other lost entries were never committed, so the log need not reach
+        // its old length.
         let whole = term > self.lost.term || index >= self.lost.index;
         self.told == term && whole && index >= self.until
     }
 
-    /// Raises the index that this node must reach, using an append's header: the leader assumes
-    /// that this node has all entries up to `head.prev`.
+    /// Raises the log index that this node must reach before it may vote again. The append's header
+    /// `head` shows that the leader assumes this node to have all entries up to `head.prev`.
     ///
-    /// The commit index counts too, because the leader may have lowered `prev` after learning of
-    /// the loss. Entries above `prev` were then either committed already, or never counted for a
-    /// commit.
+    /// This node must also reach the leader's commit index, because the leader may have lowered
+    /// `prev` after learning of the loss. Entries above `prev` were then either committed already,
+    /// or never counted for a commit.
     pub(crate) fn counted_on(&mut self, head: &AppendHead) {
         if head.term.0 < self.told {
             return;
         }
-        // A new term resets the target index. The new leader was elected without this node's vote,
-        // so it has every entry that earlier leaders committed (Raft paper 5.4.3).
+        // A new term resets the log index that this node must reach. The new leader was elected
+        // without this node's vote, so it has every entry that earlier leaders committed (Raft
+        // paper 5.4.3).
         let before = if head.term.0 == self.told { self.until } else { 0 };
         self.until = before.max(head.prev.index.0).max(head.commit.0);
         self.told = head.term.0;
@@ -65,7 +67,8 @@ pub(crate) struct Recovery {
     lost_end: Option<Recovering>,
     /// Whether the log has known damage in its middle, as opposed to a lost end.
     damaged: bool,
-    /// The node to which this damaged leader is handing over leadership, while the transfer lasts.
+    /// The target of the leadership transfer that this node started because its log is damaged;
+    /// `None` if no such transfer is in progress.
     heir: Option<NodeId>,
 }
 
@@ -88,8 +91,8 @@ impl Recovery {
         damaged || self.lacks_end()
     }
 
-    /// Learns from an append's header how far this node must catch up, if it lost the end of its
-    /// log.
+    /// If this node has lost the end of its log, uses an append's header to learn how far the node
+    /// must catch up before it may vote again.
     pub(crate) fn on_append(&mut self, head: &AppendHead) {
         if let Some(recovering) = &mut self.lost_end {
             recovering.counted_on(head);
@@ -110,12 +113,12 @@ impl Recovery {
     }
 
     /// Lets a node that lost the end of its log vote again, once it has caught up. Returns whether
-    /// that happened now.
+    /// this call ended the recovery.
     ///
     /// The node needs a committed entry of the current term, and every entry that the leader
     /// assumed it to have. Then each entry that it acknowledged before the loss is either back or
-    /// was never committed (Raft paper 5.4.3). It must have heard from the leader: its shortened
-    /// log alone may already end with a committed entry of the current term.
+    /// was never committed (Raft paper 5.4.3). The node must also have heard from the leader,
+    /// because even its shortened log may end with a committed entry of the current term.
     pub(crate) fn maybe_end(&mut self, ctx: &mut Context) -> bool {
         let readable = ctx.log.readable();
         let follows = readable.term == ctx.core.term().0 && ctx.core.role() == Role::Follower;
@@ -142,7 +145,8 @@ fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
             && now.since(follower.heard) < ctx.config.raft.election_us
     };
     let heir = ctx.core.progress().filter(may_lead).max_by_key(|follower| follower.matched)?.node;
-    // If the transfer is refused or times out, the next damage report retries it.
+    // If the leadership transfer is refused or times out, it is retried the next time that damage
+    // to the log is reported.
     ctx.core.transfer(now, heir).ok().map(|()| heir)
 }
 

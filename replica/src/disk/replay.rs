@@ -1,5 +1,5 @@
-//! State of a log prefix, computed without a running node. Used for backups, and to create a
-//! cluster from a copy.
+//! Computes the replicated state by replaying a prefix of the log, without a running node. Backups
+//! use this module, and so does the creation of a cluster from a copy of a log.
 
 mod undone;
 
@@ -21,15 +21,17 @@ use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
 use crate::work::table::encode_outage;
 
-/// The replicated state after an entry. All entries are treated as committed.
+/// The replicated state that results from replaying the log up to some entry. All replayed entries
+/// are treated as committed.
 #[derive(Debug, Default)]
 pub struct ReplayedState {
     at: LogBase,
     members: Option<(u64, Members)>,
     sessions: Sessions,
     tables: Tables,
-    /// Encoded entries that revoke tokens and raise the fence again after a restore; set by
-    /// [`ReplayedState::keep_prohibitions`].
+    /// Encoded log entries that repeat, after a restore, the later revocations of access tokens and
+    /// the later raise of the minimum fencing token. [`ReplayedState::keep_prohibitions`] fills
+    /// this list.
     prohibitions: Vec<Vec<u8>>,
     archive_entry: Option<Vec<u8>>,
 }
@@ -74,7 +76,8 @@ impl ReplayedState {
         Ok(())
     }
 
-    /// Index, term and running hash of the last applied entry, and the offset after it.
+    /// Index, term and running hash of the last applied entry, and the next record offset after
+    /// that entry.
     #[must_use]
     pub fn at(&self) -> &LogBase {
         &self.at
@@ -98,33 +101,34 @@ impl ReplayedState {
         &self.tables.streams
     }
 
-    /// The files of the archive.
+    /// The list of archive files at this point of the log.
     #[must_use]
     pub fn archive(&self) -> &FileList {
         self.tables.archive.visible().list()
     }
 
-    /// Whether archived records would be missing from a copy whose log begins at `offset` and which
-    /// has the archive files in `list`.
+    /// Whether a copy of the cluster's data would lack some archived records. The copy's log begins
+    /// at `offset`, and `list` names the archive files that the copy has.
     #[must_use]
     pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
         self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
     }
 
-    /// Whether a copy whose log begins after entry `index` may lack staged batches of a transaction
-    /// whose commit is unfinished.
+    /// Whether a copy of the log that begins after entry `index` may be incomplete, because it
+    /// lacks batches that were staged by a transaction that is still being committed.
     #[must_use]
     pub fn lacks_batches_up_to(&self, index: u64) -> bool {
         self.tables.transactional_ids.visible().copies_from(index)
     }
 
-    /// Makes `list` the archive of a cluster that is restored from this state; see
+    /// Sets the archive files that a cluster gets when it is restored from this state; see
     /// [`ReplayedState::archive_entry`].
     pub fn restore_archive(&mut self, list: FileList) {
         self.archive_entry = (list.serial.max(self.archive().serial) > 0).then(|| ArchiveCommand::Set(list).encode());
     }
 
-    /// Body of the `Trim` entry that sets the archive after a restore, if one is needed.
+    /// Body of the `Trim` log entry that sets the list of archive files after a restore; `None` if
+    /// no such entry is needed.
     #[must_use]
     pub fn archive_entry(&self) -> Option<&[u8]> {
         self.archive_entry.as_deref()
@@ -136,7 +140,7 @@ impl ReplayedState {
         self.tables.audit.visible()
     }
 
-    /// All snapshot names, including uploads that are not committed.
+    /// The names of all application snapshots, including those whose upload is not committed yet.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.tables.snapshots.visible().iter().map(|(name, _)| name.to_owned()).collect()
@@ -149,16 +153,17 @@ impl ReplayedState {
         names.filter_map(|(name, named)| Some((name.to_owned(), named.current?))).collect()
     }
 
-    /// Encodes the log entries that make the snapshot catalogue refer only to the files whose ids
-    /// are in `held`. They drop the names of all other snapshots, and cancel unfinished uploads.
+    /// Encodes the log entries that reduce the snapshot catalogue to the snapshots whose ids are in
+    /// `held`. These entries delete the names of all other snapshots, and cancel unfinished
+    /// uploads.
     #[must_use]
     pub fn words_to_hold(&self, held: &BTreeSet<u64>) -> Vec<Vec<u8>> {
         let commands = self.tables.snapshots.visible().iter().flat_map(|(name, named)| {
             let name = name.to_owned();
             match (named.current.filter(|current| held.contains(&current.id)), named.offered) {
                 (Some(_), None) => vec![],
-                // Cancel the unfinished upload by offering and committing the current snapshot
-                // again.
+                // Cancel the unfinished upload of a replacement snapshot. To do so, log the `Offer`
+                // and `Commit` commands of the name's current snapshot again.
                 (Some(current), Some(_)) => {
                     vec![SnapshotCommand::Offer(name.clone(), current), SnapshotCommand::Commit(name, current.id)]
                 }
@@ -168,9 +173,9 @@ impl ReplayedState {
         commands.map(|command| command.encode()).collect()
     }
 
-    /// Encodes an entry that keeps the time between the last entry and `now_ms` from counting
-    /// towards the expiry of streams and idempotency keys. `None` if nothing can expire, or if the
-    /// feature level is too low.
+    /// Encodes a log entry that declares the time from the last entry until `now_ms` an outage. An
+    /// outage does not count towards the expiry of streams and idempotency keys. Returns `None` if
+    /// nothing can expire, or if the feature level is too low.
     #[must_use]
     pub fn excluded_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
         let ends_something = self.tables.streams.next_end().is_some() || !self.sessions.keys().is_empty();
@@ -178,8 +183,8 @@ impl ReplayedState {
         (ends_something && ms > 0 && feature_level >= IDLE_TIME_LEVEL).then(|| encode_excluded(ms))
     }
 
-    /// Like [`ReplayedState::excluded_until`], for consumer groups, replays and the leases of
-    /// workers.
+    /// Like [`ReplayedState::excluded_until`], but postpones the expiry of consumer groups, of
+    /// records kept for replays, and of workers' leases.
     #[must_use]
     pub fn outage_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
         let since = self.at.timestamp_ms;

@@ -1,4 +1,5 @@
-//! Recovery at startup: the newest usable checkpoint, and the log after it.
+//! Recovery at startup: finds the newest usable checkpoint, and loads the log entries after that
+//! checkpoint.
 
 use graven_raft::{HardState, Index, NodeId, Term};
 use graven_snapshot::body::{self, BodyError};
@@ -19,7 +20,8 @@ pub enum RestoreError {
     /// A checkpoint is unreadable, or was written by a newer version.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// The state in a checkpoint is invalid. `index` is the last entry that it covers.
+    /// The replicated state in a checkpoint is invalid. `index` is the last log entry that the
+    /// checkpoint covers.
     #[error("checkpoint at entry {index}: {cause}")]
     State { index: u64, cause: StateError },
     #[error("the membership in entry {index} cannot be read: a newer version wrote it; upgrade first")]
@@ -34,7 +36,8 @@ pub enum RestoreError {
         "the log begins at entry {first}, but only the entries up to {released} were released: files are missing; put them back"
     )]
     FilesMissing { first: u64, released: u64 },
-    /// A checkpoint covers entries that were durable here but are missing from the log.
+    /// A checkpoint covers entries that are missing from the log, although they were once durable
+    /// on this node.
     #[error(
         "the log ends at entry {last}, but a checkpoint covers entry {index}: its end was lost, and perhaps a vote; put the files back, or replace this node with `graven member replace`"
     )]
@@ -44,10 +47,10 @@ pub enum RestoreError {
         /// The last entry that the checkpoint covers.
         index: u64,
     },
-    /// The checkpoint's running hash does not match the log's at the same index.
+    /// The running hash in the checkpoint differs from the log's running hash at the same index.
     #[error("the checkpoint at entry {index} was made from a different log: the entries differ")]
     Contradicted { index: u64 },
-    /// The cluster id in the checkpoint is not the one in the log.
+    /// The checkpoint has a different cluster id than the log.
     #[error("the checkpoint at entry {index} belongs to another cluster; it was copied here")]
     Foreign { index: u64 },
     #[error(transparent)]
@@ -113,8 +116,9 @@ pub fn restore<D: Disk>(
 }
 
 /// The position at which the log should begin, even if its first segments are lost. It is the zero
-/// position if no entries were ever deleted. Otherwise it comes from the record of the last
-/// deletion, or from the checkpoint at that index; `None` if both are unreadable.
+/// position if no entries were ever deleted. Otherwise the position is read from the file that
+/// records the last deletion of log segments, or from the checkpoint at that index. Returns `None`
+/// if both files are unreadable.
 pub fn origin<D: Disk>(disk: &D) -> Option<graven_wal::LogBase> {
     let released = graven_snapshot::released(disk).ok()?;
     match released.index {
@@ -134,7 +138,8 @@ pub fn committed_by_checkpoints<D: Disk>(disk: &D) -> u64 {
     stored.into_iter().rev().find(|index| graven_snapshot::load(disk, *index).is_ok()).unwrap_or(0)
 }
 
-/// Ids of the named snapshots stored here. Damaged files are set aside and fetched again.
+/// Ids of the named snapshots that are stored on this node's disk. A damaged snapshot file is set
+/// aside, and later fetched again from a peer.
 fn snapshots<D: Disk>(disk: &D, recovered: &Recovered, aside: &mut SetAside) -> Result<Vec<u64>, BodyError> {
     let mut ids = Vec::new();
     for stored in body::stored(disk)? {
@@ -144,8 +149,8 @@ fn snapshots<D: Disk>(disk: &D, recovered: &Recovered, aside: &mut SetAside) -> 
             Ok(info) if info.header.cluster != recovered.identity.cluster => {}
             Ok(_) => ids.push(id),
             Err(error) if error.is_damage() => aside.push(body::set_aside(disk, &stored.file)?),
-            // A newer version wrote the file: it does not count as stored, but is not damaged
-            // either.
+            // A newer software version wrote this snapshot file. The snapshot does not count as
+            // stored on this node, but the file is not treated as damaged either.
             Err(BodyError::Flawed { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -191,8 +196,8 @@ fn check(found: &Checkpoint, recovered: &Recovered, reader: &LogReader) -> Resul
 }
 
 impl Restored {
-    /// Builds the startup data from the opened log. `checkpoint` is the one to start from, and
-    /// `kept` lists all durable checkpoints, oldest first.
+    /// Builds the startup data from the opened log. `checkpoint` is the checkpoint to start from,
+    /// and `kept` lists all durable checkpoints, oldest first.
     #[must_use]
     pub fn of(recovered: &Recovered, checkpoint: Option<Checkpoint>, kept: Vec<Kept>) -> Restored {
         Restored {
@@ -212,7 +217,8 @@ impl Restored {
         }
     }
 
-    /// The first entry to load into the replica: the one after the checkpoint.
+    /// Index of the first log entry to load into the replica, which is the entry after the
+    /// checkpoint.
     #[must_use]
     pub fn next_index(&self) -> u64 {
         self.checkpoint.as_ref().map_or(self.base.index, |checkpoint| checkpoint.base.index) + 1

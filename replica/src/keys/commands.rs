@@ -18,15 +18,15 @@ use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
-/// Maximum number of key changes in one request. It is a sixteenth of the history that nodes keep
-/// for watchers.
+/// Maximum number of key changes in one request. This is a sixteenth of the number of recent
+/// changes that nodes keep for clients that watch keys.
 const BATCH_MAX: usize = 1024;
-/// New key changes are refused while the queued ones exceed this size.
+/// New key changes are refused while the changes in the leader's queue exceed this total size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
 const CAPACITY: Capacity = Capacity { limit: TOTAL_BYTES_MAX, of: "bytes of keys" };
 
-/// A client's request to change a key. The answer has the new revision.
+/// A client's request to change a key. The answer contains the key's new revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyRequest {
@@ -51,7 +51,7 @@ pub struct KeyQueue {
 /// Whether the log entry being built deletes all orphans: the keys whose lease has ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Orphans {
-    /// Keys with an ended lease may remain after the entry.
+    /// Some keys whose lease has ended may still exist after this log entry is applied.
     #[default]
     Left,
     /// The entry deletes every key whose lease has ended.
@@ -161,8 +161,8 @@ impl KeyQueue {
     }
 }
 
-/// A log entry of key changes that is being built. It overlays `latest`, the keys as of the end of
-/// the log, so that each change is validated against the ones before it.
+/// A log entry of key changes that is being built. Each new change is validated against `latest`,
+/// the key table including uncommitted entries, plus the changes already in this entry.
 struct Entry<'a> {
     latest: &'a Keys,
     changes: Vec<KeyChange>,
@@ -173,7 +173,8 @@ struct Entry<'a> {
     total: usize,
     /// Bytes that this entry adds to each client's quota usage.
     written: Usage,
-    /// New revisions and sizes of the changed keys; revision 0 for deleted ones.
+    /// The new revision and size of each key that this log entry changes. A deleted key has
+    /// revision 0.
     touched: BTreeMap<String, (u64, usize)>,
 }
 
@@ -211,7 +212,8 @@ impl Entry<'_> {
         self.touched.get(key).copied().unwrap_or_else(untouched)
     }
 
-    /// Adds a change and returns its revision; 0 if it deletes a key that does not exist.
+    /// Adds a key change to the log entry and returns the change's revision. Returns 0 if the
+    /// change deletes a key that does not exist.
     fn add(&mut self, change: KeyChange) -> u64 {
         let (revision, before) = self.found(&change.key);
         if revision == 0 && change.value.is_none() {
@@ -226,8 +228,8 @@ impl Entry<'_> {
         self.revision
     }
 
-    /// Validates all changes of a batch, then adds them. Returns the last revision; 0 if no key
-    /// changes.
+    /// Validates all key changes of a batch, then adds them to the log entry. Returns the revision
+    /// of the last change, or 0 if no key is changed.
     fn judge(&mut self, locks: &Locks, by: &Submitter, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
         let (mut before, mut after) = (0, 0);
         for KeyRequest { change, expected } in &requests {
@@ -273,8 +275,8 @@ impl Entry<'_> {
     }
 }
 
-/// Validates the key changes of a transaction. Returns the last revision and the command for the
-/// transaction's entry; 0 and `None` if no key changes.
+/// Validates the key changes of a transaction. Returns the revision of the last change, and the
+/// encoded command for the transaction's log entry. Returns 0 and `None` if no key is changed.
 pub(crate) fn judge_alone(
     tables: &Tables,
     by: &Submitter,

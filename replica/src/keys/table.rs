@@ -5,8 +5,8 @@
 //! require a specific revision of its key, or 0 if the key must not exist.
 //!
 //! Changes that arrive while the leader's last write is in flight share one entry. The leader
-//! validates them against the keys at the end of its log; every node then applies the entry in the
-//! same way. Each node keeps the latest changes for clients that watch keys.
+//! validates them against the key table, including uncommitted changes; every node then applies the
+//! entry in the same way. Each node keeps the latest changes for clients that watch keys.
 //!
 //! A key may be bound to a lease ([`crate::locks::table`]). When the lease has ended, the leader
 //! deletes the key.
@@ -15,13 +15,13 @@
 //! entry kinds that they know. The body, little-endian: version 2 (`u32`), number of changes
 //! (`u32`), then the changes. Each has a type (`u8`: 1 put, 2 delete, 3 put with a lease), the
 //! key's length (`u16`), the value's length (`u32`), the key, the value, and for type 3 the lease
-//! (`u64`). From feature level 7, a type with 128 added is followed by the owner (`u32`).
-//! Checkpoint format: `snapshot/FORMAT.md`.
+//! (`u64`). From feature level 7, 128 may be added to the type, which means that the change also
+//! has an owner (`u32`). Checkpoint format: `snapshot/FORMAT.md`.
 //!
 //! Disaster recovery after the loss of a majority may lose changes whose revisions clients have
-//! seen. To avoid reusing those revisions, it raises the revision to the Unix time in seconds times
-//! 2^21. That exceeds every earlier revision, because no cluster makes two million changes a
-//! second.
+//! seen. To avoid reusing those revisions, the recovery raises the table's revision to the Unix
+//! time in seconds times 2^21. That exceeds every earlier revision, because no cluster makes two
+//! million changes a second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,7 +34,7 @@ use crate::membership::{Members, voids_sessions};
 use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
-/// The lowest feature level at which all nodes support keys.
+/// The lowest feature level at which all nodes support the key-value table.
 pub(crate) const KEYS_LEVEL: u32 = 5;
 const ENTRY_VERSION: u32 = 2;
 const HAS_OWNER: u8 = 128;
@@ -57,7 +57,7 @@ pub fn is_key(key: &str) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.chars().any(char::is_control)
 }
 
-/// A put or delete of one key, as stored in the log and kept for watchers.
+/// A put or delete of one key, as stored in the log and kept in memory for clients that watch keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyChange {
@@ -66,12 +66,13 @@ pub struct KeyChange {
     pub value: Option<Bytes>,
     /// The lease to bind the key to. The key is deleted when that lease ends.
     pub lease: Option<u64>,
-    /// Set by the leader, to the client that asked for the change.
+    /// The client whose quota this change counts against. The leader fills in the client that
+    /// requested the change.
     pub owner: Owner,
 }
 
 impl KeyChange {
-    /// A change without a lease or an owner.
+    /// Creates a key change that is bound to no lease and counts against no client's quota.
     #[must_use]
     pub fn new(key: String, value: Option<Bytes>) -> KeyChange {
         KeyChange { key, value, lease: None, owner: Owner::default() }
@@ -87,9 +88,9 @@ impl KeyChange {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyValue {
     pub value: Bytes,
-    /// The revision that wrote the value.
+    /// The revision of the change that wrote this value.
     pub revision: u64,
-    /// The lease whose end deletes the key, if any.
+    /// The lease that the key is bound to, if any. The key is deleted when that lease ends.
     pub lease: Option<u64>,
     /// The client that wrote the value.
     pub owner: Owner,
@@ -182,8 +183,8 @@ pub struct Keys {
     pub(crate) usage: Usage,
     changes: VecDeque<(u64, KeyChange)>,
     changes_bytes: usize,
-    /// The newest revision that was dropped from `changes`. Watchers cannot resume from an earlier
-    /// one.
+    /// The newest revision that was dropped from the history in `changes`. A client cannot resume
+    /// watching keys from an earlier revision.
     forgotten: u64,
 }
 
@@ -215,8 +216,8 @@ impl Keys {
     /// The changes after revision `after`, with their revisions.
     ///
     /// # Errors
-    /// Some of these changes are no longer kept. Returns the lowest revision that can be passed as
-    /// `after`.
+    /// Some of the requested changes were already dropped from the history. The error is the lowest
+    /// revision that can be passed as `after`.
     pub fn changes(&self, after: u64) -> Result<impl Iterator<Item = &(u64, KeyChange)>, u64> {
         if after < self.forgotten {
             return Err(self.forgotten);
@@ -284,8 +285,9 @@ impl Table for Keys {
     fn command(frame: &Frame) -> Option<KeyCommand> {
         let body = frame.body().concat();
         if frame.header().kind == Kind::Membership {
-            // Below `KEYS_LEVEL`, leave the table untouched. Raising its revision would add a
-            // section to checkpoints that older members cannot read.
+            // If the feature level is below `KEYS_LEVEL`, leave the key table untouched. Raising
+            // the table's revision would add a section to checkpoints that members with older
+            // software cannot read.
             let has_keys = Members::decode(&body).ok()?.feature_level >= KEYS_LEVEL;
             let lift = KeyCommand::Lift(lifted_revision(frame.header().timestamp_ms));
             return Some(if has_keys { lift } else { KeyCommand::Nothing });
@@ -297,8 +299,8 @@ impl Table for Keys {
         match command {
             KeyCommand::Change(changes) => changes.iter().for_each(|change| self.change(change)),
             KeyCommand::Lift(revision) => {
-                // Drop the history of changes, which forces watchers to start over: they may have
-                // seen changes that the recovery lost.
+                // Drop the history of key changes, which forces clients that watch keys to start
+                // over. They may have seen changes that were lost in the disaster recovery.
                 self.revision = self.revision.max(*revision);
                 self.forgotten = self.revision;
                 self.changes.clear();

@@ -1,8 +1,10 @@
-//! Requests for [leases and locks](super::table), and the ends of expired leases.
+//! Requests for [leases and locks](super::table), and the commands by which the leader ends expired
+//! leases.
 //!
-//! The lock table at the end of the log shows the result of a command immediately; the client gets
-//! it when the entry is committed. A claim that has to wait is answered without a fencing token.
-//! The client sends it again, and that request is answered by the entry that grants the lock.
+//! The leader knows the result of a command as soon as the command is in its log, but answers the
+//! client only when the entry is committed. A request for a lock that is already held is answered
+//! without a fencing token. The client then repeats the request, and gets the second answer when
+//! the lock is granted.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,8 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Capacity, Submitter, Usage};
 
-/// Maximum number of commands per entry; 800 KiB with the longest names and values.
+/// Maximum number of lock commands in one log entry. With names and values of maximum length, they
+/// take 800 KiB.
 const COMMANDS_MAX: usize = 512;
 const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
 
@@ -23,7 +26,8 @@ const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sess
 #[derive(Debug, Default)]
 pub struct LockQueue {
     waiting: Waiting<(Submitter, LockCommand)>,
-    /// Requests to answer when their claim gets the lock, by lease id and claim number.
+    /// Client requests that wait for a lock to be granted, keyed by the lease id and the number of
+    /// the lock claim.
     claims: BTreeMap<(u64, u64), RequestId>,
     drafted: LockDraft,
 }
@@ -36,8 +40,8 @@ struct LockDraft {
     requests: Vec<Option<RequestId>>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
     judged: Vec<Ready>,
-    /// Retried lock requests whose claim is already in the log, each with its lease id and claim
-    /// number.
+    /// Lock requests that are retries of a claim that is already in the log. Each is stored with
+    /// its lease id and claim number.
     known: Vec<(RequestId, (u64, u64))>,
     /// Size of the lock table once `commands` are applied.
     bytes: usize,
@@ -103,8 +107,8 @@ impl Queue for LockQueue {
 }
 
 impl LockDraft {
-    /// Validates a lock command against the lock table at the end of the log. Adds it to the next
-    /// entry only if it changes the table.
+    /// Validates a lock command against the lock table, including uncommitted changes. Adds the
+    /// command to the next log entry only if the command changes the table.
     fn judge(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
         let (id, ended) = match &command {
             LockCommand::Open { .. } => return self.add(locks, request, by, command),
@@ -156,8 +160,9 @@ impl LockDraft {
 }
 
 impl LockQueue {
-    /// Prepares the answers to send when the entry at `index` commits. They go to the requests in
-    /// that entry, and to waiting clients whose lock it grants or whose claim it removes.
+    /// Prepares the answers to send when the log entry at `index` commits. Answers go to the
+    /// clients whose commands are in that entry, and to waiting clients that the entry grants a
+    /// lock to or removes from a lock's queue.
     fn answer(
         &mut self,
         leader: &mut Leader<'_>,
@@ -185,7 +190,8 @@ impl LockQueue {
                 LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {
                     Some(ClaimState::Holds { fence }) => Answer::LockClaimed { fence: Some(fence) },
                     Some(ClaimState::Waits) => Answer::LockClaimed { fence: None },
-                    // An earlier command in the same entry ended the lease or released the claim.
+                    // This lock claim no longer exists: another command in the same log entry ended
+                    // its lease or released the claim.
                     None => {
                         gone.extend(request.map(|request| (request, Err(why_gone(locks, claim.lease)))));
                         continue;
@@ -217,16 +223,16 @@ impl LockQueue {
         leader.ctx.hold(leader.now, index, gone);
     }
 
-    /// Handles a retried lock request: answers now if its claim holds the lock or is gone, and
-    /// otherwise keeps the request until the lock is granted.
+    /// Handles a retried lock request. Answers immediately if the claim already holds the lock or
+    /// no longer exists. Otherwise keeps the request until the lock is granted.
     fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: (u64, u64)) {
         match leader.tables.locks.latest().claim(claim.0, claim.1) {
             Some(ClaimState::Holds { fence }) => {
                 leader.ctx.hold_one(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
             }
             Some(ClaimState::Waits) => {
-                // This retry replaces an earlier request for the same claim. Answer the earlier one
-                // with "not granted yet".
+                // This retry replaces an earlier request for the same lock claim. Answer the
+                // earlier request with "not granted yet".
                 if let Some(before) = self.claims.insert(claim, request) {
                     leader.ctx.answer(before, Ok(Answer::LockClaimed { fence: None }));
                 }
@@ -261,7 +267,8 @@ fn is_valid(LockClaim { number, lock, value, .. }: &LockClaim) -> bool {
     *number > 0 && is_lock_name(&lock.name) && value.len() <= VALUE_BYTES_MAX && has_value
 }
 
-/// The error for a client that uses a lease of another client, `owner`.
+/// The error for a client that tries to use a lease that belongs to a different client, named
+/// `owner`.
 pub(crate) fn foreign_lease(owner: &str) -> Rejection {
     Rejection::refused(
         ErrorCode::Forbidden,

@@ -5,7 +5,7 @@
 //!
 //! A renewal needs no log entry. The leader answers it after a new heartbeat round has confirmed
 //! its leadership. That proves that no later leader had started timing the lease when the client
-//! sent the renewal, which is the moment from which the client counts.
+//! sent the renewal. The client measures the lease's duration from that same moment.
 //!
 //! A new leader gives every lease its full duration again, once an entry of its term is committed.
 //! So a lease may end late, but never early.
@@ -21,7 +21,8 @@ use crate::effect::{Answer, Rejection, RequestId};
 /// Expiry times of all leases, kept by the leader.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimers {
-    /// Whether the timers run: this node leads, and has committed an entry of its term.
+    /// Whether the lease timers are running. They run once this node is the leader and has
+    /// committed an entry of its term.
     counts: bool,
     ends: BTreeMap<u64, Tick>,
     /// The contents of `ends` as (expiry time, lease id), so that the next lease to expire is
@@ -54,8 +55,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Stops all timers after a loss of leadership. Pending renewals are answered when their
-    /// heartbeat rounds end.
+    /// Stops all lease timers after a loss of leadership. Each pending renewal is answered when the
+    /// heartbeat round that it waits for ends.
     pub(crate) fn forget(&mut self) {
         *self = LeaseTimers { renewals: std::mem::take(&mut self.renewals), ..LeaseTimers::default() };
     }
@@ -71,7 +72,7 @@ impl LeaseTimers {
         self.by_end.insert((end, lease));
     }
 
-    /// Removes the timer of a lease whose end is in the log.
+    /// Removes the timer of a lease, because the log now has an entry that ends the lease.
     pub(crate) fn ended(&mut self, lease: u64) {
         self.has_orphans = true;
         if let Some(end) = self.ends.remove(&lease) {
@@ -85,8 +86,9 @@ impl LeaseTimers {
         due.take(ENDED_AT_ONCE).map(|(_, lease)| *lease).collect()
     }
 
-    /// Records when expiry was last checked. The next check is at least [`LOOK_AGAIN_US`] later,
-    /// which avoids busy looping while an expired lease cannot be ended in the log.
+    /// Records when the leases were last checked for expiry. The next check is at least
+    /// [`LOOK_AGAIN_US`] later. The delay avoids a busy loop while the leader cannot write the
+    /// entry that ends an expired lease.
     pub(crate) fn look(&mut self, now: Tick) {
         self.last_look = now;
     }
@@ -102,7 +104,7 @@ impl LeaseTimers {
     }
 
     /// Renews the leases that waited for heartbeat round `round`, which has confirmed this leader.
-    /// The answer lists those that had already ended.
+    /// The answer lists the leases that had already ended.
     pub(crate) fn round_confirmed(&mut self, ctx: &mut Context, locks: &Locks, now: Tick, round: u64) {
         let Some(Renewal { request, owner, leases }) = self.renewals.remove(&round) else { return };
         let mut ended = Vec::new();
@@ -128,7 +130,7 @@ impl LeaseTimers {
     }
 }
 
-/// Maximum number of leases that one log entry ends. The same entry grants their locks to the next
-/// waiters.
+/// Maximum number of expired leases that the leader ends in one log entry. The same entry passes
+/// the locks of those leases on to the next waiting clients.
 const ENDED_AT_ONCE: usize = 512;
 const LOOK_AGAIN_US: u64 = 10_000;

@@ -7,7 +7,7 @@
 //!
 //! Every grant of a lock has a fencing token. Fencing tokens, lease ids and queue positions come
 //! from one counter that never decreases. Disaster recovery may lose tokens that clients have seen.
-//! So it raises the counter above all earlier values, as for key revisions
+//! So the recovery raises the counter above all earlier values, as for key revisions
 //! ([`crate::keys::table`]), and ends all leases.
 //!
 //! Every node executes the commands of an entry in order. A command that is invalid in the current
@@ -61,13 +61,15 @@ pub enum LockCommand {
     },
     /// End a lease and remove all its claims.
     End { lease: u64 },
-    /// Queue a client for a lock. The claim holds the lock once it is first in the queue.
+    /// Add a client to the queue for a lock. The client holds the lock once its claim is first in
+    /// the queue.
     Claim(LockClaim),
-    /// Withdraw a claim on a lock, whether it holds the lock or waits. If the claim has not arrived
-    /// yet, it will be ignored when it does.
+    /// Release a lock, or stop waiting for it, by withdrawing the client's claim. If the claim is
+    /// not in the log yet, it will be ignored when it arrives.
     Release {
         lease: u64,
-        /// The claim's number, which the client chose and which is unique within the lease.
+        /// The number that identifies the lock claim. The client chose this number, which is unique
+        /// within the lease.
         number: u64,
     },
 }
@@ -160,8 +162,8 @@ pub(crate) enum LockEntry {
         at_ms: u64,
         commands: Vec<LockCommand>,
     },
-    /// Ends all leases after a disaster recovery. Later fencing tokens and lease ids are above this
-    /// number.
+    /// Ends all leases after a disaster recovery. All fencing tokens and lease ids issued
+    /// afterwards are greater than the given number.
     Void(u64),
     Nothing,
 }
@@ -195,10 +197,11 @@ pub struct Lease {
     pub owner: String,
     /// How long the lease lasts after its last renewal.
     pub ttl_ms: u32,
-    /// The highest number of a lock claim made or released with this lease. A claim that arrives
-    /// with this or a lower number is a delayed duplicate, and is ignored.
+    /// The highest claim number that this lease has used to request or release a lock. A new lock
+    /// claim whose number is not higher is a delayed duplicate, and is ignored.
     pub(crate) last_claim: u64,
-    /// The lock and queue position of each claim, by claim number.
+    /// The locks that this lease holds or waits for. Maps each claim number to the lock's name and
+    /// the claim's position in that lock's queue.
     claims: BTreeMap<u64, (LockName, u64)>,
 }
 
@@ -221,7 +224,8 @@ pub(crate) enum LockEvent {
 struct Lock {
     fence: u64,
     since_ms: u64,
-    /// Claims by queue position; the first one holds the lock. Never empty.
+    /// The claims on this lock, by queue position. The first claim holds the lock. The queue is
+    /// never empty.
     queue: BTreeMap<u64, Claim>,
 }
 
@@ -244,13 +248,14 @@ pub struct Locks {
     fences: BTreeSet<u64>,
     bytes: usize,
     pub(crate) usage: Usage,
-    /// What happened to leases and lock claims in the last entry with lock commands.
+    /// The events that the most recent log entry with lock commands caused, such as granted locks
+    /// and ended leases.
     events: Vec<LockEvent>,
 }
 
 impl Locks {
-    /// The counter behind lease ids and fencing tokens. It increases whenever the holder of a lock
-    /// changes, so observers can watch it.
+    /// The counter from which lease ids and fencing tokens are drawn. It increases whenever the
+    /// holder of a lock changes, so clients can watch the counter to notice such changes.
     #[must_use]
     pub fn counter(&self) -> u64 {
         self.counter
@@ -286,7 +291,8 @@ impl Locks {
         self.claim(lease, number).is_some()
     }
 
-    /// The state of a claim; `None` if it was released or its lease has ended.
+    /// The state of the lock claim `number` of `lease`; `None` if the claim was released or the
+    /// lease has ended.
     pub(crate) fn claim(&self, lease: u64, number: u64) -> Option<ClaimState> {
         let (name, place) = self.leases.get(&lease)?.claims.get(&number)?;
         let lock = self.locks.get(name)?;
@@ -325,7 +331,8 @@ impl Locks {
         self.counter
     }
 
-    /// Executes a command, and charges the change in size to the owner of its lease.
+    /// Executes a lock command. The resulting change in the table's size counts against the quota
+    /// of the client that owns the lease.
     fn run(&mut self, at_ms: u64, command: &LockCommand) {
         let owner = match command {
             LockCommand::Open { owner, .. } => Some(Owner::of(owner)),
@@ -387,7 +394,8 @@ impl Locks {
         }
     }
 
-    /// Removes the claim at queue position `place`. If it held the lock, the next claim gets it.
+    /// Removes the claim at position `place` from a lock's queue. If that claim held the lock, the
+    /// lock is granted to the next claim.
     fn leave(&mut self, at_ms: u64, name: &LockName, place: u64) {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let held = lock.queue.first_key_value().is_some_and(|(first, _)| *first == place);
@@ -399,7 +407,8 @@ impl Locks {
         self.fences.remove(&lock.fence);
         if lock.queue.is_empty() {
             self.locks.remove(name);
-            // Observers watch the counter, so advance it to show that the lock is now free.
+            // Advance the table's counter, so that clients that watch the counter notice that the
+            // lock is now free.
             self.next_number();
         } else {
             self.grant(at_ms, name);
@@ -431,8 +440,9 @@ impl Table for Locks {
     fn command(frame: &Frame) -> Option<LockEntry> {
         let (body, at_ms) = (frame.body().concat(), frame.header().timestamp_ms);
         if frame.header().kind == Kind::Membership {
-            // Below `LOCKS_LEVEL`, leave the table untouched. Raising its counter would add a
-            // section to checkpoints that older members cannot read.
+            // If the feature level is below `LOCKS_LEVEL`, leave the lock table untouched. Raising
+            // the table's counter would add a section to checkpoints that members with older
+            // software cannot read.
             let has_locks = Members::decode(&body).ok()?.feature_level >= LOCKS_LEVEL;
             return Some(if has_locks { LockEntry::Void(lifted_revision(at_ms)) } else { LockEntry::Nothing });
         }
@@ -509,7 +519,8 @@ impl Table for Locks {
 }
 
 impl Locks {
-    /// Decodes a lock of a checkpoint, and registers its claims with their leases.
+    /// Decodes one lock from a checkpoint, and adds each claim on the lock to the lease that made
+    /// the claim.
     fn read_lock(&mut self, name: &LockName, from: &mut Fields<'_>) -> Option<Lock> {
         let fence = from.u64().filter(|fence| *fence <= self.counter)?;
         if !self.fences.insert(fence) {

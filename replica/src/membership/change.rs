@@ -3,8 +3,9 @@
 //! A change of voters goes through a joint membership (Raft paper 6; thesis 4.3):
 //! [`Members::changed`] marks members as joining or leaving, and once that is committed the leader
 //! proposes [`Members::settled`]. A new node is always a learner first, and becomes a voter when it
-//! has caught up, so that it never counts before it has the log (thesis 4.2.1). The leader decides
-//! whether it has caught up, and whether enough of the new voters are alive.
+//! has caught up, so that it never counts towards a quorum before it has the log (thesis 4.2.1).
+//! The leader decides whether the learner has caught up, and whether enough of the new voters are
+//! alive.
 
 pub use graven_protocol::{MemberChange, NewMember};
 
@@ -21,7 +22,8 @@ pub enum ChangeRefused {
     NameTaken { name: String, id: u64 },
     #[error("{address} is the address of {name}; each node needs its own")]
     AddressTaken { address: String, name: String },
-    /// Ids must increase: nodes use them to distinguish newer nodes from removed ones.
+    /// A new member's id must be higher than all earlier ids, because nodes use the ids to tell
+    /// newly added nodes from removed nodes.
     #[error(
         "id {id} is not above {newest}, the newest id of this cluster; make the node's directory again with `graven init --join`"
     )]
@@ -32,19 +34,20 @@ pub enum ChangeRefused {
         /// The member's current peer address.
         address: String,
     },
-    /// A replacement must move a vote from a voter to a learner, and `old` and `new` are not such a
-    /// pair.
+    /// A replacement of a member requires that `old` is a voter and `new` is a learner, and that is
+    /// not the case.
     #[error("{new} cannot take the place of {old}: {reason}")]
     CannotReplace {
         old: String,
-        /// The member that was to take over the vote of `old`.
+        /// The member that was meant to replace `old` as a voter.
         new: String,
         /// Why the replacement is impossible, and which command the operator probably meant.
         reason: &'static str,
     },
     #[error("not every member is known to understand feature level {level}; upgrade and start, or remove: {}", .names.join(", "))]
     NotUpgraded {
-        /// The members that announced a lower feature level, or none since this leader started.
+        /// Names of the members that have announced a lower feature level, or have announced no
+        /// level since this leader started.
         names: Vec<String>,
         level: u32,
     },
@@ -52,7 +55,8 @@ pub enum ChangeRefused {
     NotALearner { name: String, role: &'static str },
     #[error("{name} is the only voter; promote another member first")]
     LastVoter { name: String },
-    /// The learner lacks too many entries; as a voter it would delay appends.
+    /// The learner cannot be promoted yet, because it lacks too many log entries. As a voter it
+    /// would delay appends.
     #[error("{name} is {entries} entries behind{}; it gets a vote when it has caught up", if *.alive { "" } else { " and does not answer" })]
     Behind {
         name: String,
@@ -65,7 +69,8 @@ pub enum ChangeRefused {
     #[error("{name} has not answered this leader yet; it gets a vote when it has caught up")]
     NotHeard {
         name: String,
-        /// Upper bound on the entries that the learner lacks: the leader's last index.
+        /// Upper bound on the number of entries that the learner lacks. It equals the leader's last
+        /// log index.
         entries_max: u64,
     },
     /// A new voter lacks archive files, or too few voters would have the complete archive after the
@@ -76,14 +81,16 @@ pub enum ChangeRefused {
         "only {alive} of the {voters} voters after the change are alive, {needed} are needed; start or remove a dead one first"
     )]
     NoQuorum {
-        /// How many of the new voters answered a heartbeat sent after the request.
+        /// How many of the new voters answered a heartbeat that was sent after the membership
+        /// change was requested.
         alive: usize,
         voters: usize,
         needed: usize,
     },
     #[error("the members cannot be stored: {reason}")]
     Encoding { reason: String },
-    /// The request is a kind of membership change that only a newer version knows.
+    /// The request asks for a kind of membership change that only a newer software version
+    /// supports.
     #[error("this node does not know that change; upgrade it first")]
     NotKnown,
     /// The cluster would exceed [`VOTERS_MAX`] or [`MEMBERS_MAX`].
@@ -103,8 +110,8 @@ pub const MEMBERS_MAX: usize = 2 * VOTERS_MAX;
 
 impl Members {
     /// The members after `change`. For a change of voters this is the joint membership, which
-    /// [`Members::settled`] completes. Equal to `self` if the change is already made. `self` must
-    /// not be joint.
+    /// [`Members::settled`] completes. The result equals `self` if the change has already been
+    /// made. `self` must not be joint.
     ///
     /// # Errors
     /// [`ChangeRefused`].
@@ -115,8 +122,8 @@ impl Members {
             MemberChange::AddInPlace { old, new } => next.add(new, Some(old))?,
             MemberChange::Promote { name } => next.promote(name)?,
             MemberChange::Remove { name } => {
-                // An unknown name is an error, even though the request may be a retry of a removal
-                // that succeeded: the two cases look the same.
+                // Removing an unknown member is an error. The request may be the retry of a removal
+                // that succeeded, but the leader cannot tell that from a wrong name.
                 let Some(member) = self.by_name(name) else { return Err(self.unknown(name)) };
                 next.remove(member)?;
             }
@@ -130,7 +137,8 @@ impl Members {
         Ok(next)
     }
 
-    /// The members after a joint membership: joining members are voters, leaving ones are removed.
+    /// The members once the joint membership is completed: joining members become voters, and
+    /// leaving members are removed.
     #[must_use]
     pub fn settled(&self) -> Members {
         let mut next = self.clone();
@@ -145,8 +153,8 @@ impl Members {
         next
     }
 
-    /// Adds a learner. It may reuse the addresses of the member `in_place_of`, which it is going to
-    /// replace on the same host.
+    /// Adds a learner. The learner may reuse the addresses of the member `in_place_of`, so that it
+    /// can replace that member on the same host.
     fn add(&mut self, new: &NewMember, in_place_of: Option<&str>) -> Result<(), ChangeRefused> {
         if let Some(known) = self.by_id(new.id) {
             if known.is(new) {
@@ -221,10 +229,11 @@ impl Members {
         Ok(())
     }
 
-    /// Moves the vote of `old` to the learner `new`, and removes `old`.
+    /// Makes the learner `new` a voter in place of the member `old`, and removes `old`.
     fn replace(&mut self, old: &str, new: &str) -> Result<(), ChangeRefused> {
         let Some(leaving) = self.by_name(old).cloned() else {
-            // If `old` is gone and `new` votes, this is a retry of a replacement that succeeded.
+            // If `old` is no longer a member and `new` is a voter, this request is the retry of a
+            // replacement that succeeded.
             let is_done = self.by_name(new).is_some_and(Member::votes);
             return if is_done { Ok(()) } else { Err(self.unknown(old)) };
         };
@@ -256,8 +265,8 @@ impl Members {
         Ok(())
     }
 
-    /// Deletes removed members from the list. One stays if it has the highest id, so that the id is
-    /// never reused.
+    /// Deletes removed members from the list. A removed member stays in the list if it has the
+    /// highest id, so that this id is never reused.
     fn forget_removed(&mut self) {
         let newest = self.newest_id();
         self.nodes.retain(|member| member.role != MemberRole::Removed || member.id == newest);

@@ -1,9 +1,9 @@
 //! Membership changes, on the leader's side.
 //!
-//! A request results in one or two entries. A change of voters first creates a joint membership.
-//! Once it is committed, the leader completes it automatically (Raft paper 6; thesis 4.3); if the
-//! leader fails in between, the next one does. The request is answered when its last entry is
-//! committed.
+//! A request results in one or two log entries. A change of voters first creates a joint
+//! membership. Once the joint membership is committed, the leader completes the change
+//! automatically (Raft paper 6; thesis 4.3); if the leader fails in between, the next leader
+//! completes the change. The request is answered when its last entry is committed.
 //!
 //! [`Members::changed`] computes the new members; this module decides when the change may start. A
 //! learner becomes a voter only after it has caught up. A change of voters starts only after a
@@ -22,13 +22,13 @@ use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
-/// Maximum lag at which a learner may become a voter. This much is normally in flight to a healthy
-/// follower anyway.
+/// Maximum replication lag, in bytes, at which a learner may be promoted to voter. A healthy
+/// follower normally has this many bytes in flight anyway.
 pub(crate) const PROMOTE_LAG_BYTES: u64 = 1 << 20;
 /// Interval between samples of the log's growth: a tenth of the shortest sensible election timeout.
 const SAMPLE_EVERY_US: u64 = 10_000;
-/// Maximum number of samples of the log's growth. They cover more than a second, which is many
-/// election timeouts.
+/// Maximum number of samples of the log's growth. Together the samples cover more than a second,
+/// which is many election timeouts.
 const SAMPLES_MAX: usize = 128;
 
 /// Samples of this leader's log growth, to express a follower's lag in bytes and time.
@@ -58,8 +58,8 @@ impl Growth {
         self.bytes += bytes as u64;
     }
 
-    /// Discards the samples when this node becomes leader, because old ones may refer to truncated
-    /// entries.
+    /// Discards the samples of the log's growth when this node becomes leader, because old samples
+    /// may refer to truncated entries.
     pub(crate) fn forget(&mut self) {
         self.notes.clear();
     }
@@ -76,7 +76,7 @@ impl Growth {
     }
 
     /// The lag of a follower that has all entries up to `matched`, while the leader's log ends at
-    /// `last`. `None` if the follower is further behind than the oldest sample.
+    /// `last`. `None` if the follower is further behind than the oldest sample of the log's growth.
     fn lag(&self, now: Tick, matched: u64, last: u64) -> Option<Lag> {
         if matched >= last {
             return Some(Lag { bytes: 0, us: 0 });
@@ -90,7 +90,8 @@ impl Growth {
 pub(crate) struct MembershipChange {
     /// A change of voters that waits for a majority of the new voters to answer a heartbeat.
     asking: Option<Asking>,
-    /// The request to answer once the current joint membership is completed.
+    /// The client request for a membership change that is answered once the current joint
+    /// membership is completed.
     pub(crate) joint: Option<RequestId>,
     pub(crate) growth: Growth,
 }
@@ -99,8 +100,8 @@ pub(crate) struct MembershipChange {
 struct Asking {
     request: RequestId,
     change: MemberChange,
-    /// The heartbeat round at the time of the request. A voter counts as alive only if it answers a
-    /// later round.
+    /// The sequence number of the latest heartbeat when the membership change was requested. A
+    /// voter counts as alive only if it answers a later heartbeat.
     round: u64,
     until: Tick,
 }
@@ -132,8 +133,8 @@ impl MembershipChange {
             ctx.answer(request, Err(Rejection::MembersChanging));
             return None;
         }
-        // For answers that write no entry: they rely on this leader's view of the members, so they
-        // wait until its leadership is confirmed.
+        // Delays an answer for which no log entry is written. Such an answer relies on this
+        // leader's view of the members, so it must wait until a quorum has confirmed the leader.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
         match self.judge(ctx, archive, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
@@ -171,8 +172,8 @@ impl MembershipChange {
         let until = now.tick.after(ctx.config.raft.election_us);
         let round = ctx.core.heartbeat_round();
         self.asking = Some(Asking { request, change: change.clone(), round, until });
-        // Start a ReadIndex only to trigger a heartbeat round at once. If that fails, the next
-        // regular heartbeat will do.
+        // Start a linearizable read (ReadIndex) only because it triggers an immediate round of
+        // heartbeats. If the read is refused, the next regular heartbeat serves the same purpose.
         let id = ctx.next_round();
         let _ = ctx.core.read(now.tick, id);
     }
@@ -195,7 +196,8 @@ impl MembershipChange {
                 }
                 Err(why) => Rejection::Change(Box::new(why)),
             },
-            // The members changed in the meantime, so the client has to repeat the request.
+            // The membership changed while this request waited for heartbeat replies, so the client
+            // has to repeat the request.
             Ok(None) => Rejection::MembersChanging,
             Err(rejection) => rejection,
         };
@@ -203,8 +205,8 @@ impl MembershipChange {
         None
     }
 
-    /// Checks that new voters have nearly the whole log. Otherwise appends would wait for them
-    /// (thesis 4.2.1).
+    /// Checks that each new voter has nearly the whole log. Otherwise appends would have to wait
+    /// while the new voters catch up (thesis 4.2.1).
     fn check_caught_up(&self, ctx: &Context, now: Now, next: &Members) -> Result<(), ChangeRefused> {
         let last = ctx.log.last().index;
         for joining in next.nodes.iter().filter(|member| member.role == MemberRole::Joining) {
@@ -245,7 +247,8 @@ impl MembershipChange {
         }
     }
 
-    /// Samples the log's growth while there are learners, to judge later whether one has caught up.
+    /// Samples the log's growth while there are learners, to judge later whether a learner has
+    /// caught up.
     pub(crate) fn note_growth(&mut self, ctx: &Context, now: Tick) {
         if ctx.leads() && !ctx.core.membership().learners.is_empty() {
             self.growth.note(now, ctx.log.last().index);
@@ -253,9 +256,9 @@ impl MembershipChange {
     }
 }
 
-/// Checks that a majority of the new voters has answered a heartbeat round after `asked_in`.
-/// Otherwise the change could leave the cluster without a quorum, for example by removing a live
-/// node while another is dead.
+/// Checks that a majority of the new voters has answered a heartbeat with a sequence number above
+/// `asked_in`. Otherwise the change could leave the cluster without a quorum, for example by
+/// removing a live node while another is dead.
 fn check_alive(ctx: &Context, asked_in: u64, next: &Members) -> Result<(), ChangeRefused> {
     let voters = next.membership().voters;
     let is_alive =

@@ -2,10 +2,10 @@
 //!
 //! Each node announces the highest level that its software supports. The level in force is part of
 //! the membership entry, so it is the same for all nodes at the same index, survives leader
-//! changes, and never decreases. The leader raises it once every member, including learners, has
-//! announced a higher one, because every node with a copy of the log must be able to read it. A
-//! member that has not contacted this node since its start counts as not announced. Software that
-//! does not support the level in force refuses to run.
+//! changes, and never decreases. The leader raises the level only once every member, including
+//! learners, has announced a higher level, because every node must be able to read its copy of the
+//! log. A member's level is unknown until that member has contacted this node after this node's
+//! startup. Software that does not support the level in force refuses to run.
 //!
 //! The leader first waits for
 //! [`ReplicaConfig::level_wait`](crate::config::ReplicaConfig::level_wait), so that a faulty new
@@ -69,7 +69,7 @@ impl FeatureLevels {
         with_level(ctx, level)
     }
 
-    /// The membership entry that raises the feature level to the highest one that any member
+    /// The membership entry that raises the feature level to the highest level that any member
     /// supports; `None` if that level is already in force.
     ///
     /// # Errors
@@ -97,17 +97,20 @@ fn with_level(ctx: &Context, level: u32) -> Option<Members> {
     Some(Members { feature_level: level, ..members.clone() })
 }
 
-/// Times how long all members have supported the same higher feature level.
+/// Measures how long all members have supported the same feature level above the cluster's current
+/// level.
 #[derive(Debug, Default)]
 struct Wait {
     since: Option<(u32, Tick)>,
 }
 
 impl Wait {
-    /// Updates the timer. `higher` is the feature level above the current one that all members now
-    /// support, if any. Returns that level once it has been unchanged for `wait`.
+    /// Updates the timer that delays a raise of the feature level. `higher` is the new level that
+    /// all members now support, if there is one. Returns that level once it has been unchanged for
+    /// the duration `wait`.
     fn over(&mut self, now: Tick, higher: Option<u32>, wait: Duration) -> Option<u32> {
-        // Restart the timer if the level differs: a node was just upgraded or downgraded.
+        // Restart the timer if the feature level that all members support has changed, which means
+        // that a node was just upgraded or downgraded.
         let before = self.since.filter(|(level, _)| higher == Some(*level));
         self.since = before.or_else(|| Some((higher?, now)));
         let (level, since) = self.since?;
@@ -131,7 +134,7 @@ mod tests {
         assert_eq!(wait.over(at(66), None, hour), None);
         assert_eq!(wait.over(at(67), Some(4), hour), None);
         assert_eq!(wait.over(at(126), Some(4), hour), None);
-        // The next version is installed before the hour is over.
+        // All nodes are upgraded to yet another version before the one-hour wait is over.
         assert_eq!(wait.over(at(127), Some(5), hour), None);
         assert_eq!(wait.over(at(187), Some(5), hour), Some(5));
         assert_eq!(wait.over(at(200), Some(6), Duration::ZERO), Some(6));

@@ -2,8 +2,8 @@
 
 use super::Members;
 
-/// The newest committed membership entry and all later ones, with their indexes. A truncation can
-/// put an earlier one back in force.
+/// The newest committed membership entry and all later membership entries, with their indexes. The
+/// older entries are kept because a truncation of the log can put one of them back in force.
 #[derive(Debug, Default)]
 pub(crate) struct MemberHistory {
     entries: Vec<(u64, Members)>,
@@ -30,7 +30,8 @@ impl MemberHistory {
         self.entries.last().map_or(0, |(index, _)| *index)
     }
 
-    /// A counter that increases with every change, including truncations.
+    /// A counter that increases whenever the membership entries change, including by a truncation
+    /// of the log.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
@@ -46,15 +47,15 @@ impl MemberHistory {
         }
     }
 
-    /// Drops the membership entries before the newest committed one: no truncation can put them
-    /// back in force.
+    /// Drops the membership entries that are older than the newest committed membership entry,
+    /// because no truncation can put them back in force.
     pub(crate) fn commit(&mut self, commit: u64) {
         let committed = self.entries.partition_point(|(index, _)| *index <= commit);
         let dropped = self.entries.drain(..committed.saturating_sub(1)).count();
         self.version += u64::from(dropped > 0);
     }
 
-    /// Replaces all membership entries with the one from an installed checkpoint.
+    /// Replaces all membership entries with the membership from an installed checkpoint.
     pub(crate) fn replace(&mut self, index: u64, members: Members) {
         self.entries = vec![(index, members)];
         self.version += 1;

@@ -5,11 +5,12 @@ use graven_raft::{NodeId, Tick, TransferError};
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 
-/// After a failed transfer, the target counts as dead if it was silent for this long, or for an
-/// election timeout if that is longer. A node with a busy CPU can miss a few election timeouts.
+/// After a failed leadership transfer, the target node is reported as unreachable if it has been
+/// silent for this long, or for an election timeout if that is longer. The threshold is generous
+/// because a node with a busy CPU can be silent for a few election timeouts.
 const DEAD_US: u64 = 1_000_000;
 
-/// Requests waiting for a transfer, with the target node.
+/// Client requests that wait for a leadership transfer to end, each with its target node.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderTransfers(Vec<(NodeId, RequestId)>);
 
@@ -26,7 +27,8 @@ impl LeaderTransfers {
         }
     }
 
-    /// Answers the requests for a transfer that has ended.
+    /// Answers the client requests that waited for the leadership transfer to `to`, which has now
+    /// ended.
     pub(crate) fn done(&mut self, ctx: &mut Context, now: Tick, to: NodeId, ok: bool) {
         let answer = if ok { Ok(Answer::Transferred) } else { Err(why_not(ctx, now, to)) };
         let (done, waiting): (Vec<_>, Vec<_>) = self.0.drain(..).partition(|(target, _)| *target == to || ok);

@@ -2,7 +2,7 @@
 //!
 //! [`Members`] is the body of a membership entry. `graven init` writes a byte-identical first
 //! membership entry into each node's log, so that all nodes start with the same entry 1. The leader
-//! proposes later ones; see [`change`].
+//! proposes all later membership entries; see [`change`].
 
 pub mod change;
 pub(crate) mod change_members;
@@ -19,8 +19,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct Members {
     pub nodes: Vec<Member>,
     /// The feature level in force. The log and the wire protocol use only features of this level.
-    /// It starts at 1 and never decreases; the leader raises it when all members support a higher
-    /// one.
+    /// The level starts at 1 and never decreases. The leader raises it when all members support a
+    /// higher level.
     #[serde(skip, default = "first_level")]
     pub feature_level: u32,
 }
@@ -34,7 +34,7 @@ impl Default for Members {
 /// The highest feature level that this software supports, and the initial level of new clusters.
 pub const NEWEST_LEVEL: u32 = graven_protocol::FEATURE_LEVEL;
 
-/// The feature level implied by a membership entry that stores none.
+/// The feature level to assume for a membership entry that does not store a level.
 fn first_level() -> u32 {
     1
 }
@@ -43,31 +43,33 @@ fn first_level() -> u32 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Member {
-    /// Starts at 1; never reused after the node is removed.
+    /// The node's id. Ids start at 1, and are never reused after a node is removed.
     pub id: u64,
     pub name: String,
-    /// `HOST:PORT` for the other nodes.
+    /// The `HOST:PORT` address at which the other nodes connect to this member.
     pub peer_address: String,
-    /// `HOST:PORT` for clients.
+    /// The `HOST:PORT` address at which clients connect to this member.
     pub client_address: String,
-    /// Random id of the node's data directory. A node whose directory has a different id, for
-    /// example a wiped one or a copy of another node's, may not vote.
+    /// Random id of the node's data directory. A node may not vote if its directory has a different
+    /// id, for example because the directory was wiped or was copied from another node.
     pub incarnation: [u8; 16],
     pub role: MemberRole,
 }
 
-/// A member's role, encoded as one byte. The values 0 and 1 match logs written before membership
-/// changes were supported.
+/// A member's role, encoded as one byte. The values 0 and 1 have the same meaning as in logs
+/// written before membership changes were supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum MemberRole {
-    /// Receives the log but does not vote.
+    /// A member that receives the log but does not vote.
     Learner = 0,
-    /// Votes in elections and counts for commits.
+    /// A member that votes in elections and counts towards the commit quorum.
     Voter = 1,
-    /// A future voter in a joint membership; votes in the incoming majority.
+    /// A member that is becoming a voter. During joint consensus, it counts towards the majority of
+    /// the new voters.
     Joining = 2,
-    /// A voter that is being removed in a joint membership; votes in the outgoing majority.
+    /// A voter that is being removed. During joint consensus, it counts towards the majority of the
+    /// old voters.
     Leaving = 3,
     /// No longer a member. The removed node with the highest id stays in the list until a newer
     /// node is added, so that its id is never reused.
@@ -122,8 +124,8 @@ pub enum MembersError {
     Malformed(String),
 }
 
-/// Flag that may follow the feature level in an encoded membership entry. It makes the entry
-/// invalidate all client sessions.
+/// Flag that may follow the feature level in an encoded membership entry. An entry with this flag
+/// invalidates all client sessions.
 const SESSIONS_VOID: u32 = 1;
 
 /// Whether this membership entry invalidates all earlier client sessions. Disaster recovery writes
@@ -146,8 +148,8 @@ impl Members {
     pub fn encode(&self) -> Result<Vec<u8>, MembersError> {
         let mut bytes = bincode::serde::encode_to_vec(self, layout())
             .map_err(|error| MembersError::Malformed(error.to_string()))?;
-        // Level 1 is not encoded, so that older software, which has no feature levels, can read the
-        // entry.
+        // Feature level 1 is not encoded, so that older software, which has no feature levels, can
+        // read the membership entry.
         if self.feature_level > first_level() {
             bytes.extend_from_slice(&self.feature_level.to_le_bytes());
         }
@@ -158,7 +160,8 @@ impl Members {
     }
 
     /// Encodes a membership entry that also invalidates all client sessions ([`voids_sessions`]).
-    /// The flag is not part of the decoded [`Members`], so later entries do not repeat it.
+    /// The flag for this is not part of the decoded [`Members`], so later membership entries do not
+    /// repeat the flag.
     ///
     /// # Errors
     /// [`MembersError::TooLarge`].
@@ -167,8 +170,8 @@ impl Members {
         if self.feature_level == first_level() {
             bytes.extend_from_slice(&self.feature_level.to_le_bytes());
         }
-        // Older software fails to decode an entry with this flag. That is intended: it would
-        // otherwise answer retries from sessions that are no longer valid.
+        // Older software fails to decode an entry with this flag. That is intended, because such
+        // software would otherwise answer retries from sessions that are no longer valid.
         bytes.extend_from_slice(&SESSIONS_VOID.to_le_bytes());
         if bytes.len() > MAX_MEMBERS_BYTES {
             return Err(MembersError::TooLarge { bytes: bytes.len() });
@@ -185,8 +188,8 @@ impl Members {
         Members::read(bytes).map(|(members, _)| members)
     }
 
-    /// Decodes a membership entry. The flag tells whether the entry invalidates all client
-    /// sessions.
+    /// Decodes a membership entry. The returned boolean tells whether the entry invalidates all
+    /// client sessions.
     fn read(bytes: &[u8]) -> Result<(Members, bool), MembersError> {
         if bytes.len() > MAX_MEMBERS_BYTES {
             return Err(MembersError::TooLarge { bytes: bytes.len() });
@@ -197,7 +200,8 @@ impl Members {
         let words: Vec<u32> =
             rest.chunks_exact(4).filter_map(|word| word.try_into().ok().map(u32::from_le_bytes)).collect();
         let whole = rest.len().is_multiple_of(4);
-        // Accept only the canonical encoding: level 1 is omitted unless the sessions flag follows.
+        // Accept only the canonical encoding, which omits feature level 1 unless the flag
+        // `SESSIONS_VOID` follows the level.
         let voids = match words.as_slice() {
             [] if whole => false,
             [level] if whole && *level > first_level() => false,

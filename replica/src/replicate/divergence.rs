@@ -14,8 +14,8 @@
 //! In the last case this node's log may be the correct one, so an operator must check.
 //!
 //! A leader that is ignored by a majority loses its quorum and steps down. The next leader comes
-//! from that majority. When the old leader receives its first append, it finds the same difference,
-//! asks the others, and stops.
+//! from that majority. When the old leader receives the new leader's first append, the old leader
+//! finds the same difference, asks the others, and stops.
 
 use graven_raft::quorum::{self, Verdict};
 use graven_raft::{Membership, NodeId, Tick};
@@ -23,11 +23,12 @@ use graven_raft::{Membership, NodeId, Tick};
 use crate::context::Context;
 use crate::effect::{Alarm, Compare, Effect, Now, Standing};
 
-/// How long a node whose log conflicts with the leader's waits for the other members to report
-/// their entry. A member that is restarting answers well within this time.
+/// If this node's log conflicts with the leader's, the node asks the other members which entry they
+/// have, and waits this long for their replies. Even a member that is restarting replies well
+/// within this time.
 const ASK_US: u64 = 30_000_000;
 /// How long to ignore a leader whose log differs from the majority's, in election timeouts. This is
-/// enough to elect another leader. It is not forever, because the old leader may be repaired, or a
+/// enough to elect another leader. The time is limited because the old leader may be repaired, or a
 /// majority may adopt its log.
 const IGNORE_ELECTIONS: u64 = 20;
 
@@ -36,7 +37,8 @@ const IGNORE_ELECTIONS: u64 = 20;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Said {
     pub node: NodeId,
-    /// Whether the member has the same entry as this node, and not the leader's.
+    /// Whether the member that replied has the same log entry as this node, rather than the
+    /// leader's entry.
     pub agrees: bool,
 }
 
@@ -45,14 +47,15 @@ pub struct Said {
 #[derive(Debug, Default)]
 pub(crate) struct DivergenceCheck {
     open: Option<Difference>,
-    /// A leader whose log was found to be wrong, and until when its messages are ignored.
+    /// A leader whose log was found to be wrong, and the time until which this node ignores that
+    /// leader's messages.
     ignored: Option<(NodeId, Tick)>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Difference {
     index: u64,
-    /// The leader with the different entry.
+    /// The leader whose log entry differs from this node's entry.
     leader: NodeId,
     since: Tick,
 }
@@ -117,8 +120,8 @@ impl DivergenceCheck {
         ctx.alarm(alarm);
     }
 
-    /// Whether to drop messages from `from`, because this node's log is in doubt or the sender's
-    /// was found to be wrong.
+    /// Whether to drop messages from `from`, either because this node's own log may be wrong, or
+    /// because the sender's log was found to be wrong.
     pub(crate) fn ignores(&self, ctx: &Context, now: Tick, from: NodeId) -> bool {
         ctx.diverged || self.ignored.is_some_and(|(node, until)| node == from && now < until)
     }
@@ -132,7 +135,7 @@ mod tests {
     const OTHER: bool = false;
 
     /// The verdict that node 1 reaches when its log differs from that of the leader, node 2. The
-    /// cluster has `voters` voters, and those in `said` have answered.
+    /// cluster has `voters` voters, and `said` lists the voters that have answered.
     fn judged(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
         let doubt = Difference { index: 9, leader: NodeId(2), since: Tick(0) };
         let voters = Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };

@@ -18,10 +18,10 @@ const LOOK_US: u64 = 500_000;
 pub struct Lag {
     /// Entries in the leader's log that the follower has not confirmed as durable.
     pub entries: u64,
-    /// How many checkpoints this leader has offered the follower, because it had already deleted
-    /// the entries that the follower needed.
+    /// How many checkpoints this leader has offered the follower, because the entries that the
+    /// follower needed were already deleted.
     pub checkpoints: u64,
-    /// For how long the lag has been growing, in microseconds; 0 if it is not.
+    /// How long the follower's lag has been growing, in microseconds; 0 if the lag is not growing.
     pub growing_us: u64,
 }
 
@@ -31,8 +31,8 @@ pub(crate) fn entries_lacking(follower: &Follower, last: u64) -> Option<u64> {
     let has = match follower.state {
         _ if follower.round == 0 => return None,
         ProgressState::Probe if follower.matched.0 == 0 => return None,
-        // The follower waits for a checkpoint, so `matched` may be unknown. Its log ends just
-        // before `next`.
+        // The follower is waiting for a checkpoint, so its match index may be unknown. The
+        // follower's log ends just before the index `next`.
         ProgressState::Snapshot => follower.next.0.saturating_sub(1),
         _ => follower.matched.0,
     };
@@ -87,7 +87,8 @@ impl FollowerLags {
         known.map(|(node, watched)| (*node, watched.lag))
     }
 
-    /// Measures all followers every [`LOOK_US`] while this node leads.
+    /// Measures the replication lag of all followers, once every [`LOOK_US`] while this node is the
+    /// leader.
     pub(crate) fn look(&mut self, ctx: &Context, now: Tick) {
         if !ctx.leads() || self.looked.is_some_and(|at| now.since(at) < LOOK_US) {
             return;

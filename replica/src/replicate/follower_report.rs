@@ -11,15 +11,16 @@ use graven_raft::{Message, NodeId, Report, Tick};
 use crate::context::Context;
 use crate::effect::{Effect, Now};
 
-/// Interval between a follower's status reports to the leader. It can be long, because the trims
-/// that depend on the reports are not urgent.
+/// Interval between a follower's status reports to the leader. The interval can be long, because
+/// the trims that depend on the reports are not urgent.
 const REPORT_EVERY_US: u64 = 1_000_000;
-/// Interval between a follower's status reports while their content keeps changing.
+/// Shorter interval between a follower's status reports to the leader, used while the reported
+/// state keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
-/// The lowest feature level at which every node can read a report.
+/// The lowest feature level at which every node can decode a follower's status report.
 const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
-/// catalogue never has more.
+/// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
@@ -28,7 +29,8 @@ pub(crate) struct Heard {
     pub(crate) report: Report,
 }
 
-/// This node's own report, and those of its followers.
+/// This node's own status report, and the status reports that it has received from followers while
+/// it is the leader.
 #[derive(Debug, Default)]
 pub(crate) struct FollowerReports {
     /// What this node reports to its leader about the snapshots that it stores.
@@ -37,7 +39,7 @@ pub(crate) struct FollowerReports {
     archive: Vec<u64>,
     has_news: bool,
     sent: Option<Tick>,
-    /// Reports that this leader received in its term.
+    /// The latest status report of each follower, as received by this leader in its current term.
     heard: BTreeMap<NodeId, Heard>,
 }
 
@@ -60,7 +62,8 @@ impl FollowerReports {
         self.archive = held;
     }
 
-    /// The raw numbers in the last report of `node`, which include the state of its archive files.
+    /// The undecoded list of numbers in the last status report of `node`. The list encodes, among
+    /// other things, which archive files that node stores.
     pub(crate) fn archive_of(&self, ctx: &Context, node: NodeId) -> &[u64] {
         if node == ctx.id() { &self.archive } else { self.heard.get(&node).map_or(&[], |heard| &heard.report.held) }
     }
@@ -69,19 +72,20 @@ impl FollowerReports {
         &self.own
     }
 
-    /// Reports received since this node became the leader.
+    /// The followers' status reports that this node has received since it became the leader.
     pub(crate) fn heard(&self) -> &BTreeMap<NodeId, Heard> {
         &self.heard
     }
 
-    /// When the next report is due; at once if the current leader has not been sent one yet.
+    /// The time at which this follower's next status report is due. A report is due immediately if
+    /// the current leader has not been sent any yet.
     fn due(&self) -> Tick {
         let every = if self.has_news { NEWS_EVERY_US } else { REPORT_EVERY_US };
         self.sent.map_or(Tick(0), |sent| sent.after(every))
     }
 
-    /// Sends the first report to a new leader at once, because a leader accepts no appends until a
-    /// majority has reported its clock.
+    /// Sends this follower's first status report to a new leader immediately. The leader accepts no
+    /// appends until a majority of the nodes have reported their clocks.
     pub(crate) fn maybe_greet(&mut self, ctx: &mut Context, now: Now) {
         if self.sent.is_none() {
             self.maybe_send(ctx, now);
@@ -116,7 +120,8 @@ impl FollowerReports {
         }
     }
 
-    /// Discards old reports after a change of leader, and schedules a report to the new one.
+    /// Discards the received status reports after a change of leader, and schedules this node's own
+    /// report to the new leader.
     pub(crate) fn forget(&mut self) {
         self.heard.clear();
         self.sent = None;

@@ -2,13 +2,14 @@
 //! (InstallSnapshot, Raft paper 7).
 //!
 //! The leader offers its oldest checkpoint repeatedly until the follower answers. The follower
-//! fetches it in the background, verifies it completely, and lets the log thread replace its log.
-//! During that job the follower accepts no appends, and neither votes nor campaigns, because its
-//! log is in transition.
+//! fetches the checkpoint in the background, verifies it completely, and lets the log thread
+//! replace its log. During that job the follower accepts no appends, and neither votes nor
+//! campaigns, because its log is in transition.
 //!
-//! On disk, the checkpoint is first written durably under a temporary name, then the log is
-//! restarted after it, and then the checkpoint is renamed. After a power failure at any point,
-//! startup finds either the old log or the new one with its checkpoint ([`crate::disk::restore`]).
+//! On disk, the checkpoint is first written durably under a temporary name, then the log is reset
+//! to begin after the checkpoint, and then the checkpoint is renamed. After a power failure at any
+//! point, startup finds either the old log or the new one with its checkpoint
+//! ([`crate::disk::restore`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,24 +26,26 @@ use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::log_pins::LogPins;
 
 /// Interval at which the leader repeats its offer of a checkpoint until the follower answers. A
-/// follower ignores the repeats while it is fetching.
+/// follower ignores the repeated offers while it is fetching the checkpoint.
 const OFFER_EVERY_US: u64 = 500_000;
-/// After a checkpoint did not fit on the disk, the leader's offers are ignored for this long. Each
-/// attempt would download the whole checkpoint again.
+/// If a checkpoint did not fit on this follower's disk, the follower ignores the leader's offers of
+/// a checkpoint for this long. Each new attempt would download the whole checkpoint again.
 const ROOM_US: u64 = 3_000_000;
 
-/// Checkpoint transfers: those that this node offers as a leader, and the one that it receives as a
-/// follower.
+/// State of checkpoint transfers. It covers the checkpoints that this node offers as a leader, and
+/// the checkpoint that it receives as a follower.
 #[derive(Debug, Default)]
 pub(crate) struct Installs {
-    /// Followers that need a checkpoint, and the time of the next offer.
+    /// The followers that need a checkpoint, each with the time at which the leader next offers it
+    /// a checkpoint.
     offers: BTreeMap<NodeId, Tick>,
     fetching: Option<Fetch>,
-    /// The last checkpoint that this node started to fetch. Cleared once the node has caught up
-    /// with the leader's commit index.
+    /// The last checkpoint that this node started to fetch. The field is cleared once the node has
+    /// caught up with the leader's commit index.
     catching_up: Option<Fetch>,
     installing: Option<Installing>,
-    /// When the last install failed because the disk was full; `None` if it succeeded.
+    /// The time at which the last install of a checkpoint failed because the disk was full; `None`
+    /// if the last install succeeded.
     no_room: Option<Tick>,
 }
 
@@ -72,9 +75,10 @@ impl Installs {
         self.offers.len()
     }
 
-    /// Records the start of a checkpoint fetch. Returns an alarm if a change of leader makes the
-    /// catch-up start over with a newer checkpoint. That can happen because only the old leader
-    /// kept the entries after its checkpoint ([`crate::replicate::log_pins`]).
+    /// Records that this follower starts to fetch a checkpoint. Returns an alarm if a change of
+    /// leader forces the follower to start over with a newer checkpoint. That can happen because
+    /// only the old leader kept the log entries after the old checkpoint
+    /// ([`crate::replicate::log_pins`]).
     fn begins(&mut self, fetch: Fetch) -> Option<Alarm> {
         let before = self.catching_up.replace(fetch)?;
         (before.from != fetch.from && before.base.index < fetch.base.index).then_some(Alarm::FetchStartsOver {
@@ -83,14 +87,14 @@ impl Installs {
         })
     }
 
-    /// Ends the catch-up after a checkpoint fetch, once this node's `commit` index has reached the
-    /// leader's.
+    /// Records that this follower has caught up after fetching a checkpoint, once its commit index
+    /// `commit` has reached the leader's commit index `leaders`.
     pub(crate) fn follows(&mut self, commit: Index, leaders: Index) {
         self.catching_up.take_if(|_| commit >= leaders);
     }
 
-    /// Schedules a checkpoint offer to a follower that needs deleted entries. If an offer is
-    /// already scheduled, its time stays, so that a failed install is not retried early.
+    /// Schedules a checkpoint offer to a follower that needs deleted entries. An offer that is
+    /// already scheduled keeps its time, so that a failed install is not retried early.
     pub(crate) fn needed_by(&mut self, to: NodeId, now: Tick) {
         self.offers.entry(to).or_insert(now);
     }
@@ -105,13 +109,14 @@ impl Installs {
     ) {
         let base = ctx.core.base().index.0;
         let kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
-        // Offer only a checkpoint that precedes all staged entries, because the follower may become
-        // leader and need them. The oldest checkpoint does, unless an earlier one was damaged.
+        // Offer only a checkpoint that is older than the entries staged by unfinished transactions,
+        // because the follower may become leader and need those entries. The oldest checkpoint
+        // meets this condition, unless an earlier checkpoint was lost to damage.
         let kept = kept.filter(|kept| checkpoints.first_staged.is_none_or(|first| kept.index < first));
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
-            // Whether the follower still waits for a checkpoint. If none is durable yet, it waits
-            // for the one that is being saved.
+            // Whether the follower still needs a checkpoint. If this leader has no durable
+            // checkpoint yet, the follower has to wait until one is saved.
             let waits = kept.is_none_or(|Kept { index, term, .. }| {
                 ctx.core.offer_install(now, to, LogId { term: Term(term), index: Index(index) })
             });
@@ -148,8 +153,8 @@ impl Installs {
             |checkpoint: &Checkpoint| checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
         let usable =
             checkpoint.filter(fits).and_then(|checkpoint| Some((State::decode(&checkpoint.state).ok()?, checkpoint)));
-        // The checkpoint may be obsolete: another leader may have sent the missing entries during
-        // the fetch.
+        // The checkpoint may no longer be needed, because another leader may have sent this node
+        // its missing entries during the download.
         let wanted = ctx.core.role() == Role::Follower && fetch.base.index > ctx.core.commit();
         match usable {
             Some((state, checkpoint)) if wanted && ctx.core.term_at(fetch.base.index) != Some(fetch.base.term) => {
@@ -166,12 +171,14 @@ impl Installs {
         }
     }
 
-    /// Takes the state of the install in progress. Called when its disk job has completed.
+    /// Removes and returns the state of the checkpoint install in progress. The replica calls this
+    /// when the disk job for the install has completed.
     pub(crate) fn take_installing(&mut self) -> Option<Installing> {
         self.installing.take()
     }
 
-    /// Records whether the last checkpoint fit on the disk. Only the first failure raises an alarm.
+    /// Records whether the checkpoint from the leader fit on the disk. Of several consecutive
+    /// failures, only the first raises an alarm.
     pub(crate) fn note_room(&mut self, ctx: &mut Context, index: u64, had_room: bool, now: Tick) {
         if !had_room && self.no_room.is_none() {
             ctx.alarm(Alarm::NoRoomForCheckpoint { index });

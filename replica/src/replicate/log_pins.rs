@@ -21,15 +21,15 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::effect::Alarm;
 
-/// How much trimmed log the leader keeps for a follower that is catching up, counted in
-/// checkpoints, of which there is one per segment. With 64 MiB segments this is 1 GiB: ten seconds
-/// of appends at full speed, enough to fetch any checkpoint.
+/// Limit on the trimmed log that the leader keeps for a follower that is catching up. The unit is
+/// checkpoints, and there is one checkpoint per log segment. With 64 MiB segments the limit is 1
+/// GiB, or ten seconds of appends at full speed, which is enough time to fetch any checkpoint.
 pub(crate) const PIN_CHECKPOINTS_MAX: usize = 16;
-/// The longest that the leader keeps trimmed entries for a follower. A follower that has not caught
-/// up after five minutes is not expected to.
+/// Maximum time for which the leader keeps trimmed entries for a follower that is catching up. A
+/// follower that has not caught up after five minutes is unlikely ever to catch up.
 pub(crate) const PIN_US_MAX: u64 = 300_000_000;
-/// The leader stops keeping trimmed entries for a follower that has been silent for this long. A
-/// restart takes less; a follower that returns later gets a new checkpoint.
+/// The leader stops keeping trimmed entries for a follower that has been silent for this long.
+/// Restarting a node takes less time. A follower that returns later gets a new checkpoint.
 pub(crate) const PIN_SILENT_US: u64 = 30_000_000;
 
 #[derive(Debug, Default)]
@@ -37,16 +37,19 @@ pub(crate) struct LogPins(BTreeMap<NodeId, Pin>);
 
 #[derive(Debug, Clone, Copy)]
 struct Pin {
-    /// The last index that the offered checkpoint covers. The leader keeps the entries after it.
+    /// The last log index that the checkpoint offered to the follower covers. The leader keeps the
+    /// entries after this index.
     index: u64,
     since: Tick,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Over {
-    /// The follower no longer needs the pinned entries, or is unreachable.
+    /// The leader stops keeping log entries for the follower without an alarm, because the follower
+    /// no longer needs them or is unreachable.
     Quietly,
-    /// The follower's checkpoint transfer must start over. The string is the reason, for the alarm.
+    /// The leader stops keeping log entries for the follower, which must start over with a newer
+    /// checkpoint. The string is the reason to put into the alarm.
     Loudly(&'static str),
 }
 
@@ -59,9 +62,9 @@ impl Pin {
         }
     }
 
-    /// Whether the leader should stop keeping entries for this follower, and why. It wants to
-    /// delete the log up to `until`, and lets a follower hold back at most `most` of the
-    /// checkpoints `kept`.
+    /// Decides whether the leader should stop keeping trimmed entries for this follower, and why.
+    /// The leader wants to delete the log up to index `until`. `kept` lists the stored checkpoints,
+    /// and the follower may delay the deletion of at most `most` of them.
     fn judge(&self, follower: &Follower, now: Tick, (kept, most): (&[Kept], usize), until: u64) -> Option<Over> {
         let position = self.position(follower);
         let newest = kept.last().map_or(until, |kept| kept.index);
@@ -80,7 +83,8 @@ impl Pin {
 
 impl LogPins {
     /// Keeps the entries after the checkpoint at `index` for the follower `to`, which was offered
-    /// that checkpoint. Returns `false` for a repeated offer, which does not extend the time limit.
+    /// that checkpoint. Returns `false` if the same checkpoint was offered before. A repeated offer
+    /// does not extend the time for which the entries are kept.
     pub(crate) fn offered(&mut self, to: NodeId, index: u64, now: Tick) -> bool {
         let new = self.0.get(&to).is_none_or(|pin| pin.index != index);
         if new {
@@ -93,9 +97,10 @@ impl LogPins {
         self.0.clear();
     }
 
-    /// How far the log may be deleted, at most up to `until`, given the followers that are catching
-    /// up. Each follower may hold back at most `most` of the checkpoints `kept`; pins that exceed a
-    /// limit are removed.
+    /// The highest index, at most `until`, up to which the leader may delete its log without
+    /// harming followers that are catching up. `kept` lists the stored checkpoints, and a follower
+    /// may delay the deletion of at most `most` of them. The leader stops keeping entries for a
+    /// follower that exceeds a limit.
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,

@@ -17,13 +17,14 @@ pub(crate) struct Append {
     pub(crate) max_bytes: usize,
 }
 
-/// Appends to followers that wait for their frames to be read from disk, keyed by the read's id.
-/// There are at most a few per follower.
+/// Append messages that cannot be sent until their log entries are read from disk, keyed by the id
+/// of the disk read. There are at most a few such messages per follower.
 #[derive(Debug, Default)]
 pub(crate) struct EntrySender(HashMap<u64, Append>);
 
 impl EntrySender {
-    /// Sends an append, after loading its frames from disk if they are not in memory.
+    /// Sends an append message to a follower. If its log entries are not in memory, first asks for
+    /// them to be read from disk.
     pub(crate) fn send(&mut self, ctx: &mut Context, now: Tick, append: Append) {
         if append.first > append.last {
             return send_frames(ctx, now, &append, Vec::new());
@@ -51,7 +52,7 @@ impl EntrySender {
         }
     }
 
-    /// Drops the appends that wait for a disk read, after a loss of leadership.
+    /// Handles a loss of leadership: drops the append messages that are waiting for a disk read.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }

@@ -1,4 +1,4 @@
-//! Validation of received frames before the core processes them.
+//! Validation of the log entries received from a leader, before the Raft core processes them.
 
 use graven_frame::Frame;
 use graven_raft::{AppendHead, Entry};

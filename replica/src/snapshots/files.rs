@@ -1,14 +1,14 @@
 //! Files of named snapshots, and snapshots of embedded state machines.
 //!
-//! A client uploads a named snapshot to the leader, which stores it durably and offers it in the
-//! log. Every node that reads this entry fetches the file ([`Effect::FetchSnapshot`]), and reports
-//! to the leader which files it stores. When a majority of the voters has the file, the current
-//! leader commits the snapshot in the log, so an upload survives a change of leader. Files that the
-//! catalogue no longer refers to are deleted.
+//! A client uploads a named snapshot to the leader, which stores the file durably and announces the
+//! snapshot in a log entry. Every node that reads this entry fetches the file
+//! ([`Effect::FetchSnapshot`]), and reports to the leader which files it stores. When a majority of
+//! the voters has the file, the current leader commits the snapshot in the log, so an upload
+//! survives a change of leader. Files that the catalogue no longer refers to are deleted.
 //!
 //! Snapshots of an embedded state machine stay on their node. Each node reports the offset of its
-//! newest one. The leader trims the records that the snapshots of a majority of the voters cover.
-//! Each node deletes its own log only up to its own snapshot.
+//! newest snapshot. The leader trims the records that the snapshots of a majority of the voters
+//! cover. Each node deletes its own log only up to its own snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,8 @@ use crate::trims::table::encode_trim;
 
 /// The lowest feature level at which the log may contain named snapshots and cursors.
 pub(crate) const NAMES_LEVEL: u32 = 2;
-/// Delay before a failed fetch is retried, because the source may be restarting.
+/// Delay before a failed download of a snapshot file is retried. The node that has the file may be
+/// restarting.
 const FETCH_AGAIN_US: u64 = 500_000;
 /// Maximum number of uploaded snapshots that wait for a majority of the voters to fetch their
 /// files.
@@ -37,15 +38,17 @@ pub(crate) struct SnapshotFiles {
     /// Ids of snapshots whose files are durable on this node.
     held: BTreeSet<u64>,
     fetching: Option<u64>,
-    /// Failed fetches, with the time of the next attempt.
+    /// Ids of the snapshots whose files could not be fetched, each with the time of the next
+    /// attempt.
     again: BTreeMap<u64, Tick>,
-    /// Uploads whose clients wait for the commit, by snapshot id.
+    /// Uploaded snapshots that are not committed yet, by snapshot id. Each has its name and the
+    /// client request to answer after the commit.
     uploads: BTreeMap<u64, (String, RequestId)>,
-    /// The catalogue's change counter when the files were last compared with it; `None` forces a
-    /// new comparison.
+    /// The value of the snapshot catalogue's change counter when this node last compared its
+    /// snapshot files with the catalogue. `None` forces a new comparison.
     seen: Option<u64>,
-    /// Whether files without a catalogue entry must be kept, because this node may still receive
-    /// entries that refer to them.
+    /// Whether snapshot files that are not in the snapshot catalogue must be kept, because this
+    /// node may still receive log entries that refer to those files.
     unsure: bool,
     /// The first offset that this node's state machine still needs.
     state_needs: u64,
@@ -88,8 +91,8 @@ impl SnapshotFiles {
         if offset > next_offset {
             return Err(Rejection::Beyond { next_offset });
         }
-        // A snapshot must not predate the archived part, which lacks records that streams have
-        // trimmed.
+        // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
+        // streams. A client could not replay the log from such an offset.
         let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_whole_from());
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });
@@ -110,7 +113,8 @@ impl SnapshotFiles {
     }
 
     /// Registers an uploaded snapshot that this leader has stored and announced in the log.
-    /// `request` is answered once a majority stores the file and that is committed.
+    /// `request` is answered once a majority stores the snapshot's file and the snapshot is
+    /// committed.
     pub(crate) fn offered(&mut self, reports: &mut FollowerReports, id: u64, name: String, request: RequestId) {
         self.held.insert(id);
         self.uploads.insert(id, (name, request));
@@ -131,7 +135,7 @@ impl SnapshotFiles {
         self.seen = None;
     }
 
-    /// Handles a missing or damaged file: it is fetched again.
+    /// Handles a missing or damaged snapshot file by scheduling a new download from a peer.
     pub(crate) fn lost(&mut self, reports: &mut FollowerReports, id: u64) {
         if self.held.remove(&id) {
             self.seen = None;
@@ -139,8 +143,8 @@ impl SnapshotFiles {
         }
     }
 
-    /// Records which snapshots of the embedded state machine are durable. The newest is reported to
-    /// the leader; the oldest limits how much log this node deletes.
+    /// Records which snapshots of the embedded state machine are durable. This node reports its
+    /// newest snapshot to the leader, and keeps the log from its oldest snapshot on.
     pub(crate) fn states_kept(&mut self, reports: &mut FollowerReports, kept: StatesKept) {
         reports.change(|own| own.snapshot = kept.newest);
         self.state_needs = kept.oldest;
@@ -156,12 +160,14 @@ impl SnapshotFiles {
         reports.change(|own| own.held = self.held.iter().copied().collect());
     }
 
-    /// Fetches the next missing file, and deletes files that are no longer needed.
+    /// Fetches the next missing snapshot file from a peer, and deletes the snapshot files that are
+    /// no longer needed.
     pub(crate) fn maybe_fetch(&mut self, ctx: &mut Context, reports: &mut FollowerReports, tables: &Tables, now: Tick) {
         let catalogue = &tables.snapshots;
         let due = self.deadline().is_some_and(|due| due <= now);
-        // Files may be deleted again once an entry of the current term is committed here. Until
-        // then, other nodes may have entries that refer to them and that this node lacks.
+        // Deletion of unreferenced snapshot files may resume once this node has committed an entry
+        // of the current term. Until then, this node may lack log entries that refer to those
+        // files.
         let sure = self.unsure && ctx.core.leader().is_some() && ctx.knows_its_term();
         if self.seen == Some(catalogue.version()) && !due && !sure {
             return;
@@ -198,8 +204,8 @@ impl SnapshotFiles {
         }
     }
 
-    /// Refuses uploads that can no longer be committed, because their name was deleted or got
-    /// another snapshot.
+    /// Refuses the uploaded snapshots that can no longer be committed, because their name was
+    /// deleted or now refers to another snapshot.
     fn refuse_replaced(&mut self, ctx: &mut Context, tables: &Tables) {
         let latest = tables.snapshots.latest();
         self.uploads.retain(|id, (name, request)| {
@@ -213,8 +219,8 @@ impl SnapshotFiles {
         });
     }
 
-    /// Finds an uploaded snapshot whose file a majority of the voters now stores. Returns it with
-    /// the entry that makes it the current snapshot of its name.
+    /// Finds an uploaded snapshot whose file a majority of the voters now stores. Returns that
+    /// snapshot, and the log entry that commits the snapshot under its name.
     pub(crate) fn next_commit(
         &self,
         ctx: &Context,
@@ -233,8 +239,8 @@ impl SnapshotFiles {
         Some((snapshot, ControlEntry::new(Kind::Snapshot, command.encode())))
     }
 
-    /// Arranges for the uploader to be answered when the entry at `index`, which publishes the
-    /// snapshot, is committed.
+    /// Schedules the answer to the client that uploaded `snapshot`. The answer is sent when the log
+    /// entry at `index`, which publishes the snapshot, is committed.
     pub(crate) fn committed(&mut self, ctx: &mut Context, index: u64, snapshot: SnapshotMeta) {
         if let Some((_, request)) = self.uploads.remove(&snapshot.id) {
             ctx.replies.on_commit(index, request, Answer::SnapshotNamed { offset: snapshot.offset });
@@ -252,26 +258,28 @@ impl SnapshotFiles {
     }
 
     /// Suspends the deletion of snapshot files after a truncation or a checkpoint install, because
-    /// entries that arrive later may refer to them.
+    /// entries that arrive later may refer to those files.
     pub(crate) fn doubt(&mut self) {
         self.unsure = true;
         self.seen = None;
     }
 
-    /// Fails all pending uploads after a loss of leadership. The next leader may still commit them.
+    /// Fails all pending snapshot uploads after a loss of leadership. The next leader may still
+    /// commit those snapshots.
     pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
         ctx.replies.refuse(std::mem::take(&mut self.uploads).into_values().map(|(_, request)| request), rejection);
     }
 }
 
-/// Name and offset of the snapshot with the lowest offset, which limits trims.
+/// Name and offset of the named snapshot with the lowest offset. The log must not be trimmed beyond
+/// that offset.
 pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, u64)> {
     let (name, offset) = tables.snapshots.latest().lowest()?;
     Some((name.to_owned(), offset))
 }
 
-/// A trim entry for the records that the state-machine snapshots of a majority of the voters cover;
-/// `None` if there is nothing new to trim.
+/// Builds a log entry that trims the records which a majority of the voters has covered with
+/// state-machine snapshots. Returns `None` if there is nothing new to trim.
 pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
         return None;

@@ -1,9 +1,9 @@
 //! The snapshot catalogue: named snapshots that external applications store in the cluster.
 //!
 //! An `Offer` entry announces a snapshot that at least the leader stores; the other nodes then
-//! fetch the file. A `Commit` entry states that a majority of the voters stores it durably: from
-//! then on the name refers to this snapshot, and the previous one may be deleted. A `Drop` entry
-//! removes a name. All nodes ignore commands that are invalid in the current state.
+//! fetch the file. A `Commit` entry states that a majority of the voters stores the file durably.
+//! From then on the name refers to this snapshot, and the previous snapshot may be deleted. A
+//! `Drop` entry removes a name. All nodes ignore commands that are invalid in the current state.
 //!
 //! An entry's body, little-endian: version 1 (`u32`), command (`u32`: 1 offer, 2 commit, 3 drop),
 //! id (`u64`), offset (`u64`), file size (`u64`), digest (`u128`), name. Unused fields are zero: a
@@ -18,8 +18,8 @@ use crate::tables::table::{Replicated, Table};
 
 const ENTRY_VERSION: u32 = 1;
 const HEAD_BYTES: usize = 48;
-/// Maximum number of snapshot names. It is low because each name may need two large files on every
-/// node: the current snapshot and its replacement.
+/// Maximum number of snapshot names. The limit is low because each name may need two large files on
+/// every node: the current snapshot and its replacement.
 pub const NAMES_MAX: usize = 64;
 /// Maximum length of a snapshot or cursor name. Names appear in file headers, on command lines and
 /// in printed tables.
@@ -36,7 +36,8 @@ pub fn is_name(name: &str) -> bool {
 /// Metadata of a snapshot of an application's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {
-    /// Random id chosen by the node that received the upload, used in the file name; never 0.
+    /// The snapshot's random id, which is never 0. The node that received the upload chooses the
+    /// id, and the id is part of the snapshot's file name.
     pub id: u64,
     /// The snapshot contains the effects of all records before this offset.
     pub offset: u64,
@@ -72,8 +73,8 @@ pub(crate) enum SnapshotCommand {
 }
 
 impl SnapshotCommand {
-    /// Encodes the entry's body. The snapshot's timestamp is left out, because decoding takes it
-    /// from the entry's header.
+    /// Encodes the command as the body of a log entry. The snapshot's timestamp is left out,
+    /// because the decoder takes the timestamp from the entry's header.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (what, name, id, offset, bytes, digest): (u32, _, _, _, _, _) = match self {
             SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, .. }) => {
@@ -115,7 +116,7 @@ impl SnapshotCommand {
 pub struct SnapshotCatalogue(BTreeMap<String, NamedSnapshot>);
 
 impl SnapshotCatalogue {
-    /// All names in ascending order, with their snapshots.
+    /// All snapshot names in ascending order, each with the snapshots that it refers to.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &NamedSnapshot)> {
         self.0.iter().map(|(name, named)| (name.as_str(), named))
     }
@@ -126,7 +127,8 @@ impl SnapshotCatalogue {
         self.0.get(name)
     }
 
-    /// Whether there are fewer than [`NAMES_MAX`] names, so that another one can be added.
+    /// Whether the catalogue has fewer than [`NAMES_MAX`] snapshot names, so that another name can
+    /// be added.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.0.len() < NAMES_MAX
@@ -226,7 +228,8 @@ impl Table for SnapshotCatalogue {
 
 impl Replicated<SnapshotCatalogue> {
     /// Ids of all snapshots in the committed catalogue, plus those announced by uncommitted
-    /// entries. Uncommitted deletions are ignored, because they may still be truncated.
+    /// entries. Uncommitted deletions are ignored, because their log entries may still be
+    /// truncated.
     pub(crate) fn all_ids(&self) -> BTreeSet<u64> {
         let offered = self.pending().filter_map(|command| match command {
             SnapshotCommand::Offer(_, snapshot) => Some(snapshot.id),

@@ -1,4 +1,4 @@
-//! Replicated tables: state that committed entries change in the same way on every node.
+//! Replicated tables: state that every node derives from the committed log entries in the same way.
 //!
 //! Each feature implements [`Table`] in its `table.rs`: its commands, their effects, and its
 //! encoding in a checkpoint. [`Replicated`] implements everything else. To add a table, add its
@@ -53,9 +53,9 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Whether an outage that began at `since_ms` must be logged, because it would otherwise count
-    /// towards the timeout of a topic, group, replay, transaction or worker lease. See
-    /// [`crate::idle_time`].
+    /// Whether an outage that began at `since_ms` must be recorded in the log, because the outage
+    /// would otherwise count towards the timeout of a topic, consumer group, replay, transaction or
+    /// worker lease. See [`crate::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
         crate::topics::commands::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
@@ -98,7 +98,8 @@ impl Tables {
         ]
     }
 
-    /// Checks that the tables can decode an entry. An entry that fails must not be stored.
+    /// Checks that the tables can decode an entry. An entry that fails this check must not be
+    /// stored.
     pub(crate) fn check(frame: &Frame) -> Result<(), FrameError> {
         if frame.header().has_commands() {
             return table_commands(frame)?.iter().try_for_each(Tables::check);
@@ -106,8 +107,8 @@ impl Tables {
         Tables::default().all().into_iter().try_for_each(|table| table.check(frame))
     }
 
-    /// Applies a newly appended entry to the tables' uncommitted state. Readers see it only after
-    /// [`Tables::pass`].
+    /// Applies a newly appended entry to the tables' uncommitted state. Readers see the change only
+    /// after [`Tables::pass`].
     pub(crate) fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         if frame.header().has_commands() {
             return self.note_transaction(frame);
@@ -146,18 +147,19 @@ impl Tables {
         *self = by;
     }
 
-    /// The first offset to show to readers, given that the log on disk begins at `log_begins`. The
-    /// two can differ after a restart, until the node learns that the last trim is committed. The
-    /// result is never stored, because a node with a full disk also deletes segments to make room
-    /// for a checkpoint.
+    /// The first offset to show to readers, given that the log on disk begins at offset
+    /// `log_begins`. After a restart, the two offsets can differ until the node learns that its
+    /// last trim is committed. The result is never stored as a trim, because a node with a full
+    /// disk also deletes log segments without a trim, to make room for a checkpoint.
     pub(crate) fn first_offset(&self, log_begins: u64) -> u64 {
         let is_trimmed = self.trims.latest().first_offset >= log_begins;
         self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { 0 })
     }
 
-    /// Builds a trim entry up to `log_begins` if the earlier records are missing although they were
-    /// never trimmed or archived. This happens after a point-in-time restore or a recovery. If
-    /// there is an archive, the trim would delete it, so the operator must decide.
+    /// Builds an entry that trims the log up to offset `log_begins`, if the records before that
+    /// offset are missing although they were never trimmed or archived. This happens after a
+    /// point-in-time restore or a disaster recovery. Returns `None` if archive files exist: the
+    /// trim would delete them, so the operator must decide.
     pub(crate) fn trim_of_lost(&self, ctx: &Context, log_begins: u64) -> Option<ControlEntry> {
         let list = self.archive.latest().list();
         let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
@@ -166,7 +168,8 @@ impl Tables {
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
-    /// tagged sections. Returns `false` and writes nothing if all are empty.
+    /// tagged sections. Returns `false` and writes nothing if all tables are empty and there are no
+    /// idempotency keys.
     pub(crate) fn encode(&self, keys: &IdempotencyKeys, out: &mut Vec<u8>) -> bool {
         let keys = keys.encode().map(|bytes| (KEYS_SECTION, bytes));
         let mut sections: Vec<_> = self.all().into_iter().filter_map(LogTable::section).chain(keys).collect();
@@ -212,8 +215,8 @@ impl Tables {
     }
 }
 
-/// Tag of the checkpoint section that holds the idempotency keys. They do not implement [`Table`],
-/// because ordinary appends change them.
+/// Tag of the checkpoint section that holds the idempotency keys. The idempotency keys are not a
+/// [`Table`], because ordinary appends change them.
 const KEYS_SECTION: u32 = 3;
 
 #[cfg(test)]
@@ -239,8 +242,9 @@ mod tests {
     #[test]
     fn all_tables_together_fit_into_a_checkpoint() {
         const VARINT: usize = 10;
-        // Fields that a stream's charged size omits: owner, highest timestamp, compaction state,
-        // trim state, and the skip list.
+        // Bytes that each stream takes in a checkpoint but that do not count towards the stream
+        // table's size limit: its owner, highest timestamp, compaction state, trim state and skip
+        // list.
         let uncounted = 4 + 9 + 17 + 7 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
@@ -254,12 +258,14 @@ mod tests {
             PRODUCERS_BYTES_MAX,
             AUDIT_BYTES_MAX,
             ARCHIVE_BYTES_MAX,
-            // Staged offsets become cursors even if their table is full.
+            // Also count the size of open transactions. The consumer offsets that they have staged
+            // become cursors on commit, even if the cursor table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
             STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];
-        // The list differs from `Tables::all`: trims are stored in the checkpoint's header, and
-        // sessions and idempotency keys are not tables.
+        // The list `largest` has one item more than `Tables::all`. It omits the trims, which are
+        // stored in the checkpoint's header. It adds the sessions and the idempotency keys, which
+        // are not tables.
         assert_eq!(largest.len(), Tables::default().all().len() + 1, "a new table needs a budget");
         let sum: usize = largest.iter().sum();
         assert!(sum <= graven_snapshot::STATE_BYTES_MAX, "{sum} bytes");

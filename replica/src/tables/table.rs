@@ -10,7 +10,7 @@ use crate::codec::Fields;
 /// Replicated state that every node derives from the log by applying the same commands.
 pub(crate) trait Table: Clone + Debug + Default {
     type Command: Debug;
-    /// The entry kind that changes the table.
+    /// The kind of the log entries that carry this table's commands.
     const KIND: Kind;
     /// Tag of the table's section in a checkpoint; `None` if the table is stored in the
     /// checkpoint's header instead.
@@ -20,19 +20,19 @@ pub(crate) trait Table: Clone + Debug + Default {
         frame.header().kind == Self::KIND
     }
 
-    /// Decodes the command in an entry; `None` if it is malformed and must not be stored.
+    /// Decodes the table's command from a log entry. Returns `None` if the entry is malformed, in
+    /// which case the entry must not be stored.
     fn command(frame: &Frame) -> Option<Self::Command>;
-    /// Executes a command. A command that is invalid in the current state has no effect, on every
-    /// node.
+    /// Executes a command. Every node ignores a command that is invalid in the current state.
     fn apply(&mut self, command: &Self::Command);
-    /// Encodes the state; `None` if it is empty.
+    /// Encodes the table for a checkpoint; `None` if the table is empty.
     fn encode(&self) -> Option<Vec<u8>>;
     /// Decodes the output of [`Table::encode`]; `None` if it is malformed.
     fn decode(from: &mut Fields<'_>) -> Option<Self>;
 }
 
-/// Two versions of a table: `visible` has the entries that are committed and durable here, and
-/// `latest` has the whole log.
+/// Two versions of a table. `visible` reflects only the entries that are committed and durable on
+/// this node, and `latest` reflects the whole log.
 ///
 /// Leaders validate commands against the latest version, so that requests that change nothing need
 /// no entry. Checkpoints contain the visible version.
@@ -53,7 +53,8 @@ impl<T: Table> Default for Replicated<T> {
 }
 
 impl<T: Table> Replicated<T> {
-    /// The table as readers see it: with only the entries that are committed and durable here.
+    /// The table as readers see it. It reflects only the entries that are committed and durable on
+    /// this node.
     pub(crate) fn visible(&self) -> &T {
         &self.visible
     }
@@ -73,8 +74,8 @@ impl<T: Table> Replicated<T> {
         self.pending.iter().take_while(move |(at, _)| *at <= index).map(|(_, command)| command)
     }
 
-    /// Applies `change` to both the committed and the uncommitted state, without a log entry. Used
-    /// for state that comes from a checkpoint.
+    /// Applies `change` to both the committed and the uncommitted state, without a log entry. This
+    /// is meant for state that comes from a checkpoint.
     pub(crate) fn change(&mut self, change: impl Fn(&mut T)) {
         change(&mut self.visible);
         change(&mut self.latest);
@@ -86,20 +87,23 @@ impl<T: Table> Replicated<T> {
 pub(crate) trait LogTable {
     /// Fails if the entry belongs to this table and cannot be decoded.
     fn check(&self, frame: &Frame) -> Result<(), FrameError>;
-    /// Applies a newly appended entry to the uncommitted state. Readers see it only after `pass`.
+    /// Applies a newly appended log entry to the table's uncommitted state. Readers see the change
+    /// only after a call of `pass`.
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError>;
-    /// Undoes the entries from `index` on, which must not be visible to readers yet.
+    /// Undoes the log entries from `index` on. Those entries must not be visible to readers yet.
     fn truncate(&mut self, index: u64);
     /// Makes the entries up to `index`, now committed and durable, visible to readers.
     fn pass(&mut self, index: u64);
     /// A counter that increases with every change that readers can see.
     fn version(&self) -> u64;
-    /// Raises this table's change counter above that of `before`, the table that it replaces.
+    /// Raises this table's change counter above the counter of `before`, the old table that this
+    /// table replaces.
     fn go_on_from(&mut self, before: &dyn LogTable);
     /// Encodes the committed state for a checkpoint, with its section tag; `None` if there is
     /// nothing to store.
     fn section(&self) -> Option<(u32, Vec<u8>)>;
-    /// Decodes a checkpoint section; `None` if it belongs to another table or is malformed.
+    /// Decodes a checkpoint section into this table. Returns `None` if the section belongs to
+    /// another table or is malformed.
     fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()>;
 }
 

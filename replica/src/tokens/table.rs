@@ -1,14 +1,14 @@
-//! Access tokens: roles for clients of the HTTP port that have no certificate.
+//! Access tokens, which give roles to HTTP clients that have no TLS certificate.
 //!
 //! The log contains only a digest of each token. A name refers to one token; to replace a token
-//! without interruption, first create one with another name.
+//! without interruption, first create a new token with another name.
 //!
-//! Tokens are stored in `Session` entries, like the fence, because older backup software can read
-//! that kind. The body, little-endian: version (4: 2), command (1: 1 add, 2 revoke), role (1: 1
-//! read, 2 append, 3 admin), length of the scope (2), creation time in milliseconds since the epoch
-//! (8), SHA-256 of the token (32), the scope as in a certificate's URI, name. The fields between
-//! command and name are zero for a revocation.
-//! Checkpoint format: `snapshot/FORMAT.md`.
+//! Tokens are stored in `Session` entries, like the minimum fencing token, because older backup
+//! software can read that kind of entry. The body, little-endian: version (4: 2), command (1: 1
+//! add, 2 revoke), role (1: 1 read, 2 append, 3 admin), length of the scope (2), creation time in
+//! milliseconds since the epoch (8), SHA-256 of the token (32), the scope as in a certificate's
+//! URI, name. The fields between command and name are zero for a revocation. Checkpoint format:
+//! `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +23,14 @@ use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support access tokens.
 pub(crate) const TOKENS_LEVEL: u32 = 5;
-/// The lowest feature level at which all nodes enforce that a token or session is restricted to
-/// certain names.
+/// The lowest feature level at which all nodes enforce scopes, which restrict an access token or a
+/// session to certain streams, keys and locks.
 pub(crate) const SCOPES_LEVEL: u32 = 7;
-/// The lowest feature level at which all nodes can decode a scope with a final `*`.
+/// The lowest feature level at which all nodes can decode an access token's scope that ends with
+/// the wildcard `*`.
 pub(crate) const WILDCARDS_LEVEL: u32 = 9;
-/// Maximum number of tokens; a list of them must fit into a message.
+/// Maximum number of access tokens. It is limited because the list of all tokens must fit into one
+/// message.
 pub const TOKENS_MAX: usize = 512;
 
 /// An access token as stored by the cluster.
@@ -36,11 +38,13 @@ pub const TOKENS_MAX: usize = 512;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Token {
     pub role: Role,
-    /// Creation time by the clock of the client that created it, in milliseconds since the epoch.
+    /// The token's creation time in milliseconds since the epoch, according to the clock of the
+    /// client that created the token.
     pub created_ms: u64,
     /// SHA-256 of the token's secret. The secret itself is never stored.
     pub digest: [u8; 32],
-    /// The streams, keys and locks to which the token is restricted; `None` if it may use all.
+    /// The streams, keys and locks to which the token is restricted; `None` if the token gives
+    /// access to all of them.
     pub scope: Option<Arc<Scope>>,
 }
 

@@ -1,8 +1,9 @@
-//! The entry of a transaction: append groups, then a command section.
+//! The log entry of a transaction. It holds the transaction's appends, followed by a section of
+//! commands for the replicated tables.
 //!
-//! Each command of the section is the body of a `Cursor` entry, and the tables apply it as such,
-//! after the groups and under the same index. If the transaction has a session or an idempotency
-//! key, the first command is a [`Stamp`], which belongs to no table. Bytes: `wal/FORMAT.md`.
+//! Each command is encoded like the body of a `Cursor` entry. The tables apply the commands after
+//! the appends, at the same log index. If the transaction has a session or an idempotency key, the
+//! first command is a [`Stamp`], which belongs to no table. The byte layout is in `wal/FORMAT.md`.
 
 use graven_frame::{Frame, FrameError, GroupHeader, Header};
 use graven_protocol::streams::StreamHeadRef;
@@ -11,40 +12,45 @@ use super::Effects;
 use crate::append::placed::Placed;
 use crate::codec::Fields;
 
-/// Distinguishes a stamp from the commands of tables, whose versions count from 1.
+/// The version number that marks a command as a `Stamp`, the data for recognising a retried
+/// transaction. Commands for tables use versions that count from 1, so they cannot be mistaken for
+/// a `Stamp`.
 const STAMP_VERSION: u32 = 256;
 
 /// Identifies a transaction across retries, like the session and sequence fields of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
-    /// A session, or the digest of an idempotency key.
+    /// The id of the client's session, or the digest of the transaction's idempotency key.
     pub session: u64,
     /// The sequence number within the session, or the digest of the transaction's content.
     pub sequence: u64,
 }
 
 impl Attempt {
-    /// An append header with this attempt's session and sequence number, for use with the session
-    /// table.
+    /// Builds an append header with this transaction's session and sequence number, so that the
+    /// session table can deduplicate the transaction like an append.
     pub(crate) fn as_group(self) -> GroupHeader {
         let (session, sequence) = (Some(self.session), Some(self.sequence));
         GroupHeader { len: 0, count: 0, session, sequence, expected_offset: None, fence: None }
     }
 }
 
-/// The data in a transaction's log entry by which the leader recognises and answers a retry.
+/// The data that is stored in a transaction's log entry so that the leader can recognise and answer
+/// a retry of the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Stamp {
     pub attempt: Attempt,
-    /// See [`Effects::revision`].
+    /// The revision of the transaction's last key change; see [`Effects::revision`].
     pub revision: u64,
-    /// The number of steps; 0 if the transaction only uses up its sequence number.
+    /// The number of steps in the transaction. It is 0 for an empty transaction, whose only effect
+    /// is to use up a sequence number of its session.
     pub steps: u32,
 }
 
 impl Stamp {
-    /// The stamp of a transaction's entry; `None` if it has none, or is no transaction.
+    /// Decodes the `Stamp` in a transaction's log entry. Returns `None` if the entry is not a
+    /// transaction, or if the transaction has neither a session nor an idempotency key.
     #[must_use]
     pub fn of(frame: &Frame) -> Option<Stamp> {
         Stamp::decode(frame.commands().ok()?.first()?)
@@ -62,15 +68,16 @@ impl Stamp {
         [[STAMP_VERSION, self.steps].map(u32::to_le_bytes).concat(), numbers.map(u64::to_le_bytes).concat()].concat()
     }
 
-    /// The result that the session table stores for this transaction. Its record count holds the
-    /// number of steps.
+    /// The append result that the session table stores for this transaction. The result's field for
+    /// the number of records holds the number of steps instead.
     pub(crate) fn placed(self, entry: &Header) -> Placed {
         let Header { index, term, timestamp_ms, base_offset, .. } = *entry;
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }
     }
 }
 
-/// The commands for tables in a transaction's entry, each as an entry of its own.
+/// Extracts the table commands from a transaction's log entry. Each command is returned as a
+/// separate frame, as if it were a log entry of its own.
 ///
 /// # Errors
 /// The command section is malformed.
@@ -82,7 +89,8 @@ pub fn table_commands(frame: &Frame) -> Result<Vec<Frame>, FrameError> {
     Ok(commands)
 }
 
-/// The effects of the transaction in `frame`; `None` if that is not the entry of `attempt`.
+/// The offsets and the key revision that the transaction in `frame` was assigned. Returns `None` if
+/// `frame` is not the log entry of the transaction that `attempt` identifies.
 #[must_use]
 pub fn effects_of(frame: &Frame, attempt: Attempt) -> Option<Effects> {
     let Stamp { revision, .. } = Stamp::of(frame).filter(|stamp| stamp.attempt == attempt)?;

@@ -1,4 +1,5 @@
-//! The leader's part of a transaction: queueing it, judging its steps, and proposing its entry.
+//! The leader's handling of a transaction: queueing it, validating its steps, and proposing its log
+//! entry.
 
 use std::collections::HashSet;
 
@@ -34,7 +35,7 @@ pub(crate) struct Queued {
     pub(crate) transaction: Transaction,
 }
 
-/// A transaction whose conditions hold. Its appends are not validated yet.
+/// A transaction whose preconditions are met, but whose appends are not validated yet.
 struct Judged {
     appends: Vec<(u32, Group)>,
     commands: Vec<Vec<u8>>,
@@ -42,8 +43,9 @@ struct Judged {
 }
 
 impl Replica {
-    /// Queues a transaction from `client`, in order with its appends; [`Replica::flush`] proposes
-    /// it. The caller bounds the total size of queued transactions.
+    /// Queues a transaction from `client`, in order with that client's appends. [`Replica::flush`]
+    /// then proposes the transaction. The caller must limit the total size of the queued
+    /// transactions.
     pub fn transact(&mut self, client: u64, request: RequestId, by: Submitter, transaction: Transaction) {
         let refusal = self.ctx.refusal().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL));
         match (refusal.map_or_else(|| validate(&transaction.steps), Err), transaction.attempt) {
@@ -59,8 +61,8 @@ impl Replica {
         }
     }
 
-    /// Proposes the entry of a queued transaction, or refuses it. Returns the entry's size; 0 if
-    /// there is none.
+    /// Proposes the log entry for a queued transaction, or refuses the transaction. Returns the
+    /// entry's size, or 0 if no entry was proposed.
     pub(crate) fn propose_transaction(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
         let (last, client) = (self.ctx.log.last(), queued.client);
         let spec = HeaderSpec {
@@ -98,8 +100,9 @@ impl Replica {
         header.frame_len()
     }
 
-    /// Validates a transaction. Returns its entry, if it needs one, and its answer. Its appends are
-    /// applied to the stream table even if the transaction then fails.
+    /// Validates a transaction. Returns its log entry, if an entry is needed, and the answer for
+    /// the client. The transaction's appends are applied to the stream table even if a later check
+    /// fails.
     fn draft_transaction(
         &mut self,
         now: Now,
@@ -113,7 +116,8 @@ impl Replica {
         {
             return Ok((None, answer));
         }
-        // Copying staged batches may use the disk space that was reserved for it.
+        // Disk space is reserved for copying staged batches into their streams. Only a transaction
+        // that makes such a copy may use that space.
         let is_copy = transaction.extension.as_ref().is_some_and(|extension| extension.copies_staged());
         let promised = if is_copy { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;
@@ -147,7 +151,8 @@ impl Replica {
         Ok((Some(frame), Answer::of(Transacted::Committed(effects))))
     }
 
-    /// The answer to a retry; `None` if the transaction is not in the log.
+    /// If the transaction is a retry, returns the answer to it. Returns `None` if no earlier
+    /// attempt is in the log.
     fn judge_attempt(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
         let group = attempt.as_group();
         match self.sessions.judge_at(&group, 0, now_ms) {
@@ -166,7 +171,8 @@ impl Replica {
     }
 }
 
-/// Converts the session table's answer to a retry.
+/// Converts the session table's stored result of an earlier attempt into the answer for a retried
+/// transaction.
 fn repeated(answer: Answer) -> Answer {
     match answer {
         Answer::Appended(placed) if placed.count > 0 => Answer::of(Transacted::Repeated(placed.index)),
@@ -174,7 +180,7 @@ fn repeated(answer: Answer) -> Answer {
     }
 }
 
-/// Runs the checks of the steps that need no table.
+/// Validates the transaction's steps as far as possible without reading the replicated tables.
 fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
     let (mut named_keys, mut named_cursors) = (HashSet::new(), HashSet::new());
     let mut schedules = false;
@@ -208,7 +214,8 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks all conditions against the tables at the end of the log, and encodes the commands.
+/// Checks all of the transaction's preconditions against the replicated tables, including
+/// uncommitted changes. Also encodes the transaction's commands for the tables.
 fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Result<Judged, Rejection> {
     let Transaction { mut steps, extension, .. } = transaction;
     let mut further = extension.map(|extension| extension.judge(leader, &mut steps)).transpose()?.unwrap_or_default();
@@ -262,8 +269,9 @@ fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(
     }
 }
 
-/// Validates one append of the transaction, and applies it to its stream. `spec` describes the
-/// entry so far. Returns the group to log.
+/// Validates one append of the transaction, and applies the append to its stream. `spec` describes
+/// the transaction's log entry as built so far. Returns the append in the form in which it is
+/// logged.
 fn append(
     tables: &mut Tables,
     group: &Group,

@@ -1,9 +1,9 @@
-//! Transactions: appends to streams and commands for tables in one log entry, under conditions.
+//! Transactions: atomic, conditional batches of appends to streams and commands for tables.
 //!
-//! Adjacent entries are not atomic, because a new leader may have only the first. So a transaction
-//! is one entry: its append groups, then a command section ([`entry`]). It waits in the fair queue
-//! of appends. The leader judges every step against the tables at the end of its log, and logs all
-//! or nothing ([`judge`]).
+//! Two adjacent log entries are not atomic, because a new leader may have only the first entry. So
+//! a transaction is a single entry, which holds its appends and then its commands ([`entry`]). A
+//! transaction waits in the same fair queue as appends. The leader validates every step against the
+//! tables, including uncommitted changes, and logs either all steps or none ([`judge`]).
 
 pub mod entry;
 pub(crate) mod judge;
@@ -23,12 +23,15 @@ use crate::keys::commands::KeyRequest;
 use crate::scheduled::judge::Scheduling;
 use crate::work::table::CursorKey;
 
-/// A request for [`Replica::transact`](crate::Replica::transact). Its answer is a [`Transacted`].
+/// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
+/// [`Transacted`].
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// The steps, each with the number that a [`Rejection::Line`] reports for it.
+    /// The transaction's steps. Each step has a number, which [`Rejection::Line`] reports if that
+    /// step fails.
     pub steps: Vec<(u32, Step)>,
-    /// Identifies retries of this transaction; `None` if its conditions rule out duplicates.
+    /// Identifies this transaction across retries. It may be `None` if the transaction's
+    /// preconditions already prevent it from being applied twice.
     pub attempt: Option<Attempt>,
     pub(crate) extension: Option<Box<dyn Extension>>,
 }
@@ -40,32 +43,39 @@ pub enum Step {
     /// An append to a stream, without a session or an expected offset. The sequence numbers of a
     /// Kafka producer are not checked.
     Append(Group),
-    /// The stream with this id exists and, if `next_offset` is given, ends there.
+    /// A precondition: the stream with this id must exist. If `next_offset` is given, it must equal
+    /// the stream's next offset.
     Stream { id: u64, next_offset: Option<u64> },
-    /// A change of a key.
+    /// A put or delete of a key in the key-value table.
     Key(KeyRequest),
-    /// The key has this revision; 0 if it must not exist.
+    /// A precondition: the key must have this revision. Revision 0 means that the key must not
+    /// exist.
     Revision { key: String, revision: u64 },
-    /// Moves a cursor forward. A missing cursor counts as being at offset 0, and is created.
+    /// Moves a consumer's cursor forward to `offset`. A cursor that does not exist is treated as
+    /// being at offset 0, and is created.
     Advance { cursor: CursorKey, offset: u64, expected: Option<u64>, by_admin: bool },
-    /// Acknowledges records, each of which must be unfinished under the lease `hold`.
+    /// Acknowledges records of a work queue. Each record must still be unfinished and leased to the
+    /// worker under the lease id `hold`.
     Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
-    /// The lock with this fencing token is held.
+    /// A precondition: a lock must currently be held with this fencing token.
     Lock(u64),
-    /// Schedules records. A transaction has at most one such step.
+    /// Schedules records for later delivery. A transaction has at most one such step.
     Schedule(Scheduling),
-    /// Refuses the transaction with this failure, unless an earlier attempt has committed it.
+    /// Refuses the transaction with this error, unless an earlier attempt of the same transaction
+    /// is already committed.
     Refuse(Failure),
 }
 
-/// An additional part of a transaction, for a table that has no `Step` of its own: a condition, and
-/// commands.
+/// Extends a transaction with a precondition and commands for a replicated table that has no
+/// variant in `Step`.
 pub(crate) trait Extension: Debug + Send {
-    /// Checks the condition before any step is judged; may add or remove steps. Returns commands
-    /// for the entry, each the body of a `Cursor` entry.
+    /// Checks the extension's precondition before the transaction's steps are validated. The method
+    /// may add or remove steps. Returns commands for the transaction's log entry, each encoded like
+    /// the body of a `Cursor` entry.
     fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
 
-    /// Whether the transaction may take the disk space that is kept for staged batches.
+    /// Whether the transaction copies staged batches into their streams, and so may use the disk
+    /// space that is reserved for that copy.
     fn copies_staged(&self) -> bool {
         false
     }
@@ -76,29 +86,34 @@ pub(crate) trait Extension: Debug + Send {
 pub enum Transacted {
     /// This request has committed the transaction.
     Committed(Effects),
-    /// An earlier attempt has committed it in the entry with this index; see [`entry::effects_of`].
+    /// An earlier attempt has already committed the transaction, in the log entry with this index;
+    /// see [`entry::effects_of`].
     Repeated(u64),
-    /// The sequence number was used up by an earlier, empty transaction, which cancels this one.
+    /// The transaction was cancelled: an earlier, empty transaction has used up the same sequence
+    /// number.
     Cancelled,
 }
 
 /// The offsets and the key revision that a committed transaction was assigned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// The stream's name and offsets of each append, in the order of the steps.
+    /// For each append in the transaction, in step order: the stream's name and the offsets of the
+    /// appended records.
     pub appended: Vec<(String, Range<u64>)>,
-    /// The revision of the last change of a key; 0 if no key has changed.
+    /// The revision of the transaction's last change to the key-value table; 0 if the transaction
+    /// changed no key.
     pub revision: u64,
 }
 
 impl Transaction {
-    /// A transaction of these steps.
+    /// Creates a transaction that consists of `steps`. `attempt` identifies the transaction across
+    /// retries.
     #[must_use]
     pub fn new(steps: Vec<(u32, Step)>, attempt: Option<Attempt>) -> Transaction {
         Transaction { steps, attempt, extension: None }
     }
 
-    /// About the size of the transaction's entry.
+    /// The approximate size of the transaction's log entry, in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         const STEP_BYTES: usize = 64;

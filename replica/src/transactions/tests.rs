@@ -14,10 +14,10 @@ use crate::testing::{START, TestNode};
 use crate::work::table::{Applied, CursorChange, CursorCommand};
 use crate::{Answer, Command, RequestId};
 
-/// The streams, whose ids count from 1.
+/// Names of the streams that the tests use. Their ids are 1 and 2.
 const NAMES: [&str; 2] = ["in", "out"];
 
-/// A node whose stream `in` has three records.
+/// Starts a test node that has three records in the stream named `in`.
 fn start(disk: &SimDisk) -> TestNode {
     let mut node = TestNode::start(disk, 1, START);
     for name in NAMES {
@@ -45,7 +45,8 @@ fn transact<const N: usize>(
     node.answers.pop().expect("answered").map(|answer| answer.typed().expect("the answer to a transaction"))
 }
 
-/// The number of the conflicting step, and the value of the failure's detail `name`.
+/// Unpacks the error of a transaction that failed with a conflict. Returns the number of the failed
+/// step, and the value of the error detail called `name`.
 fn conflict(answer: Result<Transacted, Rejection>, name: &str) -> (u32, Detail) {
     let Err(Rejection::Line(line, cause)) = answer else { panic!("{answer:?}") };
     let Rejection::Failed(failure) = *cause else { panic!("{cause:?}") };
@@ -71,7 +72,8 @@ fn advance(expected: Option<u64>, offset: u64) -> Step {
     Step::Advance { cursor: cursor(), offset, expected, by_admin: false }
 }
 
-/// The ends of both streams, the revision of the keys, and the offset of the cursor.
+/// The state that the tests compare: the next offsets of both streams, the key-value table's
+/// revision, and the cursor's offset.
 fn state(node: &TestNode) -> [u64; 4] {
     let end = |id| node.replica.streams().get(id).map_or(0, |stream| stream.info.next_offset);
     let offset = node.replica.stream_cursors().get(&cursor()).map_or(0, |queue| queue.offset());

@@ -5,21 +5,22 @@ use std::collections::{BTreeSet, VecDeque};
 use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SESSIONS_MAX, Session, Sessions};
 use crate::codec::{Fields, put_varint};
 
-/// Flag of a delta-encoded result: its sequence number is not the previous one plus 1, so the
-/// difference follows.
+/// Flag in the delta encoding of an append result. It means that the sequence number is not the
+/// previous one plus 1, and that the difference is encoded explicitly.
 const OTHER_SEQUENCE: u8 = 1;
 const OTHER_COUNT: u8 = 2;
 const OTHER_TERM: u8 = 4;
 
 impl Placed {
-    /// A made-up result that serves as the baseline for delta-encoding a session's first result.
+    /// A synthetic append result that serves as the baseline for delta-encoding the first stored
+    /// result of a session.
     fn before_first(session: u64, last_sequence: u64, results: u64) -> Placed {
         let sequence = last_sequence.wrapping_sub(results);
         Placed { sequence, index: session, first: 0, count: 0, term: 0, timestamp_ms: 0 }
     }
 
-    /// Encodes this result as its difference from `last`, the previous one. Any values are encoded
-    /// correctly, but small increases take the fewest bytes.
+    /// Encodes this append result as its difference from the previous result, `last`. All values
+    /// are encoded losslessly, but small increases take the fewest bytes.
     fn encode_behind(&self, last: &Placed, out: &mut Vec<u8>) {
         let sequence = self.sequence.wrapping_sub(last.sequence);
         let flags = [
@@ -50,8 +51,8 @@ impl Placed {
 }
 
 impl Sessions {
-    /// Encodes the table with fixed-width integers; see `snapshot/FORMAT.md`. The table must
-    /// contain no uncommitted entries.
+    /// Encodes the session table with fixed-width integers; see `snapshot/FORMAT.md`. The table
+    /// must contain no uncommitted entries.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.fence.to_le_bytes());
         out.extend((self.table.len() as u32).to_le_bytes());
@@ -94,8 +95,8 @@ impl Sessions {
         (sessions.results <= RESULTS_MAX).then_some(sessions)
     }
 
-    /// Delta-encodes the table; see `snapshot/FORMAT.md`. The table must contain no uncommitted
-    /// entries.
+    /// Delta-encodes the session table; see `snapshot/FORMAT.md`. The table must contain no
+    /// uncommitted entries.
     pub(crate) fn encode_deltas(&self, out: &mut Vec<u8>) {
         put_varint(out, self.fence);
         put_varint(out, self.table.len() as u64);

@@ -9,9 +9,9 @@ use crate::tokens::table::TokenCommand;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Undone {
     pub revoked: Vec<String>,
-    /// The later minimum fencing token for appends, if it was raised.
+    /// The new minimum fencing token for appends, if it was raised after the restore point.
     pub fence: Option<u64>,
-    /// The later first offset of the log, if records were trimmed.
+    /// The log's new first offset, if records were trimmed after the restore point.
     pub trimmed: Option<u64>,
     pub dropped: Vec<String>,
 }
@@ -52,8 +52,9 @@ impl ReplayedState {
         }
     }
 
-    /// Bodies of the `Session` entries that revoke tokens and raise the fence again after a
-    /// restore. Empty before [`ReplayedState::keep_prohibitions`] is called.
+    /// Bodies of the `Session` log entries to write after a restore. They revoke access tokens and
+    /// raise the minimum fencing token again. The list is empty until
+    /// [`ReplayedState::keep_prohibitions`] is called.
     #[must_use]
     pub fn prohibitions(&self) -> &[Vec<u8>] {
         &self.prohibitions
