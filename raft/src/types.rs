@@ -210,8 +210,7 @@ pub struct HardState {
 pub enum Role {
     /// The node accepts entries from a leader, or waits for a leader to be elected.
     Follower,
-    /// The node asks the voters whether it could win an election, without raising any term (thesis
-    /// 9.6).
+    /// The node asks the voters whether it could win an election. No term changes (thesis 9.6).
     PreCandidate,
     /// The node has started a new term, has voted for itself, and asks the other voters for their
     /// votes.
