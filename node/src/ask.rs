@@ -14,8 +14,8 @@ use crate::context::NodeContext;
 use crate::input::Input;
 use crate::replica_requests::ReplicaRequest;
 
-/// Runs the closure `start` on the protocol thread, where it submits a request to the replica.
-/// Waits for the replica's answer.
+/// Runs the closure `start` on the protocol thread and waits for the replica's answer. The closure
+/// submits a request to the replica.
 ///
 /// # Errors
 /// The replica rejected the request, or the node is stopping.
@@ -69,7 +69,7 @@ pub(crate) fn response(answer: Answer) -> Response {
     }
 }
 
-/// Runs `look` on the replica's current state. The state may lag behind other nodes.
+/// Runs the closure `look` on the replica's current state. The state may lag behind other nodes.
 ///
 /// # Errors
 /// The node is stopping.
@@ -79,7 +79,7 @@ pub(crate) async fn look<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let stopping = || Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let (reply, seen) = oneshot::channel();
-    // The receiver is gone if the client has disconnected.
+    // The send fails if the client has disconnected, and the result is then discarded.
     let look = Box::new(move |replica: &Replica| drop(reply.send(look(replica))));
     context.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
     seen.await.map_err(|_| stopping())
@@ -91,8 +91,8 @@ pub(crate) async fn answers(context: &NodeContext, within: Duration) -> bool {
     matches!(tokio::time::timeout(within, look(context, |_| ())).await, Ok(Ok(())))
 }
 
-/// Runs `at` on the replica's state, once this node has caught up with everything that was
-/// acknowledged before the call.
+/// Runs the closure `at` on the replica's state, once this node has caught up with everything that
+/// was acknowledged before the call.
 pub(crate) async fn look_linearizable<T: Send + 'static>(
     context: &NodeContext,
     at: impl FnOnce(&Replica) -> T + Send + 'static,
@@ -119,8 +119,8 @@ pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Fai
                 answer => answer?,
             };
             let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
-            // Waits until the shared `view` also shows the read index's offset, because the
-            // protocol thread may reply before it publishes the view.
+            // Also wait until the node's published `view` has reached the offset of the read index.
+            // The protocol thread may reply before it publishes the view.
             let mut view = context.view.clone();
             let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
             Ok(next_offset)
@@ -140,8 +140,8 @@ pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Fai
 /// is full or it has just restarted.
 const BEHIND_MAX: Duration = Duration::from_secs(3);
 
-/// Fails if this node lacks records that were acknowledged a second ago, so that its subscribers
-/// can switch to another node.
+/// Fails if this node lacks records that were acknowledged a second ago. The failure makes this
+/// node's subscribers switch to another node.
 pub(crate) fn check_up_to_date(context: &NodeContext) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
         let check = async { until_led(context.leader.clone(), LEADERLESS_MAX, || read_index(context)).await.map(drop) };
@@ -154,7 +154,7 @@ const CHECK_AGAIN: Duration = Duration::from_secs(1);
 /// elections.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
-/// Retries `ask` while there is no leader, for at most `timeout`.
+/// Retries the request `ask` while there is no leader, for at most `timeout`.
 ///
 /// # Errors
 /// The last error of `ask`: there was still no leader, or the error has another cause.
@@ -181,8 +181,8 @@ where
 /// Pause before retrying a request that found no leader. A leader change ends the pause early.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-/// Collects one page of a list: items until their sizes exceed `max_bytes`. Also returns whether
-/// more items follow.
+/// Collects one page of a list, taking items until their total size exceeds `max_bytes`. Also
+/// returns whether more items follow.
 pub(crate) fn page_of<T>(
     items: impl Iterator<Item = T>,
     max_bytes: usize,

@@ -1,8 +1,8 @@
 //! Pacing of snapshot I/O, so that appends to a log on the same disk stay fast.
 //!
 //! Snapshots are written, received and removed in pieces. While appends are being written, each
-//! piece waits for the sync in flight and is followed by a pause proportional to the time that the
-//! piece took. Nothing is delayed while the log is idle.
+//! piece first waits for the log's current sync. After each piece, the snapshot I/O pauses in
+//! proportion to the time that the piece took. Nothing is delayed while the log is idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,10 +17,11 @@ use graven_wal::{DIRECT_BYTES, RealDisk};
 #[derive(Debug)]
 pub(crate) struct LogActivity {
     started: Instant,
-    /// Start of the write and sync in progress, in microseconds since `started`; 0 if there is
+    /// When the log's current write and sync began, in microseconds since `started`; 0 if there is
     /// none.
     begun_us: AtomicU64,
-    /// End of the last write and sync, in microseconds since `started`; 0 if there was none.
+    /// When the log's last write and sync ended, in microseconds since `started`; 0 if there was
+    /// none.
     ended_us: AtomicU64,
 }
 
@@ -40,7 +41,8 @@ impl LogActivity {
         self.begun_us.store(0, Ordering::Relaxed);
     }
 
-    /// Removes a snapshot's file, piece by piece while the log is in use. Blocks.
+    /// Removes a snapshot's file. While the log is being written, the file is removed in several
+    /// steps. Blocks the calling thread.
     ///
     /// # Errors
     /// As [`body::remove`].
@@ -76,7 +78,8 @@ pub(crate) struct BackgroundPace {
 }
 
 impl BackgroundPace {
-    /// `bytes_per_second` limits the rate also while the log is idle; 0 means no limit.
+    /// Creates the pacing state for one snapshot file. `bytes_per_second` limits the write rate
+    /// even while the log is idle; 0 means no limit.
     pub(crate) fn new(log: &Arc<LogActivity>, bytes_per_second: u64) -> BackgroundPace {
         let rate = bulk::RateLimit::new(bytes_per_second);
         BackgroundPace { log: Arc::clone(log), rate, admitted: Instant::now(), rest: Duration::ZERO }
@@ -86,7 +89,7 @@ impl BackgroundPace {
 impl body::Pace for BackgroundPace {
     fn admit(&mut self, bytes: usize) -> usize {
         let mut piece = bytes;
-        // Small writes are not paced: less than a disk block costs the disk next to nothing.
+        // Small writes are not paced, because a write of less than one disk block is very cheap.
         if bytes as u64 >= DIRECT_BYTES && self.log.is_in_use() {
             piece = bytes.min(PIECE_BYTES);
             sleep(std::mem::take(&mut self.rest));
@@ -110,8 +113,8 @@ const IDLE_AFTER_US: u64 = 200_000;
 /// Size of one snapshot write while the log is in use: small enough to delay an append by less than
 /// a millisecond on an SSD.
 const PIECE_BYTES: usize = 256 << 10;
-/// After writing a piece of a snapshot, the writer pauses for this many times as long as the write
-/// took. Snapshots thus get at most a quarter of the disk's time.
+/// The pause after writing a piece of a snapshot, as a multiple of the time that the write took.
+/// Snapshots thus get at most a quarter of the disk's time.
 const REST: u32 = 3;
 /// Longest pause between two snapshot writes, in case one write was very slow on a stalled disk.
 const REST_MAX: Duration = Duration::from_millis(100);

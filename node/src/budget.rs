@@ -5,26 +5,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// An amount, such as bytes or connections, that all callers share.
+/// A limited amount of a resource, such as bytes or connections, that all callers share.
 #[derive(Debug)]
 pub struct Budget {
     all: Arc<Semaphore>,
     share: usize,
-    /// Each caller's quota. Unused entries are removed whenever a caller is added.
+    /// The remaining share of the budget for each caller, by caller name. Unused map entries are
+    /// removed whenever a caller is added.
     callers: Mutex<HashMap<Arc<str>, Arc<Semaphore>>>,
 }
 
-/// A part of a [`Budget`], returned on drop.
+/// An amount taken from a [`Budget`]. Dropping the charge returns the amount to the budget.
 #[derive(Debug)]
 pub struct Charge([OwnedSemaphorePermit; 2]);
 
 impl Budget {
-    /// A budget of which one caller may hold three quarters.
+    /// Creates a budget of size `total`. A single caller may hold at most three quarters of the
+    /// total.
     pub fn new(total: usize) -> Budget {
         Budget::with_share(total, total - total / 4)
     }
 
-    /// A budget of which one caller may hold `share`.
+    /// Creates a budget of size `total`. A single caller may hold at most `share`.
     pub fn with_share(total: usize, share: usize) -> Budget {
         Budget { all: Arc::new(Semaphore::new(total)), share, callers: Mutex::default() }
     }
@@ -38,19 +40,20 @@ impl Budget {
         Arc::clone(callers.entry(Arc::clone(caller)).or_insert_with(|| Arc::new(Semaphore::new(self.share))))
     }
 
-    /// Waits until `amount` is free, and takes it. `amount` is capped at the caller's whole quota.
+    /// Waits until the budget has `amount` available, and charges it to `caller`. `amount` is
+    /// capped at the maximum that a single caller may hold.
     pub async fn charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
         let amount = u32::try_from(amount.min(self.share)).ok()?;
         let own = self.share_of(caller).acquire_many_owned(amount).await.ok()?;
         Some(Charge([own, Arc::clone(&self.all).acquire_many_owned(amount).await.ok()?]))
     }
 
-    /// Takes one unit if it is free.
+    /// Charges one unit of the budget to `caller`; `None` if no unit is available.
     pub fn try_one(&self, caller: &Arc<str>) -> Option<Charge> {
         self.try_charge(caller, 1)
     }
 
-    /// Takes `amount` if it is free.
+    /// Charges `amount` of the budget to `caller`; `None` if that much is not available.
     pub fn try_charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
         let amount = u32::try_from(amount).ok()?;
         let own = self.share_of(caller).try_acquire_many_owned(amount).ok()?;
@@ -71,7 +74,7 @@ impl Charge {
         }
     }
 
-    /// Returns all but `amount` to the budget.
+    /// Reduces this charge to `amount`, and returns the rest to the budget.
     pub fn shrink_to(&mut self, amount: usize) {
         for permit in &mut self.0 {
             drop(permit.split(permit.num_permits().saturating_sub(amount)));

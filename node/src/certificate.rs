@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::context::NodeContext;
 use crate::config::{NodeConfig, split_address};
 
-/// One sentence about a problem with the certificate, if there is one.
+/// One sentence about a problem with the node's certificate; `None` if there is no problem.
 ///
 /// Expiry is not reported here: the node's status has a field for it.
 pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
@@ -37,7 +37,8 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
 }
 
 /// Whether a TLS handshake has failed because the client refused this node's certificate. OpenSSL
-/// sends that alert unencrypted, so it may also show as a record that cannot be decrypted.
+/// sends the TLS alert unencrypted, so the refusal may also appear as a TLS record that cannot be
+/// decrypted.
 pub fn is_refusal(cause: &std::io::Error) -> bool {
     let cause = cause.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(cause, Some(rustls::Error::AlertReceived(_) | rustls::Error::DecryptError))
@@ -59,8 +60,9 @@ pub struct CertificateCheck {
 }
 
 impl CertificateCheck {
-    /// Reloads changed files; if the new pair is invalid, the old one stays in use. Warns once a
-    /// day of a certificate that expires soon or does not name this host.
+    /// Reloads the certificate and key if their files have changed. If the new files are invalid,
+    /// the old certificate stays in use. Warns once a day if the certificate expires soon or does
+    /// not name this host.
     pub async fn run(&mut self, config: &NodeConfig, tls: &TlsIdentity) {
         // Runs on the blocking pool: the certificate files may be on a hung disk, which must not
         // stall the signals and timers of this thread.
@@ -74,7 +76,8 @@ impl CertificateCheck {
                 self.warned = Some(Instant::now());
                 warn!("cannot use the new certificate, the old one stays in use: {cause}");
             }
-            // A join error means that the task panicked, which was printed, or that the node stops.
+            // A join error needs no handling: either the task panicked and the panic was printed,
+            // or the node is stopping.
             Ok(Ok(_)) | Err(_) => {}
         }
         if self.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {

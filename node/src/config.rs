@@ -49,12 +49,13 @@ pub struct NodeConfig {
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
     pub http: HttpSection,
     pub kafka: KafkaSection,
-    /// The highest cluster feature level that this node supports. Not a key of the file: a program
-    /// that embeds nodes lowers it to test clusters of mixed versions.
+    /// The highest cluster feature level that this node supports. This cannot be set in
+    /// `graven.toml`. A program that embeds nodes lowers the level to test clusters of mixed
+    /// versions.
     #[doc(hidden)]
     pub feature_level: u32,
-    /// How long after all members are upgraded the cluster raises its feature level by itself. Not
-    /// a key of the file.
+    /// The delay between the upgrade of the last member and the automatic raise of the cluster's
+    /// feature level. This cannot be set in `graven.toml`.
     #[doc(hidden)]
     pub feature_level_wait: Duration,
 }
@@ -80,7 +81,7 @@ pub struct Advertise {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TlsFiles {
-    /// Certificate of the cluster's authority.
+    /// Certificate of the cluster's certificate authority.
     pub ca: PathBuf,
     pub certificate: PathBuf,
     pub key: PathBuf,
@@ -91,7 +92,7 @@ pub struct TlsFiles {
 pub struct RaftSection {
     /// Interval of the heartbeats of an idle leader.
     pub heartbeat_ms: u64,
-    /// Minimum election timeout; the maximum is twice that.
+    /// Minimum election timeout; the maximum is twice this value.
     pub election_ms: u64,
     /// A leader transfers its leadership when its oldest unsynced write is older than this.
     pub disk_stall_ms: u64,
@@ -114,7 +115,7 @@ pub struct WalSection {
 pub enum SyncMode {
     /// Write, then `fdatasync`.
     Fdatasync,
-    /// Every write returns when durable (`O_DSYNC`).
+    /// Every write returns only once its data is durable (`O_DSYNC`).
     Dsync,
     /// Bypasses the page cache (`O_DIRECT`), then calls `fdatasync`. The node keeps a copy of the
     /// active segment in memory. Linux only.
@@ -129,11 +130,11 @@ pub enum SyncMode {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Limits {
     pub max_record_bytes: usize,
-    /// Clients are slowed down when this many bytes of appends wait in the node.
+    /// Clients are slowed down when the appends that are queued in the node reach this many bytes.
     pub queue_bytes: usize,
     /// Maximum number of open client connections, from 1 to 65,536. The default is 2048.
     pub connections: usize,
-    /// Number of threads of the HTTP port, and of the Kafka port, from 1 to 256. The default
+    /// Number of threads that the HTTP port and the Kafka port each use, from 1 to 256. The default
     /// depends on the number of processors.
     pub port_threads: usize,
     /// The longest timeout that a Kafka producer may set for its transactions. The default is 1h.
@@ -360,7 +361,7 @@ impl NodeConfig {
     }
 }
 
-/// The only value of the key `version` that this graven accepts in `graven.toml`.
+/// The only accepted value of the key `version` in `graven.toml`.
 pub const CONFIG_VERSION: u32 = 1;
 
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
@@ -530,7 +531,7 @@ impl Default for RawLimits {
             queue_bytes: Size(64 << 20),
             connections: 2048,
             port_threads: None,
-            // Flink's default.
+            // One hour is the default transaction timeout of Apache Flink.
             transaction_timeout: Age(Duration::from_secs(3600)),
         }
     }
@@ -574,8 +575,9 @@ struct RawSnapshot {
 
 impl Default for RawSnapshot {
     fn default() -> RawSnapshot {
-        // Saves after 256 MiB of log, or four default segments. That bounds what a restart replays,
-        // without writing a large state too often.
+        // By default, the state machine is saved after 256 MiB of log, which is four segments of
+        // the default size. That limits how much a restart replays, without writing a large state
+        // too often.
         RawSnapshot { bytes: Size(256 << 20), entries: None, age: None, transfer_rate: Size(TRANSFER_RATE) }
     }
 }
@@ -654,7 +656,7 @@ pub fn show_size(bytes: u64) -> String {
     bytes.to_string()
 }
 
-/// A size in the file: an integer, or a string with a unit.
+/// A size in `graven.toml`: an integer, or a string with a unit.
 struct Size(u64);
 
 impl<'de> Deserialize<'de> for Size {
@@ -679,7 +681,7 @@ impl<'de> Deserialize<'de> for Size {
     }
 }
 
-/// A duration in the file: `"7d"`.
+/// A duration in `graven.toml`, such as `"7d"`.
 struct Age(Duration);
 
 impl<'de> Deserialize<'de> for Age {

@@ -1,4 +1,5 @@
-//! The options and errors of the daemon, which the crate `graven` runs and `graven start` calls.
+//! The options and errors of the daemon. The daemon itself is in the crate `graven`, and `graven
+//! start` runs it.
 
 use std::path::PathBuf;
 
@@ -9,8 +10,8 @@ use super::metrics::Counter;
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Shut down when stdin is closed. `graven dev` gives its nodes a pipe as stdin, so that they
-    /// exit when it does.
+    /// Shut down when stdin is closed. `graven dev` gives its nodes a pipe as stdin, so that the
+    /// nodes exit when `graven dev` exits.
     pub exit_with_stdin: bool,
     /// Called on SIGHUP to reopen the log file.
     pub on_hangup: Option<fn()>,
@@ -24,20 +25,21 @@ pub struct Options {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DaemonError {
-    /// Startup failed, and retrying did not or could not help.
+    /// Startup failed, and either the retries failed too or the error is not retryable.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The runtime or a signal handler could not be set up.
     #[error("cannot create a runtime or a signal handler: {0}")]
     System(#[source] std::io::Error),
-    /// The pid file could not be written. No longer returned: the node runs without the file.
+    /// The pid file could not be written. This error is no longer returned: the node now runs
+    /// without a pid file in that case.
     #[error("cannot write {}: {cause}", path.display())]
     PidFile {
         path: PathBuf,
         #[source]
         cause: std::io::Error,
     },
-    /// The node ran and had to stop.
+    /// The node started, but later had to stop because of a fatal error.
     #[error("{0}")]
     Fatal(Fatal),
 }

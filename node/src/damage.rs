@@ -1,4 +1,4 @@
-//! Known damage in the log of a running node, and the queue by which readers report more of it to
+//! Known damage in the log of a running node, and the queue by which readers report new damage to
 //! the scrubber.
 
 use graven_frame::Frame;
@@ -34,8 +34,8 @@ fn range_of(damage: &Damage) -> DamagedRange {
     }
 }
 
-/// Cuts `frames` off at the first one that fails verification. Returns the intact frames before it,
-/// and the log index of the damaged frame if there is one.
+/// Cuts `frames` off at the first frame that fails verification. Returns the intact frames, and the
+/// log index of the damaged frame, if any.
 pub(crate) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<u64>) {
     let Some(at) = frames.iter().position(|frame| frame.verify(None).is_err()) else { return (frames, None) };
     let index = frames[at].header().index;
@@ -53,8 +53,8 @@ impl DamageReports {
         (DamageReports(sender), receiver)
     }
 
-    /// Reports that entry `index` cannot be read. Dropped if the queue is full: the scrubber finds
-    /// the damage on its own.
+    /// Reports that log entry `index` cannot be read. If the queue is full, the report is
+    /// discarded, and the scrubber finds the damage on its own.
     pub(crate) fn report(&self, index: u64) {
         let _ = self.0.try_send(index);
     }

@@ -15,10 +15,11 @@ pub(crate) const READS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) struct DiskReads {
-    /// Permits for reading log segments older than the most recently sealed one.
+    /// Semaphore that limits concurrent reads of old log segments, meaning all before the most
+    /// recently sealed segment.
     pub(crate) old: Arc<Semaphore>,
-    /// Separate permits for reading the most recently sealed log segment, so that subscribers near
-    /// the log's end do not queue behind readers of old data.
+    /// A separate semaphore for reads of the most recently sealed log segment, so that subscribers
+    /// near the log's end do not queue behind readers of old data.
     pub(crate) recent: Arc<Semaphore>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) fn stopping() -> Failure {
 /// the process from ending. `None` means that `work` is still running; its thread ends with the
 /// process.
 ///
-/// If no thread can be started, `work` runs on the caller's, without a limit.
+/// If no thread can be started, `work` runs on the caller's thread, without a timeout.
 pub fn with_timeout<T: Send + 'static>(timeout: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, is_done) = sync_channel(1);
     let work = Arc::new(Mutex::new(Some(work)));
@@ -70,7 +71,7 @@ pub fn with_timeout<T: Send + 'static>(timeout: Duration, work: impl FnOnce() ->
     let for_thread = Arc::clone(&work);
     let run = move || {
         if let Some(work) = take(&for_thread) {
-            // The receiver is gone after the timeout.
+            // The send fails if the caller has already timed out.
             let _ = done.send(work());
         }
     };

@@ -14,7 +14,7 @@ pub enum StartError {
     /// The certificate, its key or the authority's certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] graven_net::tls::TlsError),
-    /// The certificate names another node, or is not a node's.
+    /// The certificate belongs to another node, or is not a node certificate.
     #[error("{file}: {reason}; `graven certs check {file}` describes it", file = file.display())]
     WrongCertificate { file: PathBuf, reason: String },
     /// Opening or recovering the write-ahead log in the data directory `dir` failed.
@@ -56,7 +56,8 @@ pub enum StartError {
         /// Whether the cluster has no other node.
         alone: bool,
     },
-    /// The log is complete again, but a vote or an acknowledgement of this node may have been lost.
+    /// The damaged log was repaired, but a vote or an acknowledgement of this node may have been
+    /// lost.
     #[error("the log in {} was damaged: {why}", dir.display())]
     InDoubt {
         dir: PathBuf,
@@ -77,7 +78,7 @@ pub enum StartError {
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
-    /// A socket cannot be bound, or the peers' endpoint does not start.
+    /// A socket cannot be bound, or the endpoint for connections to other nodes does not start.
     #[error(transparent)]
     Peers(#[from] graven_net::peer::StartError),
     /// The QUIC listener for clients does not start, for example because its port is in use.
@@ -97,13 +98,13 @@ pub enum StartError {
         #[source]
         cause: std::io::Error,
     },
-    /// The system refused a thread or a runtime.
+    /// The operating system could not create a thread or an async runtime.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] std::io::Error),
 }
 
 impl StartError {
-    /// The system's error if an address could not be bound.
+    /// The operating system's error, if startup failed because an address could not be bound.
     pub fn bind_error(&self) -> Option<&std::io::Error> {
         match self {
             StartError::Peers(graven_net::peer::StartError::Bind { cause, .. })
@@ -131,7 +132,7 @@ pub enum Fatal {
     },
     /// A peer repeatedly rejects the identity of this process.
     Disowned {
-        /// The peer's node id.
+        /// The node id of the peer that rejects this process.
         by: u64,
         refusal: String,
     },

@@ -1,8 +1,8 @@
-//! All that the HTTP and Kafka ports may use of a node.
+//! The interface between a node and its HTTP and Kafka ports.
 //!
-//! A port holds a [`NodeHandle`]. It reads the node's published state there, and turns an
-//! authenticated caller into an [`Admitted`], which makes requests with that caller's rights. No
-//! method exposes the replica or the queues between the node's threads.
+//! A port holds a [`NodeHandle`]. Through the handle, the port reads the node's published state,
+//! and turns an authenticated caller into an [`Admitted`], which makes requests with that caller's
+//! rights. No method exposes the replica or the queues between the node's threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,10 +55,11 @@ pub use crate::health::open_files;
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
-    /// The port's append streams to the leader, whose tasks run on the port's threads.
+    /// The network streams on which this HTTP or Kafka port forwards appends to the leader. Their
+    /// tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
-    /// Checks the disk quota for staged transactional batches, which bypass the client listener's
-    /// check.
+    /// Checks each caller's disk quota for the batches of Kafka transactions. These batches bypass
+    /// the quota check in the client listener.
     pub(crate) disk_shares: Arc<DiskShares>,
 }
 
@@ -67,7 +68,7 @@ impl NodeHandle {
         NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), disk_shares: Arc::default() }
     }
 
-    /// Lets an authenticated caller make requests.
+    /// Returns the object through which an authenticated caller makes requests.
     pub fn admit(&self, caller: Caller) -> Admitted {
         Admitted { node: self.clone(), caller }
     }
@@ -107,8 +108,8 @@ impl NodeHandle {
         &self.context.leader
     }
 
-    /// The specific reason why this node has no leader; `None` if it only knows that too few nodes
-    /// answer.
+    /// The specific reason why this node has no leader; `None` if the node knows only that too few
+    /// members answer.
     pub fn exclusion(&self) -> Option<String> {
         self.context.exclusion()
     }
@@ -123,7 +124,8 @@ impl NodeHandle {
         &self.context.members
     }
 
-    /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
+    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
+    /// name its original caller.
     pub fn audits(&self) -> bool {
         self.context.audits()
     }
@@ -133,7 +135,8 @@ impl NodeHandle {
         self.context.log_health.borrow().state
     }
 
-    /// How long the oldest unsynced write has been waiting; 0 if there is none.
+    /// How long the oldest unsynced log write has been waiting, in milliseconds; 0 if all writes
+    /// are synced.
     pub fn stalled_ms(&self) -> u64 {
         let view = *self.context.view.borrow();
         stalled_ms(&view, self.uptime())
@@ -180,7 +183,8 @@ impl NodeHandle {
         Box::pin(async move { subscriptions::start_offset(&self.context, &Start::Time(time_ms), false).await })
     }
 
-    /// Reads the whole log. The port must have checked its caller with [`Admitted::read_log`].
+    /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights
+    /// with [`Admitted::read_log`].
     pub fn log_feed(&self, from: u64, until: Option<u64>) -> NodeFeed {
         NodeFeed::new(&self.context, from, until)
     }
@@ -193,8 +197,8 @@ impl NodeHandle {
         }))
     }
 
-    /// Kafka's idempotent producers in the streams with these ids, by stream. The port must have
-    /// checked its caller's rights.
+    /// Kafka's idempotent producers in the streams with these ids, by stream. This method checks no
+    /// rights, so the Kafka port must check the caller's rights first.
     pub fn kafka_producers(
         &self,
         ids: BTreeSet<u64>,
@@ -210,8 +214,9 @@ impl NodeHandle {
         }))
     }
 
-    /// Resolves the position at which stream `id` is forked: `further.0` units after `offset`. The
-    /// unit is records if `further.1` is true, otherwise bytes.
+    /// Computes the position at which a new fork branches off stream `id`. The position is
+    /// `further.0` records after `offset` if `further.1` is true, and otherwise `further.0` bytes
+    /// after `offset`.
     pub fn fork_point(
         &self,
         id: u64,
@@ -221,17 +226,18 @@ impl NodeHandle {
         Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
     }
 
-    /// The fence value for an append that requires the lock with this fencing token to be held.
+    /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds
+    /// only while the lock is held.
     pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(locks::under_lock(&self.context, fence))
     }
 
-    /// Fails if this node no longer has all changes of keys after the revision `after`.
+    /// Fails if this node has already discarded some key changes made after revision `after`.
     pub fn check_remembered(&self, after: u64) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(keys::check_remembered(&self.context, after))
     }
 
-    /// A page of the cursors with the largest lag, as this node knows them.
+    /// Returns one page of the cursors with the largest lag, from this node's local state.
     pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
         Box::pin(work::info::lagging(&self.context, None))
     }

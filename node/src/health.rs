@@ -9,11 +9,11 @@ use graven_protocol::{StorageHealth, Usage};
 
 use crate::config::{NodeConfig, SyncMode};
 
-/// Segments that the log prepares ahead of the active one. One of them is the reserve for a full
-/// disk.
+/// Number of segment files that the log preallocates ahead of the active segment. One of these
+/// files is a reserve for when the disk is full.
 const PREPARED_SEGMENTS: u64 = 2;
-/// Bytes that are preallocated in the file `cut`, where startup saves a torn tail that it cuts off
-/// the log.
+/// Bytes that are preallocated in the file `cut`, in which startup saves the torn tail that it
+/// truncates from the log.
 const CUT_AREA_BYTES: u64 = 1 << 20;
 
 /// Checks the node's files and the file system of its data directory. Reads from the disk, so it
@@ -46,15 +46,15 @@ fn sync_word(mode: SyncMode) -> &'static str {
     }
 }
 
-/// Finds what startup and repairs have set aside in `dir`. Returns the number of files with
-/// truncated log tails, their total bytes, and the names of the quarantine directories.
+/// Finds the files that startup and repairs have set aside in `dir`. Returns the number of files
+/// with truncated log tails, their total bytes, and the names of the quarantine directories.
 fn left_over(dir: &Path) -> (u64, u64, Vec<String>) {
     let (mut files, mut bytes, mut quarantined) = (0, 0, Vec::new());
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let len = entry.metadata().map_or(0, |meta| meta.len());
-        // The file `cut` is always there and preallocated. It counts only if it has grown beyond
-        // that.
+        // The file `cut` always exists and is preallocated. It counts as a saved log tail only if
+        // it has grown beyond the preallocated size.
         let kept = match name.as_str() {
             "cut" => len.saturating_sub(CUT_AREA_BYTES),
             name if name.starts_with("cut-") => len,
@@ -86,8 +86,8 @@ pub fn expires(file: &Path) -> Option<String> {
     reports.into_iter().map(|report| report.not_after).min().map(|at| at.to_string())
 }
 
-/// The number of files that the process has open, and its limit. `None` if the system does not
-/// report them.
+/// The number of files that the process has open, and the limit on open files. `None` if the system
+/// does not report these numbers.
 #[must_use]
 pub fn open_files(pid: u32) -> Option<Usage> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
@@ -100,7 +100,7 @@ pub fn open_files(pid: u32) -> Option<Usage> {
 /// The type of the file system of `dir`, or `unknown`.
 #[cfg(target_os = "linux")]
 fn filesystem(dir: &Path) -> String {
-    // From linux/magic.h.
+    // The magic numbers of file system types, from linux/magic.h.
     const KINDS: [(u64, &str); 14] = [
         (0xef53, "ext4"),
         (0x5846_5342, "xfs"),

@@ -14,15 +14,16 @@ use tokio::sync::oneshot;
 
 use super::replica_requests::ReplicaRequest;
 
-/// Capacity of the protocol thread's queue, in messages: four times what 256 clients can have in
-/// flight. The bytes of queued appends are limited separately.
+/// Capacity of the protocol thread's queue, in messages: four times the number of requests that 256
+/// clients can have in flight. The bytes of queued appends are limited separately.
 pub(crate) const INPUTS_MAX: usize = 16_384;
 
 pub(crate) enum Input {
     Append(Group, PendingAppend),
-    /// Appends that arrive together, and so can share an entry.
+    /// Appends that arrived together, and can therefore share one log entry.
     Appends(Vec<(Group, PendingAppend)>),
-    /// A client's request, answered by the replica at once or when an entry is committed.
+    /// A client's request. The replica answers either immediately, or when the request's log entry
+    /// is committed.
     Request(ReplicaRequest),
     /// Runs a closure with read access to the replica. The closure itself sends any result back.
     Look(Look),
@@ -37,22 +38,23 @@ pub(crate) enum Input {
     StatesKept(StatesKept),
     /// The download of a checkpoint from another node has ended; `None` if it failed.
     Fetched(u64, Option<Box<Checkpoint>>),
-    /// The checkpoint at this index was damaged and has been removed.
+    /// The checkpoint at this log index was damaged and has been removed.
     CheckpointLost(u64),
-    /// After a divergence from the leader's log: whether each other member's log matches this
-    /// node's.
+    /// The result of comparing logs after this node's log diverged from the leader's. It tells for
+    /// each other member whether that member's log matches this node's log.
     Compared(Vec<Said>),
     /// Whether the log has known damage.
     Damaged(bool),
     /// The free bytes of the log's file system.
     FreeBytes(u64),
-    /// The state machine has applied up to this index.
+    /// The state machine has applied the log up to this index.
     Applied(u64),
-    /// Frames read from disk for a follower.
+    /// Log entries that were read from disk in order to send them to a lagging follower.
     Loaded(u64, Vec<Frame>),
-    /// Transfer leadership away if this node leads, then answer: the node is about to stop.
+    /// The node is about to stop. The protocol thread transfers the leadership if this node leads,
+    /// and then replies on this channel.
     StepDown(oneshot::Sender<()>),
-    /// End the thread immediately.
+    /// End the protocol thread immediately.
     Stop,
 }
 
@@ -60,16 +62,17 @@ pub(crate) enum Input {
 pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;
 
 /// An append that has not been answered yet. Its bytes count against the node's memory limit for
-/// appends until it is dropped.
+/// appends until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct PendingAppend {
     pub(crate) reply_to: ReplyTo,
     pub(crate) charge: Charge,
-    /// Time of arrival, for the appends whose latency is measured.
+    /// When the append arrived. Set only for the sample of appends whose latency is measured.
     pub(crate) arrived: Option<Instant>,
 }
 
-/// Every eighth append of a client is timed, which saves reading the clock for the others.
+/// The latency of every eighth append of a client is measured. Sampling avoids reading the clock
+/// for the other appends.
 const TIMED: u64 = 8;
 
 impl PendingAppend {
@@ -84,15 +87,16 @@ impl PendingAppend {
 
 #[derive(Debug)]
 pub(crate) enum ReplyTo {
-    /// A client of this cluster, over the network.
+    /// The reply goes to a client that is connected over the network.
     Client(AppendReply),
-    /// A caller in this process: the program that embeds the node, or the HTTP port.
+    /// The reply goes to a caller in this process: the program that embeds the node, or the HTTP
+    /// port.
     Local(Box<dyn LocalReply>),
 }
 
 impl ReplyTo {
-    /// The id under which the append is queued for fair scheduling among clients; 0 for callers in
-    /// this process.
+    /// The client id that the append queue uses to schedule clients fairly; 0 for callers in this
+    /// process.
     pub(crate) fn client(&self) -> u64 {
         match self {
             ReplyTo::Client(reply) => reply.client(),
@@ -101,7 +105,7 @@ impl ReplyTo {
     }
 }
 
-/// Receives the answer to an append from this process.
+/// Receives the answer to an append that was made by a caller in this process.
 pub(crate) trait LocalReply: Send + std::fmt::Debug {
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
 }

@@ -8,7 +8,8 @@ pub use crate::service::status_fields::{
     TRANSACTION_FIELDS,
 };
 
-/// The thread that writes the log, which `graven bench` measures alone.
+/// The thread that writes the log. It is exported so that `graven bench` can measure it in
+/// isolation.
 pub mod log_thread {
     pub use crate::threads::log::{LogInput, LogMeasures, LogReport, run};
 }

@@ -16,8 +16,9 @@ impl<Q, A> Default for LastAnswer<Q, A> {
 }
 
 impl<Q: PartialEq, A: Clone> LastAnswer<Q, A> {
-    /// The cached answer if it is for `question` and younger than `max_age`; otherwise the result
-    /// of `ask`. Concurrent callers wait for the first one's `ask`.
+    /// Returns the cached answer if it is for `question` and younger than `max_age`. Otherwise
+    /// awaits `ask` and returns its result. Concurrent callers wait until the first caller's `ask`
+    /// has finished.
     pub async fn get(&self, question: Q, max_age: Duration, ask: impl Future<Output = A>) -> A {
         let mut last = self.0.lock().await;
         if let Some((of, at, answer)) = &*last

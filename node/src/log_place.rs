@@ -9,7 +9,8 @@ use std::path::Path;
 use crate::config::NodeConfig;
 use crate::render::quoted;
 
-/// Environment variable with the file that receives the node's stderr; set by `graven dev`.
+/// Environment variable with the file that receives the node's stderr. `graven dev` sets this
+/// variable.
 pub const STDERR_FILE: &str = "GRAVEN_STDERR_FILE";
 
 /// A shell command that prints the last lines of this node's diagnostic output; `None` if the

@@ -7,7 +7,8 @@ use tracing::warn;
 
 /// File name prefix of the state machine's snapshots.
 pub(crate) const PREFIX: &str = "state-";
-/// Snapshots kept: the newest, and its predecessor in case the newest turns out to be unreadable.
+/// Number of state machine snapshots that a node keeps: the newest, and the previous one in case
+/// the newest is unreadable.
 pub(crate) const KEPT: usize = 2;
 /// Intact snapshots of the node's own state machine, in ascending order of their offsets.
 pub(crate) fn stored(disk: &RealDisk) -> Vec<(u64, String)> {
@@ -24,14 +25,14 @@ pub(crate) fn stored(disk: &RealDisk) -> Vec<(u64, String)> {
     own
 }
 
-/// Offsets of the newest and the oldest snapshot that is kept.
+/// The offsets of the newest and the oldest state machine snapshot that this node keeps.
 pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     let mut own = stored(disk);
     // Ignores all but the newest `KEPT` snapshots, because the others are about to be removed.
     own.drain(..own.len().saturating_sub(KEPT));
     let offset = |state: Option<&(u64, String)>| state.map_or(0, |(offset, _)| *offset);
-    // With only one snapshot, `oldest` is 0 so that the log is not trimmed: that snapshot might
-    // turn out to be unreadable.
+    // With only one snapshot, `oldest` is 0 so that the log is not trimmed. The full log is needed
+    // if the only snapshot turns out to be unreadable.
     let oldest = if own.len() < KEPT { 0 } else { offset(own.first()) };
     StatesKept { newest: offset(own.last()), oldest }
 }

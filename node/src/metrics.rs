@@ -1,8 +1,8 @@
 //! Counters and histograms of a node.
 //!
-//! A metric is declared as a [`Metric`] constant where it is counted, and registered by the thread
-//! that counts it. [`Metrics::read`] returns everything registered, so no central list needs an
-//! update.
+//! A metric is declared as a [`Metric`] constant next to the code that updates it, and is
+//! registered by the thread that runs that code. [`Metrics::read`] returns everything registered,
+//! so no central list needs an update.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +27,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// The counter of `metric`, registered at the first call.
+    /// Returns the counter for `metric`. The first call registers the counter.
     pub(crate) fn counter(&self, metric: Metric) -> Counter {
         lock(&self.counters).entry(metric.name).or_insert_with(|| (metric.help, Counter::default())).1.clone()
     }
@@ -37,7 +37,7 @@ impl Metrics {
         lock(&self.counters).insert(metric.name, (metric.help, counter));
     }
 
-    /// The histogram of `metric`, registered at the first call.
+    /// Returns the histogram for `metric`. The first call registers the histogram.
     pub(crate) fn histogram(&self, metric: Metric) -> Histogram {
         lock(&self.histograms).entry(metric.name).or_insert_with(|| (metric.help, Histogram::default())).1.clone()
     }
@@ -83,7 +83,7 @@ impl Counter {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
-    /// Overwrites the value with that of a counter kept elsewhere.
+    /// Sets the counter to `now`. This is for mirroring a count that other code maintains.
     pub fn set(&self, now: u64) {
         self.0.store(now, Ordering::Relaxed);
     }
@@ -119,8 +119,8 @@ impl Histogram {
         self.0.counts[bucket_of(us)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A snapshot of the histogram. A duration noted concurrently may be in the sum but not in the
-    /// counts yet.
+    /// A snapshot of the histogram. A duration that is being recorded concurrently may already be
+    /// in the sum, but not yet in the bucket counts.
     pub(crate) fn read(&self) -> LatencyHistogram {
         let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let counts = (0..).zip(counts).filter(|(_, count)| *count > 0).collect();

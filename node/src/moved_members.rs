@@ -1,5 +1,5 @@
 //! Updates the addresses of moved members in the log: a node that reaches a member at a new address
-//! asks the leader to record it.
+//! asks the leader to record that address.
 //!
 //! An operator who moves one node edits only its `graven.toml`, because the node tells its peers
 //! the new address. When all nodes move at once, they find each other through `peers.toml`, and the
@@ -17,16 +17,16 @@ use super::context::NodeContext;
 use super::peers_file::{MovedPeers, moved_alike};
 use super::service::change_members;
 
-/// Capacity of the queue of members that were reached at a new address; a cluster never has more
-/// members than this.
+/// Capacity of the queue that reports members reached at a new address. A cluster never has more
+/// members than this capacity.
 pub(crate) const REACHED_MAX: usize = 16;
 /// Pause before asking the leader again to record a member's new address. The request fails during
 /// an election or another membership change.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 const ASKED_MAX: usize = 60;
 
-/// Records new addresses until the node stops. `reached` delivers the ids of members, each with the
-/// peer address at which it answered.
+/// Records members' new addresses in the log, until the node stops. The channel `reached` delivers
+/// member ids, each with the peer address at which that member answered.
 pub(crate) async fn write_addresses(
     context: Weak<NodeContext>,
     mut reached: mpsc::Receiver<(u64, String)>,

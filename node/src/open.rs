@@ -23,7 +23,7 @@ fn prepared_segments(segment_bytes: u64) -> usize {
     1 + usize::try_from(READY_BYTES.div_ceil(segment_bytes.max(1))).unwrap_or(1)
 }
 
-/// Loads the node's certificate, its key and the authority.
+/// Loads the node's certificate, its key and the certificate authority.
 pub fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
     Ok(TlsIdentity::load(TlsFiles {
         ca: config.tls.ca.clone(),
@@ -33,8 +33,8 @@ pub fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
 }
 
 pub(crate) fn log_options(config: &NodeConfig, tls: &TlsIdentity) -> graven_wal::Options {
-    // The log must belong to the cluster and node that the certificate names. Another node's data
-    // directory is then refused before it is modified.
+    // The log must belong to the cluster and node that the certificate names. This check refuses
+    // another node's data directory before anything in it is modified.
     let (expect_cluster, expect_node) = match tls.current().identity() {
         Certified::Node(node) => (Some(node.cluster), Some(node.node)),
         _ => (None, None),
@@ -83,8 +83,8 @@ pub(crate) fn open_log(
     Ok((wal, recovered))
 }
 
-/// Reads the marker file that a log repair leaves if votes or acknowledged entries may be lost.
-/// Returns the log position that this node must reach again before it may vote.
+/// Reads the repair marker file. A log repair writes this file if votes or acknowledged entries may
+/// have been lost. Returns the log position that this node must reach again before it may vote.
 fn read_marker<D: Disk>(disk: &D, config: &NodeConfig) -> Result<Option<LostEnd>, StartError> {
     let doubt = |why: String| Err(StartError::InDoubt { dir: config.data_dir.clone(), why });
     match Marker::read(disk) {
@@ -210,8 +210,8 @@ impl Iterator for Frames<'_> {
 }
 
 /// Loads or creates the key for QUIC stateless resets (`reset.key` beside the configuration file).
-/// With it, a restarted node tells peers and clients at once that their old connections are gone.
-/// Without it, they wait for their idle timeouts.
+/// With this key, a restarted node tells peers and clients at once that their old connections are
+/// gone. Without the key, peers and clients wait for their idle timeouts.
 pub(crate) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
     let path = config.file.with_file_name("reset.key");
     if let Ok(bytes) = std::fs::read(&path)
@@ -231,8 +231,9 @@ pub(crate) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
 }
 
 /// Disk space preallocated ahead of the log's end, so that a full disk is noticed before an append
-/// fails. It holds the largest entry, or three times the limit on a leader's uncommitted bytes. The
-/// log also reports the disk as full below this much free space.
+/// fails. This space is enough for the largest log entry, or for three times the limit on a
+/// leader's uncommitted bytes. The log also reports the disk as full when less than this amount is
+/// free.
 const READY_BYTES: u64 = (16 << 20) + (256 << 10);
 const START_READ_BYTES: usize = 4 << 20;
 /// Error text for a node that refuses to start because the damaged part of its log may have held

@@ -1,12 +1,12 @@
 //! `peers.toml` beside `graven.toml`: the last known addresses of the other nodes, for a node that
-//! cannot read them from its own log.
+//! cannot read these addresses from its own log.
 //!
 //! The file is only a hint: certificates authenticate the peers, and the log's checksum chain
 //! verifies the entries fetched from them. At worst, a missing or wrong file keeps a damaged node
 //! from finding its peers.
 //!
 //! If all nodes move at once, the log has only their old addresses. An operator then writes the new
-//! ones into this file.
+//! addresses into this file.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,8 @@ pub(crate) struct Peer {
     pub(crate) id: u64,
     /// Address on which the node listens for clients.
     pub(crate) address: String,
-    /// Address on which the node listens for peers; empty if an earlier version wrote the file.
+    /// Address on which the node listens for peers; empty if an earlier version of graven wrote
+    /// `peers.toml`.
     #[serde(default)]
     pub(crate) peer_address: String,
 }
@@ -35,7 +36,7 @@ pub(crate) struct Peer {
 /// Members that an operator has moved by editing `peers.toml`: at startup, their addresses in that
 /// file differed from those in the log.
 ///
-/// The file's addresses take precedence until a leader has written new ones into the log.
+/// The file's addresses take precedence until a leader has written the new addresses into the log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MovedPeers(Vec<MovedPeer>);
 
@@ -60,8 +61,8 @@ impl MovedPeers {
         MovedPeers(moved.collect())
     }
 
-    /// The members whose address change in `peers.toml` has not reached the cluster's membership
-    /// yet. Each is returned with its new addresses.
+    /// Returns the members, with their new addresses, whose address change in `peers.toml` is not
+    /// yet in the cluster's membership.
     pub(crate) fn still_moved<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Peer> {
         let is_old = |moved: &&MovedPeer| {
             let now = members.by_id(moved.to.id).map(|member| (&member.peer_address, &member.client_address));
@@ -71,8 +72,9 @@ impl MovedPeers {
     }
 }
 
-/// Guesses the new address of a node's listener `other`, given that its sibling listener moved from
-/// `from` to `to`. Assumes the same host and an unchanged distance between the two ports.
+/// A node has a peer address and a client address. Given that one of them moved from `from` to
+/// `to`, this function guesses the new value of the `other` address. It assumes the same host and
+/// an unchanged distance between the two port numbers.
 pub(crate) fn moved_alike(from: &str, to: &str, other: &str) -> Option<String> {
     let port = |address: &str| address.rsplit_once(':')?.1.parse::<i32>().ok();
     let (host, _) = to.rsplit_once(':')?;
@@ -139,7 +141,7 @@ pub(crate) async fn keep(mut members: watch::Receiver<Members>, config: NodeConf
             peers
         };
         let path = path(&config);
-        // Runs on the blocking pool, because the disk may hang.
+        // Write the file on the blocking thread pool, because the disk may hang.
         let written = task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
         if let Ok(Err((path, cause))) = written.await {
             warn!("cannot write {}: {cause}; a node with a damaged log needs it to find the others", path.display());
@@ -169,8 +171,8 @@ fn path(config: &NodeConfig) -> PathBuf {
 
 const HEAD: &str =
     "# Last known addresses of the other nodes, written by graven. If they have moved, put their new addresses here.\n";
-/// Maximum number of nodes read from `peers.toml`. Generous: a cluster has at most seven voters and
-/// a few learners.
+/// Maximum number of nodes read from `peers.toml`. The limit is generous, because a cluster has at
+/// most seven voters and a few learners.
 const PEERS_MAX: usize = 64;
 const FILE_BYTES_MAX: usize = 64 << 10;
 

@@ -63,20 +63,21 @@ fn parse_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Parses an RFC 3339 time, whose seconds may be missing, or a time ago such as `-5m`. Returns
-/// milliseconds since 1970, rounded up, so that no earlier record is included.
+/// Parses either an RFC 3339 time with optional seconds, or a relative time in the past such as
+/// `-5m`. Returns milliseconds since 1970, rounded up, so that no earlier record is included.
 pub fn parse_time(text: &str) -> Result<u64, String> {
     if let Some(ago) = text.strip_prefix('-') {
         let ago = crate::config::parse_duration(ago).map_err(|why| format!("{why}; an hour ago is @-1h"))?;
         return Ok(now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)));
     }
-    // RFC 9557 allows the name of a time zone after the offset. Only the offset counts.
+    // RFC 9557 allows a time zone name after the UTC offset. The name is ignored, and only the UTC
+    // offset is used.
     let plain = text.strip_suffix(']').and_then(|text| text.split_once('[')).map_or(text, |(time, _zone)| time);
     let mut iso = plain.to_ascii_uppercase();
     if !iso.contains('T') {
         iso = iso.replacen(' ', "T", 1);
     }
-    // URL decoding turns the `+` of an offset such as `+01:00` into a space. Turns it back.
+    // URL decoding turns the `+` of a UTC offset such as `+01:00` into a space, so restore the `+`.
     let iso = iso.replacen(' ', "+", 1);
     let time = OffsetDateTime::parse(&iso, &Iso8601::PARSING).map_err(|_| {
         format!("@{text} is not a time; write it as @2026-01-31T12:00:00Z, with Z or an offset, or as @-1h")
@@ -85,7 +86,8 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     Ok(u64::try_from(ms).unwrap_or(0))
 }
 
-/// Parses the time of a scheduled append: as for [`parse_time`], after an optional `@`.
+/// Parses the due time of a scheduled append. The format is that of [`parse_time`], with an
+/// optional `@` in front.
 pub fn parse_due_time(text: &str) -> Result<u64, String> {
     parse_time(text.strip_prefix('@').unwrap_or(text))
 }

@@ -17,14 +17,15 @@ pub struct LogCopy<'a> {
     /// Index, term and timestamp of the last entry.
     pub last: (u64, u64, u64),
     pub first_offset: u64,
-    /// The offset up to which the log is archived. Before it, records that streams have trimmed or
-    /// compacted are missing.
+    /// The offset up to which the log is archived. Below this offset, the log lacks the records
+    /// that streams have trimmed or compacted.
     pub archived: u64,
     pub streams: &'a Streams,
     pub audit: &'a Audit,
 }
 
-/// The receipt data that a log entry yields for some records of one append.
+/// The contents of a receipt for some records of one append, as computed from the log entry that
+/// holds the records.
 #[derive(Debug)]
 pub struct Statement {
     /// The receipt, with its cluster and node fields left empty.
@@ -40,8 +41,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// The appends in an entry, each with the log offset of its first record, and the id and header of
-/// its stream if it has one.
+/// Iterates over the appends in a log entry. Each item has the log offset of the append's first
+/// record, the append itself, and, for an append to a stream, the stream's id and header.
 pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option<(u64, StreamHead)>)> {
     frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
         let first = std::mem::replace(next, *next + u64::from(group.header().count));
@@ -52,8 +53,8 @@ pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option
 }
 
 impl Statement {
-    /// Describes `count` records from `log_offset` on; `None` unless a single append in `frame`
-    /// contains them all.
+    /// Computes the receipt contents for `count` records starting at `log_offset`. Returns `None`
+    /// unless a single append in `frame` contains all these records.
     pub fn of(frame: &Frame, log_offset: u64, count: u64) -> Option<Statement> {
         let end = log_offset.checked_add(count).filter(|_| count > 0)?;
         let (first, group, stream) = appends(frame)
@@ -74,14 +75,15 @@ impl Statement {
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
     }
 
-    /// The `Statement` of `frame` about the records of a receipt; see [`LogCopy::compare`]. `None`
-    /// if compaction has removed some of them.
+    /// Computes the `Statement` for the records that a receipt names, from the log entry `frame`;
+    /// see [`LogCopy::compare`]. Returns `None` if compaction has removed some of these records.
     pub fn about(frame: &Frame, log_offset: u64, count: u64) -> Option<Option<Statement>> {
         let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
         Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)
     }
 
-    /// Names the first difference between this statement and the receipt `claimed`, if any.
+    /// Names the first field in which the receipt `claimed` differs from the values computed from
+    /// the log. `None` if they agree.
     fn difference(&self, claimed: &Receipt) -> Option<&'static str> {
         let found = &self.receipt;
         if (&found.records, &found.stream, found.offset) != (&claimed.records, &claimed.stream, claimed.offset) {
@@ -95,8 +97,8 @@ impl Statement {
 }
 
 impl LogCopy<'_> {
-    /// Checks a receipt against this log copy. `entry` is the statement of the entry at the
-    /// receipt's index; `None` if the copy lacks that entry.
+    /// Checks a receipt against this log copy. `entry` holds the receipt contents computed from the
+    /// log entry at the receipt's index, or `None` if the log copy lacks that entry.
     pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
         let (index, (last_index, last_term, last_ms)) = (receipt.index, self.last);
         if last_index < index {
@@ -129,7 +131,7 @@ impl LogCopy<'_> {
                 event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
             })
         };
-        // The audit event of a dropped topic names only its partition 0.
+        // The audit event of a dropped topic names only the topic's partition 0.
         let topic = stream.map(|name| split_partition(name).0);
         let event = find(stream).or_else(|| find(topic).filter(|event| event.what == "drop"));
         Finding::Removed(event.cloned())

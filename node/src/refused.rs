@@ -1,7 +1,7 @@
 //! Converts rejections of the replica to errors for clients.
 //!
-//! Only rejections that code must tell apart are listed here. Any other one is a
-//! [`Rejection::Failed`], whose message is written where it is detected.
+//! Only rejections that code must tell apart are listed here. Any other rejection is a
+//! [`Rejection::Failed`], whose message is written by the code that detects the failure.
 
 use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
 use graven_replica::Rejection;
@@ -21,7 +21,8 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    /// Whether the outcome is *unknown*.
+    /// Whether the outcome is *unknown*, meaning that the request may have taken effect despite the
+    /// error.
     pub(crate) fn may_have_happened(&self) -> bool {
         match self {
             Refused::Rejected(rejection) => client_error(rejection.clone()).outcome == Outcome::Unknown,

@@ -91,9 +91,9 @@ const PREVIEW_HEADERS: usize = 32;
 #[derive(Clone, Copy)]
 pub(crate) enum Form {
     Whole,
-    /// Each key, name and value is shortened, and so is the list of headers.
+    /// Shortens each record key, header name and header value, and also the list of headers.
     Cut(Preview),
-    /// Uses base64 even for text, if JSON escapes would be longer.
+    /// Uses base64 even for valid text, if the text would be longer with JSON escapes.
     Compact,
 }
 
@@ -133,7 +133,7 @@ impl JsonKafka<'_> {
     }
 }
 
-/// The fields that mark a shortened record or value.
+/// The JSON fields that tell the reader that a record or value was shortened.
 #[derive(Serialize)]
 struct Cut {
     /// The size of the whole payload or value.
@@ -148,8 +148,8 @@ pub struct Preview(pub usize);
 impl Preview {
     pub const WHOLE: Preview = Preview(usize::MAX);
 
-    /// The beginning of `bytes`: as text if all of them are UTF-8, otherwise in base64. Text ends
-    /// before a character that would be split.
+    /// Encodes the beginning of `bytes`: as text if the whole input is UTF-8, otherwise in base64.
+    /// Text is cut at a character boundary.
     fn encode(self, bytes: &[u8]) -> Result<&str, String> {
         match std::str::from_utf8(bytes) {
             Ok(text) => {
@@ -202,8 +202,8 @@ impl RecordId {
         Ok(RecordId { offset, timestamp })
     }
 
-    /// Fails unless this id still refers to the same record. `timestamp` is that of the record now
-    /// at this offset, or `None` if there is none.
+    /// Fails unless this id still refers to the same record. `timestamp` is the timestamp of the
+    /// record that is now at the id's offset, or `None` if no record is there.
     pub fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {
         if timestamp == Some(self.timestamp) {
             return Ok(());
@@ -314,7 +314,7 @@ impl<'a> JsonKey<'a> {
 /// base64 encoding, plus the field names.
 pub const CHANGES_BYTES_MAX: usize = 4 << 20;
 
-/// Parses changes of keys, a JSON object in each line. Blank lines are skipped.
+/// Parses a batch of key changes, with one JSON object per line. Blank lines are skipped.
 ///
 /// # Errors
 /// A message with the line number of the first invalid line, and what is wrong with it.
@@ -346,7 +346,7 @@ fn parse_change(line: &[u8]) -> Result<Change, String> {
     fields.keys().next().map_or(Ok(change), |unknown| Err(format!("has the unknown field {unknown:?}")))
 }
 
-/// The holder of a lock or the leader of an election as JSON.
+/// The JSON form of a lock's holder, or of an election's leader.
 #[derive(Serialize)]
 pub struct JsonLock<'a> {
     name: &'a str,
@@ -444,8 +444,8 @@ pub fn exact_age(ms: u64) -> String {
     format!("{}{unit}", ms / size)
 }
 
-/// Parses a stream's limit of age: a duration, `forever`, `until-read`, or `log` for the retention
-/// of the log.
+/// Parses a stream's retention by age: a duration, `forever`, `until-read`, or `log`. `log` means
+/// that the stream follows the retention of the whole log.
 pub fn parse_keep(text: &str) -> Result<Keep, String> {
     match text {
         "forever" => Ok(Keep::Forever),
@@ -464,7 +464,7 @@ pub fn parse_keep_bytes(text: &str) -> Result<KeepBytes, String> {
     size.map(KeepBytes).map_err(|why| format!("{why}; or all"))
 }
 
-/// A cursor's JSON in a listing, which omits its unfinished records.
+/// Formats a cursor as JSON for a list of cursors. The JSON omits the cursor's unfinished records.
 pub fn json_listed_cursor(info: &CursorInfo) -> Value {
     let mut value = serde_json::json!(info);
     value.as_object_mut().map(|fields| fields.remove("unfinished"));

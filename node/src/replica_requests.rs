@@ -5,9 +5,10 @@ use std::fmt;
 use graven_replica::{Answer, Now, Rejection, Replica, RequestId};
 use tokio::sync::oneshot;
 
-/// A request that the replica answers at once, or when an entry is committed.
+/// A client's request to the replica. The replica answers either immediately, or when the request's
+/// log entry is committed.
 pub(crate) struct ReplicaRequest {
-    /// Run by the protocol thread to submit the request to the replica.
+    /// The closure that the protocol thread runs to submit the request to the replica.
     pub(crate) start: Box<Start>,
     pub(crate) reply: oneshot::Sender<Result<Answer, Rejection>>,
 }

@@ -56,23 +56,23 @@ const LINES_DROPPED: Metric = Metric {
 /// Capacity of the queue of events from peers. An event holds at most about 256 KiB of entries, so
 /// the queue holds at most 32 MiB.
 const PEER_EVENTS_MAX: usize = 128;
-/// Capacity of the log thread's job queue, sized so that it never fills. The replica stops
-/// accepting entries at 256 pending jobs. Beyond that it adds only votes, and a disk that hangs for
-/// half a minute ends the process.
+/// Capacity of the log thread's job queue, large enough that the queue never fills. The replica
+/// stops accepting entries at 256 pending jobs. After that, the replica queues only writes of
+/// votes, and a disk that hangs for half a minute ends the process.
 const JOBS_MAX: usize = 1024;
-/// Capacity of the queue of disk reads for lagging followers: a few for each of at most six
-/// followers.
+/// Capacity of the queue of disk reads for lagging followers: enough for a few reads for each of at
+/// most six followers.
 const LOADS_MAX: usize = 64;
 /// Capacity of the queue of checkpoint downloads; the replica requests only one at a time.
 const FETCHES_MAX: usize = 2;
 /// Capacity of the queue of requests to compare this log with the peers' logs; the replica makes
 /// only one at a time.
 const COMPARISONS_MAX: usize = 2;
-/// Capacity of the queue of fatal errors. Small, because the first one stops the node.
+/// Capacity of the queue of fatal errors. Small, because the first error stops the node.
 const FATALS_MAX: usize = 4;
 
-/// Maximum number of log repairs per startup. The first covers all damage found; the second is for
-/// damage that appears meanwhile.
+/// Maximum number of log repairs per startup. The first repair covers all damage found, and the
+/// second covers damage that appeared during the first.
 const REPAIRS_MAX: usize = 2;
 
 /// The threads of a running node.
@@ -84,12 +84,12 @@ pub struct NodeThreads {
     /// Lets the state machine's thread, which starts later, report a fatal error.
     pub(crate) fatal_sender: mpsc::Sender<Fatal>,
     handles: Vec<JoinHandle<()>>,
-    /// Ends the scrub and archive threads.
+    /// Sending `true` stops the scrub thread and the archive thread.
     stop_scrub: watch::Sender<bool>,
 }
 
 impl NodeThreads {
-    /// Starts a node, first repairing its log if that is damaged. `state_machine` means that an
+    /// Starts a node, first repairing the log if the log is damaged. `state_machine` is true if an
     /// embedded state machine will report its progress. If the node opens its client listener
     /// during a repair, calls `announce`.
     pub fn start(
@@ -100,7 +100,7 @@ impl NodeThreads {
         Box::pin(repair_and_open(config, state_machine, announce))
     }
 
-    /// A handle for one port.
+    /// Creates a node handle for the HTTP port or the Kafka port.
     pub fn handle(&self) -> NodeHandle {
         NodeHandle::new(&self.context)
     }
@@ -110,7 +110,7 @@ impl NodeThreads {
         Box::pin(service::start_server(&self.context))
     }
 
-    /// Exports the number of diagnostic lines that the program could not write.
+    /// Exports as a metric the number of diagnostic lines that the program could not write.
     pub fn count_dropped_lines(&self, counter: Counter) {
         self.context.metrics.adopt(LINES_DROPPED, counter);
     }
@@ -283,8 +283,8 @@ impl NodeThreads {
 
     fn join(self) {
         let NodeThreads { context, handles, stop_scrub, .. } = self;
-        // Stops the scrubber first: it holds a sender to the log thread, which ends only when all
-        // senders are gone.
+        // Stop the scrubber first, because the scrubber holds a sender to the log thread's queue.
+        // The log thread ends only when all senders are gone.
         stop_scrub.send_replace(true);
         // Blocks while the protocol thread's queue is full. An error means that the thread has
         // already ended.
@@ -320,10 +320,10 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<(
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(StartError::Thread)
 }
 
-/// What the transport between nodes needs at startup.
+/// The settings that the transport between nodes needs at startup.
 struct Peers {
     roster: Roster,
-    /// Peer addresses that an operator has changed in `peers.toml`; they override those in
+    /// Peer addresses that an operator has changed in `peers.toml`; they override the addresses in
     /// `roster`.
     moved_to: Vec<(NodeId, String)>,
     events: mpsc::Sender<graven_net::peer::PeerEvent>,
@@ -355,8 +355,9 @@ async fn start_protocol(
                     // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
                     // for I/O each time the future of `block_on` is woken.
                     let protocol = Protocol::new(replica, plane, channels, &context);
-                    // Drops this reference to the context, which holds a sender to this thread's
-                    // queue. Keeping it would prevent the queue from ever closing.
+                    // Drop this reference to the node context, because the context holds a sender
+                    // to this thread's queue. Keeping the reference would prevent the queue from
+                    // ever closing.
                     drop(context);
                     let mut running = task::spawn(protocol.run());
                     tokio::select! {

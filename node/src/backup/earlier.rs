@@ -7,16 +7,17 @@ use std::path::{Path, PathBuf};
 
 use super::{MANIFEST, Manifest};
 
-/// The subdirectory of `dir` that preserves the backup with this manifest.
+/// The subdirectory of `dir` in which the old backup with this manifest is preserved.
 pub(super) fn place(dir: &Path, manifest: &Manifest) -> PathBuf {
     dir.join(format!("earlier-{}", manifest.created_ms))
 }
 
-/// Durably links or copies the finished backup in `dir`, which `manifest` describes, to its
-/// [`place`].
+/// Preserves the finished backup in `dir`: durably links or copies its files into the subdirectory
+/// that [`place`] returns. `manifest` describes that backup.
 pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     let to = place(dir, manifest);
-    // Remove what an interrupted update left here. That is safe, because `dir` still has all files.
+    // Remove any files that an interrupted update left in the target subdirectory. That is safe,
+    // because `dir` still has all files of the backup.
     match fs::remove_dir_all(&to) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
         _ => DirBuilder::new().mode(0o700).create(&to)?,
@@ -25,7 +26,7 @@ pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
     for name in manifest.files() {
         fs::hard_link(dir.join(&name), to.join(&name)).or_else(|_| copy(&name))?;
     }
-    // Copy the manifest instead of linking it, because an update locks that file.
+    // Copy the manifest instead of linking it, because a backup update locks the manifest file.
     copy(MANIFEST)?;
     File::open(&to)?.sync_all()
 }

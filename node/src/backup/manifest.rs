@@ -18,13 +18,13 @@ pub(super) const UNFINISHED: &str = "manifest.toml.new";
 pub(super) const BYTES_MAX: u64 = 64 << 20;
 const SEAL: &str = "# xxh3-128 of everything above: ";
 
-/// The contents of a backup, with the keys of `manifest.toml`.
+/// The description of a backup's contents. The fields match the keys of `manifest.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Manifest {
     pub version: u32,
-    /// Version of the graven that made the backup.
+    /// The version of graven that made the backup.
     pub software: String,
     /// When the backup was made, in milliseconds since 1970.
     pub created_ms: u64,
@@ -54,7 +54,8 @@ pub struct Manifest {
     /// before format version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<SnapshotFile>,
-    /// The checkpoint that the backup's entries follow. `None` if the backup begins with entry 1.
+    /// The checkpoint with the state just before the backup's first log entry. `None` if the backup
+    /// begins with entry 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<PlainFile>,
     pub frames: Vec<FramesFile>,
@@ -97,7 +98,8 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Whether this file is the snapshot `name` with the id, offset and size in `meta`.
+    /// Whether this file holds the snapshot called `name`, with the id, offset and size given in
+    /// `meta`.
     pub(super) fn is(&self, name: &str, meta: &SnapshotMeta) -> bool {
         let wanted = (name, body::file_of(meta.id), meta.offset, meta.bytes);
         (self.snapshot.as_str(), self.name.clone(), self.offset, self.bytes) == wanted
@@ -147,7 +149,7 @@ impl Manifest {
         self.next_offset - self.first_offset
     }
 
-    /// The names of all files but the manifest.
+    /// The names of all files of the backup, except the manifest.
     #[must_use]
     pub fn files(&self) -> Vec<String> {
         let frames = self.frames.iter().map(|file| &file.name);
@@ -164,7 +166,8 @@ impl Manifest {
         Ok(Manifest::seal(text.as_bytes()))
     }
 
-    /// Returns `text` followed by a comment line with its XXH3-128, which ends every manifest.
+    /// Returns `text` followed by a comment line with the XXH3-128 digest of `text`. Every manifest
+    /// ends with such a line.
     #[doc(hidden)]
     pub fn seal(text: &[u8]) -> Vec<u8> {
         [text, format!("{SEAL}{:032x}\n", xxh3_128(text)).as_bytes()].concat()

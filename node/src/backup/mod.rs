@@ -27,11 +27,12 @@ pub use write::{BodyFile, Writer, lock};
 /// it, but at least in version 3.
 pub const FORMAT_VERSION: u32 = 5;
 const CHECKPOINT: &str = "checkpoint";
-/// Size at which a backup starts a new file of log entries; the last entry may exceed it. Keeps the
-/// number of files low, and each file quick to copy again.
+/// Size at which a backup starts a new file of log entries; the last entry may exceed it. This size
+/// keeps the number of files low, while one file is still quick to copy again.
 pub const FILE_BYTES: u64 = 64 << 20;
 
-/// The file name of the checkpoint at entry `index`, in a backup that an update has started over.
+/// The name of a backup's checkpoint file after an update had to start the backup over. `index` is
+/// the checkpoint's log index.
 fn later_checkpoint_name(index: u64) -> String {
     format!("{CHECKPOINT}-{index:016x}")
 }
@@ -40,11 +41,12 @@ fn frames_name(first: u64) -> String {
     format!("frames-{first:016x}")
 }
 
-/// Finds the checkpoint that a backup up to entry `last` starts from: the oldest one at or after
-/// `base`, the index just before the log's first entry.
+/// Finds the checkpoint from which a backup starts: the oldest checkpoint at or after `base`.
+/// `base` is the index just before the log's first entry, and `last` is the backup's last entry.
 ///
-/// Returns `None` if there is none, if it is not before `last`, or if it covers records at or after
-/// `first_offset`, which the backup must contain as entries.
+/// Returns `None` if there is no such checkpoint, or if the checkpoint is not before `last`. Also
+/// returns `None` if the checkpoint covers records at or after `first_offset`, because the backup
+/// must contain those records as log entries.
 ///
 /// # Errors
 /// [`CheckpointError`]: the checkpoint is damaged or cannot be read.

@@ -25,7 +25,7 @@ pub enum Until {
 /// The part of a backup that a point-in-time restore keeps, and the state after replaying it.
 #[derive(Debug)]
 pub struct Prefix {
-    /// The replicated state after the last entry of the prefix.
+    /// The replicated state after the last log entry that is restored.
     #[doc(hidden)]
     pub state: ReplayedState,
     pub(crate) entries: Entries,
@@ -39,8 +39,8 @@ pub struct Prefix {
 pub(crate) struct Entries {
     /// The index of the last entry that is restored in full.
     last: u64,
-    /// If the restore point lies within an entry: that entry, cut down to the records before the
-    /// point.
+    /// If the restore point lies within a log entry, this is that entry, shortened to the records
+    /// before the restore point.
     rest: Option<Frame>,
 }
 
@@ -53,8 +53,8 @@ impl Prefix {
 
     /// Selects the entries before `until` for restoring. The backup must have been verified.
     ///
-    /// If `until` splits the records of one append call, those before it are included. If it splits
-    /// a transaction, the prefix ends before the transaction.
+    /// If `until` splits the records of one append call, the records before `until` are included.
+    /// If `until` splits a transaction, the restored part ends before the transaction.
     ///
     /// # Errors
     /// [`BackupError::Until`]: the backup does not cover that time or offset. Also the errors of
@@ -129,9 +129,10 @@ impl Prefix {
         self.lacks_before.unwrap_or(self.state.first_offset())..self.state.at().next_offset
     }
 
-    /// Carries over token revocations and the fencing token from after the restore point, so that a
-    /// restore does not give access back. `whole` is the state at the end of the backup. Returns
-    /// the irreversible changes made after the restore point.
+    /// Applies the token revocations and the highest fencing token from after the restore point to
+    /// the restored state, so that a restore does not give revoked access back. `whole` is the
+    /// state at the end of the backup. Returns the irreversible changes made after the restore
+    /// point.
     pub fn keep_prohibitions(&mut self, whole: &ReplayedState) -> Undone {
         self.state.keep_prohibitions(whole)
     }
@@ -153,7 +154,7 @@ impl Prefix {
 }
 
 impl Entries {
-    /// The entries in order, each verified before it is returned.
+    /// The log entries to restore, in order, each verified before it is returned.
     pub(crate) fn frames<'a>(&self, backup: &'a Backup) -> impl Iterator<Item = Result<Frame, BackupError>> + use<'a> {
         let last = self.last;
         let is_whole =
@@ -162,8 +163,9 @@ impl Entries {
     }
 }
 
-/// Refuses a restore point at entry `after` if the backup's archive reflects a later entry: it
-/// holds that entry's records, or may lack records that the entry trimmed or dropped.
+/// Refuses to restore only up to entry `after` if the backup's archive depends on a later entry.
+/// That is the case if the archive holds the later entry's records, or if the later entry trimmed
+/// or dropped records that the archive may lack.
 fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
     let (as_of, front) = backup.manifest().archive.as_ref().map_or((0, 0), |list| (list.as_of, list.front));
     let is_archived = |header: &Header| header.count > 0 && header.base_offset < front;
@@ -215,7 +217,7 @@ fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, Back
 }
 
 /// Re-encodes an append call with only its first `count` records. If the call closed a stream, the
-/// shortened call leaves the stream open, because its last record is cut off.
+/// shortened call leaves the stream open, because the call's last record is cut off.
 fn first_of_group(group: &Group, count: usize) -> Result<Body, BackupError> {
     let GroupHeader { session, sequence, expected_offset, fence, .. } = *group.header();
     let mut builder = GroupBuilder::new();

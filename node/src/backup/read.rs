@@ -39,7 +39,7 @@ impl Backup {
         Ok(Backup { dir: dir.to_owned(), manifest })
     }
 
-    /// The manifest, which was verified on opening. The files that it lists were not.
+    /// The manifest, which was verified on opening. The listed files are not verified on opening.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
@@ -51,8 +51,8 @@ impl Backup {
         &self.dir
     }
 
-    /// Reads and verifies the checkpoint that the backup's entries follow. Returns `None` if the
-    /// backup begins with entry 1.
+    /// Reads and verifies the checkpoint that precedes the backup's log entries. Returns `None` if
+    /// the backup begins with entry 1.
     ///
     /// # Errors
     /// [`BackupError::Damaged`], [`BackupError::Io`].
@@ -75,7 +75,8 @@ impl Backup {
         if fits { Ok(Some(found)) } else { Err(damaged("the first entry does not follow it".to_owned())) }
     }
 
-    /// All entries in order, each verified before it is returned. Ends after the first error.
+    /// Iterates over all log entries of the backup in order, verifying each entry before returning
+    /// it. The iteration ends after the first error.
     #[must_use]
     pub fn frames(&self) -> Frames<'_> {
         Frames { backup: self, file: 0, open: None, prev: Chain(self.manifest.base_chain), failed: false }
@@ -117,7 +118,7 @@ impl Backup {
         };
         for (file, (name, meta)) in self.manifest.snapshots.iter().zip(replayed.snapshots()) {
             let digest = self.body(file, &mut count)?;
-            // The log's digest field has 128 bits, but holds a 64-bit XXH3.
+            // The digest field in the log entry is 128 bits wide, but holds a 64-bit XXH3.
             if digest != meta.digest as u64 {
                 let what = format!("it is not the snapshot that the log has under {name}");
                 return Err(self.damaged(&file.name, 0, file.bytes, what));
@@ -147,10 +148,11 @@ impl Backup {
             .map_err(|chunk| self.damaged(&name, chunk.start, chunk.end, "its checksum does not match".to_owned()))
     }
 
-    /// Reads a snapshot file of the backup and passes its bytes to `take` in pieces. Returns their
-    /// XXH3-64.
+    /// Reads a snapshot file of the backup and passes its bytes to `take` in pieces. Returns the
+    /// XXH3-64 of the snapshot's bytes.
     ///
-    /// The digest is verified only at the end, so discard the pieces if this fails.
+    /// The digest is verified only at the end, so the caller must discard the pieces if this
+    /// function fails.
     ///
     /// # Errors
     /// [`BackupError::Damaged`], [`BackupError::Io`], and the errors of `take`.
@@ -186,8 +188,8 @@ impl Backup {
         }
     }
 
-    /// Checks that replaying the backup's entries gave the last entry, offsets and snapshots that
-    /// the manifest lists.
+    /// Checks the replayed state against the manifest: the last entry, the offsets and the
+    /// snapshots must match.
     fn check_end(&self, replayed: &ReplayedState) -> Result<(), BackupError> {
         let (manifest, at) = (&self.manifest, replayed.at());
         let says =
@@ -263,7 +265,8 @@ impl std::fmt::Debug for OpenFile {
 }
 
 impl Frames<'_> {
-    /// The file name and byte range of `frame`, the entry last returned, for reporting damage.
+    /// The file name and byte range of `frame`, for reporting damage. `frame` must be the log entry
+    /// that the iterator returned last.
     fn place(&self, frame: &Frame) -> (String, u64, u64) {
         let len = frame.encoded_len() as u64;
         let files = &self.backup.manifest.frames;
@@ -308,7 +311,7 @@ impl Frames<'_> {
             opened => opened.map_err(BackupError::io("open", &path))?,
         };
         let len = file.metadata().map_err(BackupError::io("look at", &path))?.len();
-        // Refuse only a file that is too long here. A truncated one fails later, when reading
+        // Only a file that is too long is refused here. A truncated file fails later, when reading
         // reaches the missing bytes.
         if len > entry.bytes {
             self.backup.check_len(&entry.name, len, entry.bytes)?;

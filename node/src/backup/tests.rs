@@ -183,8 +183,8 @@ fn what_is_given_up_leaves_nothing_and_what_was_killed_is_told_apart() {
     assert!(!dir.exists());
     assert!(matches!(Backup::open(&dir), Err(BackupError::Missing { .. })));
 
-    // A failed backup keeps a directory that existed before. A directory that is not empty is
-    // refused and left alone.
+    // A failed backup does not remove a directory that existed before the backup. A directory that
+    // is not empty is refused and left unchanged.
     fs::create_dir(&dir).expect("made");
     let mut writer = Writer::create(&dir, CLUSTER, &[], 100).expect("empty");
     writer.push(&frames[0]).expect("room");
@@ -241,7 +241,7 @@ fn the_snapshots_that_the_last_entry_leaves_are_in_it_and_no_others() {
     frames[before..].iter().for_each(|frame| writer.push(frame).expect("room"));
     let (name, meta) = writer.wanted().expect("readable").pop().expect("one");
     assert_eq!((name.as_str(), meta.id, writer.wanted().expect("readable").len()), ("a", 4, 1));
-    // Wrong bytes, truncated bytes and an aborted transfer leave no file.
+    // No file is left behind after wrong bytes, truncated bytes or an aborted transfer.
     for wrong in [&b"another state"[..], &state(4)[1..], b""] {
         let other = body(&writer, &name, &meta, wrong);
         assert!(matches!(writer.keep(other), Err(BackupError::Source(_))));

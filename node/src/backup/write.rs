@@ -37,16 +37,18 @@ pub struct Writer {
     cluster: u128,
     replayed: ReplayedState,
     first_index: u64,
-    /// The record offset at which the backup's entries begin, even if that record is trimmed.
+    /// The offset of the first record in the backup's log entries, even if that record is trimmed.
     begins_at: u64,
     base_chain: u64,
     checkpoint: Option<PlainFile>,
     frames: Vec<FramesFile>,
     snapshots: Vec<SnapshotFile>,
     state: Option<SnapshotFile>,
-    /// The archive list of the backup that this update continues; `None` if the backup starts over.
+    /// The old backup's list of archive files, if this update continues the old backup; `None` if
+    /// the backup starts over.
     kept_archive: Option<Option<FileList>>,
-    /// The archive files that were copied into the directory, or already streamed out.
+    /// The archive files that were copied into the backup directory, or already passed to the
+    /// receiver of a streamed backup.
     archived: BTreeSet<FileId>,
     /// The manifest of the old backup, if the update starts over.
     earlier: Option<Manifest>,
@@ -94,14 +96,14 @@ impl std::fmt::Debug for Hasher {
 }
 
 const BUFFER_BYTES: usize = 1 << 20;
-/// Bytes written to a snapshot file between two syncs. Without them, one long final sync would
-/// delay the other snapshots that are being copied.
+/// Bytes written to a snapshot file between two syncs. Without intermediate syncs, one long final
+/// sync would delay the other snapshots that are being copied.
 const SYNC_BYTES: u64 = 64 << 20;
 
 impl Writer {
     /// Begins a backup of `cluster` in `dir`, which must be empty or missing. `checkpoint` is the
-    /// encoded checkpoint that the entries follow; it is empty if they begin with entry 1. A new
-    /// file of entries is started after every `file_bytes`.
+    /// encoded checkpoint that precedes the backup's log entries; it is empty if the entries begin
+    /// with entry 1. A new file of entries is started after every `file_bytes`.
     ///
     /// # Errors
     /// [`BackupError::NotEmpty`], [`BackupError::Source`] for an invalid checkpoint,
@@ -180,8 +182,9 @@ impl Writer {
         })
     }
 
-    /// Makes an update of `old` start over from `checkpoint`, because the log no longer has the
-    /// entries that follow the old ones. Returns the directory to which the old backup will move.
+    /// Restarts the update of the backup `old` as a full backup from `checkpoint`. This is needed
+    /// when the cluster's log no longer has the entries that come after `old`. Returns the
+    /// directory to which the old backup will move.
     ///
     /// Returns `None` and changes nothing if the cluster never had streams. The log of such a
     /// cluster shrinks only by trims, so a gap after the backup indicates a mistake.
@@ -200,7 +203,8 @@ impl Writer {
         Ok(Some(earlier::place(&self.dir, old.manifest())))
     }
 
-    /// The archive that the backup needs for the records before its entries, if any.
+    /// The archive files that hold the records before the backup's first log entry, if the backup
+    /// needs any.
     fn archive(&self) -> Option<&FileList> {
         match &self.kept_archive {
             Some(kept) => kept.as_ref(),
@@ -209,15 +213,16 @@ impl Writer {
         }
     }
 
-    /// Lists the archive files that still have to be copied, the newest first, because those are
-    /// replaced soonest. Also discards copied files that are no longer needed.
+    /// Lists the archive files that still have to be copied. The newest files come first, because
+    /// the node replaces them soonest. Also discards copied files that are no longer needed.
     #[doc(hidden)]
     pub fn wanted_archive(&mut self) -> Result<Vec<ArchiveFile>, BackupError> {
         let mut files = self.archive().map(|list| list.files.clone()).unwrap_or_default();
         let needed: BTreeSet<FileId> = files.iter().map(|file| file.id).collect();
         for id in &self.archived - &needed {
             self.archived.remove(&id);
-            // A file that was already streamed out cannot be removed; the backup just ignores it.
+            // A file that was already passed to the receiver of a streamed backup cannot be
+            // removed; the backup just ignores that file.
             if self.sink.is_none() {
                 self.discard(id.name())?;
             }
@@ -256,7 +261,7 @@ impl Writer {
         self.replayed.at()
     }
 
-    /// Adds the next entry, which the caller has verified.
+    /// Adds the next log entry to the backup. The caller must have verified the entry.
     ///
     /// # Errors
     /// [`BackupError::Source`] if it does not follow the last entry, [`BackupError::Io`].
@@ -328,15 +333,15 @@ impl Writer {
         self.state.as_ref().is_some_and(|file| file.offset == offset)
     }
 
-    /// The record offset at which the backup's entries begin, even if that record is trimmed. The
-    /// embedded state machine's snapshot must not be older.
+    /// The offset of the first record in the backup's log entries, even if that record is trimmed.
+    /// The embedded state machine's snapshot must not be older than this offset.
     #[must_use]
     pub fn begins_at(&self) -> u64 {
         self.begins_at
     }
 
-    /// Whether the pushed entries extend to the offset of the embedded state machine's snapshot.
-    /// True if the backup has no such snapshot.
+    /// Whether the log entries written so far reach the offset of the embedded state machine's
+    /// snapshot. True if the backup has no such snapshot.
     #[must_use]
     pub fn reaches_state(&self) -> bool {
         self.state.as_ref().is_none_or(|file| file.offset <= self.replayed.at().next_offset)
@@ -349,7 +354,8 @@ impl Writer {
     }
 
     /// Verifies and syncs a fully copied snapshot, and adds it to the backup. A snapshot with an
-    /// empty name is the embedded state machine's, and replaces its previous one.
+    /// empty name belongs to the embedded state machine, and replaces that machine's previous
+    /// snapshot.
     ///
     /// # Errors
     /// [`BackupError::Source`] if its size or digest is wrong, [`BackupError::Io`]. The file is
@@ -366,7 +372,7 @@ impl Writer {
         }
         entry.digest = digest.digest128();
         body.file.sync_all().map_err(BackupError::io("sync", &body.path))?;
-        // The writer takes over the clean-up: it removes this file if the backup fails.
+        // The backup writer now owns the snapshot file, and removes the file if the backup fails.
         body.is_kept = true;
         self.written.push(body.entry.name.clone());
         if body.entry.snapshot.is_empty() {
@@ -379,8 +385,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Completes the backup durably. It must contain all entries up to `last`, all snapshots of
-    /// [`Writer::wanted`], and the records from `first_offset` to before `next_offset`.
+    /// Completes the backup durably. The backup must contain all entries up to `last`, all
+    /// snapshots of [`Writer::wanted`], and the records from `first_offset` to before
+    /// `next_offset`.
     ///
     /// # Errors
     /// [`BackupError::Source`] if something is missing, [`BackupError::Io`].
@@ -472,11 +479,11 @@ impl Writer {
         self.written.clear();
         self.made_dir = false;
         // Remove the obsolete files only now. Until the directory was synced, a power failure could
-        // have brought back the old manifest, which lists them.
+        // have brought back the old manifest, which lists the obsolete files.
         self.replaced.drain(..).try_for_each(|name| remove(&self.dir.join(name)))
     }
 
-    /// If the backup is streamed, hands a completed file to the callback and then removes it.
+    /// If the backup is streamed, hands a completed file to the callback and then removes the file.
     fn pass(&mut self, name: &str) -> Result<(), BackupError> {
         let Some(Sink(take)) = &mut self.sink else { return Ok(()) };
         let path = self.dir.join(name);
@@ -528,8 +535,8 @@ pub struct BodyFile {
     taken: u64,
     unsynced: u64,
     entry: SnapshotFile,
-    /// The expected XXH3-64 of the snapshot. It comes from the log, or from the sending node for
-    /// the embedded state machine's snapshot.
+    /// The expected XXH3-64 of the snapshot. For an application's snapshot, the digest comes from
+    /// the log. For the embedded state machine's snapshot, it comes from the sending node.
     wanted: u64,
     is_kept: bool,
 }
@@ -546,7 +553,7 @@ impl BodyFile {
         let entry = SnapshotFile { name: file_name, bytes, digest: 0, snapshot: name.to_owned(), offset };
         let path = dir.join(&entry.name);
         let file = new_file(&path).map_err(BackupError::io("make", &path))?;
-        // The log's digest field has 128 bits, but holds a 64-bit XXH3.
+        // The digest field in the log entry is 128 bits wide, but holds a 64-bit XXH3.
         let wanted = digest as u64;
         Ok(BodyFile { path, file, digest: Hasher(Xxh3::new()), taken: 0, unsynced: 0, entry, wanted, is_kept: false })
     }
@@ -582,7 +589,8 @@ impl Drop for BodyFile {
     }
 }
 
-/// The state in an encoded checkpoint of `cluster`; the initial state if `checkpoint` is empty.
+/// Decodes the replicated state from a checkpoint of `cluster`. Returns the initial state if
+/// `checkpoint` is empty.
 fn state_in(checkpoint: &[u8], cluster: u128) -> Result<ReplayedState, BackupError> {
     let found = (!checkpoint.is_empty()).then(|| Checkpoint::decode(checkpoint)).transpose();
     let found = found.map_err(|flaw| BackupError::Source(format!("its checkpoint: {flaw}")))?;
@@ -592,8 +600,8 @@ fn state_in(checkpoint: &[u8], cluster: u128) -> Result<ReplayedState, BackupErr
     ReplayedState::new(found.as_ref()).map_err(|cause| BackupError::Source(cause.to_string()))
 }
 
-/// Creates the directory, accessible only to its owner. If it exists, checks that it is empty.
-/// Returns whether it was created.
+/// Creates the backup directory, accessible only to its owner. An existing directory must be empty.
+/// Returns whether this call created the directory.
 fn claim(dir: &Path) -> Result<bool, BackupError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => match entries.next() {

@@ -1,4 +1,4 @@
-//! The settings of regular archiving.
+//! The settings of automatic archiving.
 
 use std::time::Duration;
 
@@ -10,9 +10,11 @@ use super::{Size, parse_duration, show_size};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchiveSection {
-    /// Older records are archived. With `None`, records are archived only to free dead space.
+    /// Records older than this age are archived. With `None`, records are archived only to reclaim
+    /// the disk space of deleted records.
     pub after: Option<Duration>,
-    /// Younger records are archived too while the rest of the log is larger than this.
+    /// While the unarchived part of the log is larger than this size, records are archived even if
+    /// they are younger than `after`.
     pub log_bytes: u64,
 }
 

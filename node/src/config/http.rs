@@ -13,7 +13,7 @@ pub struct HttpSection {
     /// Turns off TLS and authentication, so every caller may do everything. Allowed only on a
     /// loopback address.
     pub plain: bool,
-    /// Origins of web pages that may call the port (CORS), such as `https://example.org`.
+    /// Origins of web pages that may call the HTTP port (CORS), such as `https://example.org`.
     pub origins: Vec<String>,
     /// Maximum number of open HTTP connections, from 1 to 1,000,000. The default is 10,000.
     pub connections: usize,

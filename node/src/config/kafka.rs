@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 
 use super::split_address;
 
-/// `listen.kafka` and `advertise.kafka`: the port for Kafka's clients. It has TLS and checks
+/// `listen.kafka` and `advertise.kafka`: the port for Kafka's clients. The port uses TLS and checks
 /// credentials unless `http.plain` is set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct KafkaSection {
     /// The TCP address to bind. `None` turns the port off.
     pub listen: Option<SocketAddr>,
-    /// The `HOST:PORT` to which Kafka's clients are sent. Defaults to the host of
+    /// The `HOST:PORT` that the node advertises to Kafka's clients. Defaults to the host of
     /// `advertise.client` and the port of `listen`.
     pub advertise: Option<String>,
 }

@@ -8,7 +8,7 @@ use graven_net::text_file;
 use super::{ConfigError, NodeConfig};
 
 impl NodeConfig {
-    /// Reads and validates `path`.
+    /// Reads and validates the configuration file at `path`.
     ///
     /// Relative paths in the file are resolved against its directory. If `path` is a symbolic link
     /// and the node's files exist only beside the link's target, the target's directory is used.
@@ -32,7 +32,7 @@ impl NodeConfig {
     /// paths: the link's directory, or the target's if the node's files exist only there.
     ///
     /// If even one of the node's files is beside the link, the link's directory wins. A node whose
-    /// data directory is missing must never start with another node's.
+    /// data directory is missing must never start with another node's data directory.
     fn or_where_linked(self, text: &str) -> Result<NodeConfig, ConfigError> {
         if WRITTEN.iter().any(|name| self.file.with_file_name(name).exists()) {
             return Ok(self);
@@ -41,8 +41,8 @@ impl NodeConfig {
             let there = NodeConfig::parse(text, &target)?;
             let (mut is_here, mut is_there) = (false, false);
             for (ours, others) in self.named_files().into_iter().zip(there.named_files()) {
-                // Only relative paths count: an absolute path is the same from the link and from
-                // its target.
+                // Only relative paths are compared: an absolute path names the same file whether it
+                // is resolved from the symbolic link or from the link's target.
                 let is_relative = ours != others;
                 is_here |= is_relative && ours.exists();
                 is_there |= is_relative && others.exists();
@@ -103,7 +103,7 @@ key = "/etc/graven/node.key"
         fs::create_dir(at("n1/data")).expect("made");
         assert!(is_in("n1"));
         // `peers.toml` shows that a node ran in `etc`. That node has lost its data directory, and
-        // must not use the one in `n1`.
+        // must not use the data directory in `n1`.
         fs::write(at("etc/peers.toml"), "").expect("written");
         assert!(is_in("etc"));
         fs::remove_file(at("etc/peers.toml")).expect("removed");

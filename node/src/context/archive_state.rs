@@ -1,4 +1,4 @@
-//! What the [archive thread](crate::threads::archive) shares with the rest of the node.
+//! State that the [archive thread](crate::threads::archive) shares with the rest of the node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use graven_replica::archive::Demand;
 use tokio::sync::{Notify, watch};
 
-/// A backup keeps the node from deleting archived log and replaced files for this long after its
-/// last read.
+/// For this long after a backup's last read, the node does not delete archived log segments or
+/// replaced archive files.
 const BACKUP_HOLDS: Duration = Duration::from_secs(5);
-/// A request to archive now (a demand) expires this long after it was last repeated.
+/// A request to archive immediately (a `Demand`) expires this long after its caller last repeated
+/// it.
 const DEMAND_HOLDS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -19,34 +20,35 @@ pub(crate) struct ArchiveState {
     pub(crate) summary: watch::Sender<ArchiveSummary>,
     /// A progress counter that grows while the archive thread reads, writes or compacts.
     work: AtomicU64,
-    /// When a backup has last read from this node.
+    /// The time of the most recent read by a backup from this node.
     backed_up: Mutex<Option<Instant>>,
-    /// The maximum of all callers' requests to archive now, and the time of the latest request.
+    /// The pending requests to archive immediately, merged into one `Demand`, and the time of the
+    /// latest request.
     demand: Mutex<Option<(Demand, Instant)>>,
-    /// Wakes the thread for a new demand.
+    /// Wakes the archive thread when a caller requests immediate archiving.
     pub(crate) demanded: Notify,
 }
 
 /// The state of a node's archive.
 #[derive(Debug, Clone, Default)]
 pub struct ArchiveSummary {
-    /// Total size of the listed files.
+    /// Total size of the archive files.
     pub bytes: u64,
-    /// Total size of their appends without compression.
+    /// Total uncompressed size of the appends in the archive files.
     pub raw_bytes: u64,
-    /// Number of listed files that this node lacks, or that are damaged here.
+    /// Number of archive files that are missing or damaged on this node.
     pub missing_files: u64,
     /// The offset before which the records are archived.
     pub front: u64,
-    /// Serial number of the archiving step that wrote the newest file in use on this node.
+    /// Serial number of the archiving step that wrote this node's newest archive file in use.
     pub step: u64,
-    /// The number of archive files, in percent of their limit.
+    /// The number of archive files, as a percentage of the maximum number.
     pub used_percent: u64,
     /// Whether a compaction pass is running on this node.
     pub is_compacting: bool,
     /// The last request to archive now (`graven archive now`) that this node has completed.
     pub(crate) served: Option<Demand>,
-    /// What failed in the last round.
+    /// The error of the archive thread's last round, if that round failed.
     pub(crate) problem: Option<String>,
 }
 
@@ -75,7 +77,7 @@ impl ArchiveState {
         lock(&self.backed_up).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
     }
 
-    /// Registers or renews a caller's request to archive now.
+    /// Registers or renews a caller's request to archive immediately.
     pub(crate) fn add_demand(&self, new: Demand) {
         let mut demand = lock(&self.demand);
         let old = demand.map_or(new, |(old, _)| old);
@@ -86,7 +88,7 @@ impl ArchiveState {
         self.demanded.notify_one();
     }
 
-    /// The pending request to archive now, merged over all callers.
+    /// The pending request to archive immediately, merged from the requests of all callers.
     pub(crate) fn demand(&self) -> Option<Demand> {
         let (demand, _) = lock(&self.demand).filter(|(_, at)| at.elapsed() < DEMAND_HOLDS)?;
         (self.summary.borrow().served != Some(demand)).then_some(demand)

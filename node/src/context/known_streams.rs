@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The cache is emptied when it has this many names: at most 2 MiB.
+/// The cache is emptied when it holds this many stream names, which limits its size to 2 MiB.
 const NAMES_MAX: usize = 4096;
 
 /// The properties of a stream that never change.
@@ -14,7 +14,8 @@ pub(crate) struct KnownStream {
     pub(crate) holds_json: bool,
 }
 
-/// Streams by name. An entry is stale if its stream was dropped, which the leader notices.
+/// A cache of streams by name. A cached entry becomes stale when its stream is dropped; the leader
+/// detects the use of a stale entry.
 #[derive(Debug, Default)]
 pub(crate) struct KnownStreams(Mutex<HashMap<String, KnownStream>>);
 

@@ -7,7 +7,7 @@ use std::ops::Range;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Front {
     pub(crate) offset: u64,
-    /// The append at `offset` that blocked further trimming at the last check, if any.
+    /// The append at `offset` that prevented further trimming of the log at the last check, if any.
     pub(crate) append: Option<Append>,
 }
 
@@ -15,7 +15,7 @@ pub(crate) struct Front {
 pub(crate) struct Append {
     pub(crate) offset: u64,
     pub(crate) timestamp_ms: u64,
-    /// The id of the stream appended to, and the stream offsets of the records. `None` for a plain
-    /// append to the log.
+    /// The id of the stream that the append wrote to, and the stream offsets of the appended
+    /// records. `None` for a plain append to the log.
     pub(crate) stream: Option<(u64, Range<u64>)>,
 }

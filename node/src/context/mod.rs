@@ -1,7 +1,8 @@
 //! State shared by all parts of a node: configuration, identity, the log's reader, the views that
 //! the protocol thread publishes, and the queue to that thread.
 //!
-//! The modules that this one imports must not import it, which keeps dependencies free of cycles.
+//! The modules that this module imports must not import this module in turn, so that there are no
+//! dependency cycles.
 
 pub(crate) mod archive_state;
 pub(crate) mod known_streams;
@@ -89,11 +90,11 @@ pub(crate) struct NodeContext {
     /// Wakes the readers that wait for a change of one particular stream.
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,
-    /// Limits the total number of streams with unread records, over all topic and prefix
-    /// subscriptions.
+    /// Limits the number of streams that have unread records, summed over all subscriptions to a
+    /// topic or a stream name prefix.
     pub(crate) set_streams: Budget,
-    /// The most recently read page of key changes, cached by the revision that it starts after.
-    /// Most watchers ask for the same page.
+    /// A cache of the page of key changes that was read last. The cache key is the revision after
+    /// which the page starts. Most watchers ask for the same page.
     pub(crate) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
@@ -109,13 +110,17 @@ pub(crate) struct NodeContext {
     pub(crate) disk_reads: DiskReads,
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) reset_key: Option<ResetKey>,
-    /// Opens streams to other nodes; set when the peers' endpoint runs.
+    /// Opens network streams to other nodes. This field is set once the endpoint for peer
+    /// connections has started.
     pub(crate) peer_streams: OnceLock<PeerStreams>,
-    /// Runs TCP append streams on the protocol thread; set when that thread has started.
+    /// Runs TCP append streams on the protocol thread. This field is set once that thread has
+    /// started.
     pub(crate) tcp_executor: OnceLock<graven_net::server::TcpExecutor>,
-    /// Serves clients that other nodes forward to this node. Usable once the client listener runs.
+    /// Serves clients that other nodes forward to this node. This works only after the client
+    /// listener has started.
     pub(crate) forwarded_clients: ForwardedClients,
-    /// Handler of client calls; set by the program that embeds this node.
+    /// The handler for clients' calls to the program that embeds this node. That program sets the
+    /// handler.
     pub(crate) calls: OnceLock<Box<CallHandler>>,
     /// Whether a state machine in this process applies the log.
     pub(crate) is_embedded: bool,
@@ -126,13 +131,14 @@ pub(crate) type CallHandler =
     dyn Fn(Caller, Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>> + Send + Sync;
 
 impl NodeContext {
-    /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
+    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
+    /// name its original caller.
     pub(crate) fn audits(&self) -> bool {
         self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
     }
 
-    /// The specific reason why this node has no leader; `None` if it only knows that too few nodes
-    /// answer.
+    /// The specific reason why this node has no leader; `None` if the node knows only that too few
+    /// members answer.
     pub(crate) fn exclusion(&self) -> Option<String> {
         let (refusals, is_recovering) = (self.peer_status.read().refusals, self.view.borrow().recovering);
         let members = self.members.borrow();

@@ -18,12 +18,13 @@ pub struct Peers {
     pub followers: Vec<(u64, FollowerLag)>,
     /// Why peers reject this node, in one sentence.
     pub(crate) trouble: Option<String>,
-    /// By member id: why the member refused this node, or a certificate was rejected. Cleared when
-    /// the member connects.
+    /// The reason for each refused connection, by member id: the member refused this node, or a
+    /// certificate was rejected. A member's entry is removed when the member connects.
     pub(crate) refusals: BTreeMap<u64, String>,
     /// Unreachable members by node id, each with its name, address and the error.
     pub(crate) unreachable: BTreeMap<u64, String>,
-    /// Members that stopped for good, by node id, each with the reason that it gave.
+    /// Members that have stopped permanently, by node id, each with the reason that the member
+    /// reported.
     pub(crate) stopped: BTreeMap<u64, String>,
 }
 

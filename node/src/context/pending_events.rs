@@ -1,15 +1,17 @@
-//! The changes on this node whose audit events are not committed yet.
+//! Counts this node's pending audit events: changes that were made, but whose audit log events are
+//! not committed yet.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_replica::shares::Capacity;
 
-/// Limit on pending audit events. Unrestricted admins and all other callers each have one such
-/// limit.
+/// Maximum number of pending audit events. The limit applies once to all unrestricted admins
+/// together, and once to all other callers together.
 const PENDING: Capacity = Capacity { limit: 1024, of: "pending events" };
 
-/// Number of pending audit events per caller, for either the admins or the other callers.
+/// Number of pending audit events per caller. There is one instance for the admins, and one for all
+/// other callers.
 #[derive(Debug, Default)]
 struct Counts(Mutex<HashMap<Arc<str>, usize>>);
 
@@ -36,12 +38,14 @@ pub(crate) struct PendingEvents {
 }
 
 impl PendingEvents {
-    /// Counts an event of an unrestricted admin; `None` if the caller's share is used up.
+    /// Registers a pending audit event of an unrestricted admin. Returns `None` if the caller
+    /// already has too many pending events.
     pub(crate) fn add_of_admin(&self, caller: &Arc<str>) -> Option<PendingEvent> {
         self.admins.add(caller)
     }
 
-    /// Counts an event of any other caller; `None` if the caller's share is used up.
+    /// Registers a pending audit event of a caller who is not an unrestricted admin. Returns `None`
+    /// if the caller already has too many pending events.
     pub(crate) fn add(&self, caller: &Arc<str>) -> Option<PendingEvent> {
         self.others.add(caller)
     }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Snapshot files that other nodes are downloading, or were until recently. Such a file is kept for
-/// a while after a disconnect, because the download can be resumed only from this node.
+/// Snapshot files that other nodes are downloading, or were downloading until recently. Such a file
+/// is kept for a while after a disconnect, because the download can be resumed only from this node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SnapshotReaders(Arc<Mutex<BTreeMap<String, Readers>>>);
 
 #[derive(Debug)]
 struct Readers {
     count: usize,
-    /// When a download of this file last began or ended.
+    /// When a download of this snapshot file last began or ended.
     last: Instant,
 }
 
@@ -24,7 +24,8 @@ pub(crate) struct SnapshotReaderGuard {
 }
 
 impl SnapshotReaders {
-    /// Whether a node is reading `file` at `now`, or may still resume.
+    /// Whether another node is downloading the snapshot `file` at time `now`, or may still resume
+    /// an interrupted download.
     pub(crate) fn is_in_use(&self, file: &str, now: Instant) -> bool {
         self.files().get(file).is_some_and(|readers| readers.are_awaited(now))
     }
@@ -58,9 +59,9 @@ impl Drop for SnapshotReaderGuard {
     }
 }
 
-/// How long a snapshot file is kept after its download was interrupted. Enough for the downloading
-/// node to restart and repair its log. A leader keeps log entries for an absent follower equally
-/// long.
+/// How long a snapshot file is kept after its download was interrupted. This is enough for the
+/// downloading node to restart and repair its log. A leader keeps log entries for an absent
+/// follower equally long.
 const RETURN_MAX: Duration = Duration::from_secs(300);
 
 #[cfg(test)]

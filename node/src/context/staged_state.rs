@@ -1,5 +1,5 @@
-//! What the [task that copies Kafka's transactions](crate::service::staged::copy) shares with the
-//! rest of the node.
+//! State that the [task that copies Kafka's transactions](crate::service::staged::copy) shares with
+//! the rest of the node.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -9,12 +9,14 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub(crate) struct StagedState {
     open: Mutex<OpenTransactions>,
-    /// Wakes the copy task when a committed transaction has more parts to copy.
+    /// Wakes the background task that copies Kafka transactions into their streams, when a
+    /// committed transaction has more parts to copy.
     pub(crate) decided: Notify,
 }
 
 impl StagedState {
-    /// The unfinished transactions, as of the copy task's last round.
+    /// The unfinished Kafka transactions, as last published by the background task that copies
+    /// transactions.
     pub(crate) fn open(&self) -> OpenTransactions {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,8 @@
 //! The recent changes of all streams, for readers of topics and prefixes.
 //!
-//! Such a reader cannot subscribe to each stream, because streams join its set later. The protocol
-//! thread lists the changes once, and each reader picks its own on its own thread.
+//! Such a reader cannot subscribe to each stream, because matching streams can be created later.
+//! The protocol thread lists the changes once, and each reader filters that list on the reader's
+//! own thread.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +13,8 @@ use graven_replica::streams::table::Streams;
 /// again.
 const CHANGES_MAX: usize = 16_384;
 
-/// The changes that some reader may not have seen. Empty while there is no reader.
+/// A buffer of the stream changes that some reader may not have seen yet. The buffer is empty while
+/// there is no reader.
 #[derive(Debug, Default)]
 pub(crate) struct StreamChanges(Mutex<Listed>);
 
@@ -21,7 +23,8 @@ struct Listed {
     changes: VecDeque<Change>,
     /// The serial number of the next change.
     next: u64,
-    /// The log offset before which every append is either listed here or predates all readers.
+    /// A log offset. Every append before this offset is either in the list of changes, or older
+    /// than all current readers.
     horizon: u64,
     readers: usize,
 }
@@ -30,7 +33,7 @@ struct Listed {
 #[derive(Debug, Clone)]
 pub(crate) struct Change {
     pub(crate) id: u64,
-    /// `None` if the stream was dropped.
+    /// The stream's new state; `None` if the stream was dropped.
     pub(crate) state: Option<Changed>,
 }
 
@@ -46,7 +49,8 @@ pub(crate) struct Changed {
 #[derive(Debug)]
 pub(crate) struct ChangeReader {
     all: Arc<StreamChanges>,
-    /// The serial number of the next change; `None` before the first read.
+    /// The serial number of the next stream change that this reader will read; `None` before the
+    /// first read.
     next: Option<u64>,
 }
 
@@ -55,8 +59,9 @@ impl StreamChanges {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Publishes the `changed` streams. If that is `None` (unknown), discards all listed changes
-    /// instead. `streams` reflects every append before the log offset `horizon`.
+    /// Adds the `changed` streams to the list of changes. If `changed` is `None`, the changes are
+    /// unknown, and the list is emptied instead. `streams` reflects every append before the log
+    /// offset `horizon`.
     pub(crate) fn publish(&self, changed: Option<&HashSet<u64>>, streams: &Streams, horizon: u64) {
         let mut listed = self.lock();
         listed.horizon = horizon;
@@ -86,9 +91,9 @@ impl StreamChanges {
 }
 
 impl ChangeReader {
-    /// Returns the log offset up to which changes are known, and the changes since the last call:
-    /// all drops, and the changes of wanted streams. The changes are `None` at the first call, or
-    /// if some were missed.
+    /// Returns the log offset up to which stream changes are known, and the changes since the last
+    /// call. The result includes every dropped stream, and each changed stream whose name passes
+    /// `is_wanted`. The changes are `None` at the first call, or if this reader has missed some.
     pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (u64, Option<Vec<Change>>) {
         let listed = self.all.lock();
         let unread = self.next.replace(listed.next).and_then(|next| usize::try_from(listed.next - next).ok());

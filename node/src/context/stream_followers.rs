@@ -33,8 +33,8 @@ impl StreamFollowers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Subscribes to stream `id`, whose current state is `seen`. Must run on the protocol thread,
-    /// so that the stream cannot change between reading `seen` and subscribing.
+    /// Subscribes to the state of stream `id`, which is currently `seen`. Must run on the protocol
+    /// thread, so that the stream cannot change between reading `seen` and subscribing.
     pub(crate) fn follow(self: &Arc<StreamFollowers>, id: u64, seen: Seen) -> Following {
         let mut all = self.lock();
         let followed = all.entry(id).or_insert_with(|| Followed { stream: watch::Sender::new(None), followers: 0 });
@@ -43,8 +43,8 @@ impl StreamFollowers {
         Following { id, stream: followed.stream.subscribe(), all: Arc::clone(self) }
     }
 
-    /// Sends the subscribers of the `changed` streams their new state. If `changed` is `None`, all
-    /// subscribers are notified.
+    /// Sends the new state of each `changed` stream to that stream's subscribers. If `changed` is
+    /// `None`, all subscribers are notified.
     pub(crate) fn publish(&self, changed: Option<HashSet<u64>>, see: impl Fn(u64) -> Seen) {
         if changed.as_ref().is_some_and(HashSet::is_empty) {
             return;

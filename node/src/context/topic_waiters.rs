@@ -1,8 +1,8 @@
 //! The workers that wait for records of a topic.
 //!
-//! A search for records visits every partition. So the workers of one queue wait in line, and only
-//! the first watches the partitions and searches. It then releases as many workers as there are
-//! records.
+//! A search for records visits every partition. So the workers of one work queue wait in a line,
+//! and only the first worker watches the partitions and searches. That worker then wakes as many
+//! other workers as there are records.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,16 +12,18 @@ use graven_replica::work::table::CursorKey;
 use super::stream_followers::Following;
 use super::work_positions::lock;
 
-/// A line for each queue that has waiting workers, by the key of its cursor in partition 0.
+/// One line of waiting workers for each work queue. The map key is the queue's cursor in partition
+/// 0 of the topic.
 #[derive(Debug, Default)]
 pub(crate) struct TopicWaiters(Mutex<HashMap<CursorKey, Arc<tokio::sync::Mutex<Line>>>>);
 
-/// The state that the first worker in a line holds.
+/// The shared state of one line of waiting workers. The first worker in the line holds the lock on
+/// this state.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
-    /// The partitions, in order.
+    /// A subscription to the state of each partition of the topic, in partition order.
     pub(crate) followed: Vec<Following>,
-    /// How many more workers may be released without a new search.
+    /// How many more waiting workers may proceed without a new search for available records.
     pub(crate) passes: usize,
 }
 
@@ -30,8 +32,9 @@ impl TopicWaiters {
         Arc::clone(lock(&self.0).entry(key.clone()).or_default())
     }
 
-    /// Forgets the lines without workers. Must be called regularly. Until then a line is kept, so
-    /// that a worker need not follow all partitions anew for each request.
+    /// Removes the waiting lines that have no workers. Must be called regularly. An empty line is
+    /// kept until this call, so that a worker need not subscribe to all partitions again for each
+    /// request.
     pub(crate) fn remove_idle(&self) {
         lock(&self.0).retain(|_, line| Arc::strong_count(line) > 1);
     }

@@ -1,7 +1,8 @@
 //! The read positions of work queues.
 //!
-//! Finding a record takes reads of a dozen log entries, and an entry may contain thousands of
-//! records. So each busy queue keeps its position in the stream, and its last two entries.
+//! Finding a record requires reading about a dozen log entries, and an entry may contain thousands
+//! of records. So the node caches each busy work queue's position in its stream, and the last two
+//! log entries that the queue has read.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,18 +14,20 @@ use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use graven_replica::work::table::CursorKey;
 
-/// Maximum number of queues whose position is kept. Further queues search the log on every request.
+/// Maximum number of work queues whose read position is cached. Any other work queue searches the
+/// log on every request.
 const POSITIONS_MAX: usize = 64;
 const FRAMES_MAX: usize = 2;
 
-/// The read positions of the queues that were used recently.
+/// The read positions of the work queues that were used recently.
 #[derive(Debug, Default)]
 pub(crate) struct WorkPositions(Mutex<HashMap<CursorKey, Arc<Mutex<Position>>>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Position {
     cursor: Option<StreamCursor>,
-    /// The stream's records in the entries that `cursor` has returned last.
+    /// The frames that `cursor` returned most recently. They hold only the records of this work
+    /// queue's stream.
     frames: VecDeque<Frame>,
 }
 
@@ -37,7 +40,8 @@ fn contains(frame: &Frame, offset: u64) -> bool {
 }
 
 impl WorkPositions {
-    /// Forgets all positions. Must be called regularly, because they keep removed segments open.
+    /// Discards all cached read positions. Must be called regularly, because a cached position
+    /// keeps removed log segments open.
     pub(crate) fn clear(&self) {
         lock(&self.0).clear();
     }
@@ -52,7 +56,8 @@ impl WorkPositions {
 }
 
 impl Position {
-    /// A copy of this position's cached frames, if they contain all `wanted` records.
+    /// A copy of this read position's cached frames; `None` unless the frames contain all `wanted`
+    /// records.
     pub(crate) fn copy_with(&self, stream: &Stream, wanted: &[(u64, u32)]) -> Option<Position> {
         let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
         has_all.then(|| Position { cursor: None, frames: self.frames.clone() })
@@ -62,8 +67,8 @@ impl Position {
         self.frames.iter().find(|frame| contains(frame, offset) && offset >= stream.first_offset())
     }
 
-    /// The frame that contains the committed record `offset`; `None` if it is trimmed. The log
-    /// starts at `log_first`.
+    /// Returns the frame that contains the stream's committed record at `offset`; `None` if the
+    /// record is trimmed. `log_first` is the first offset of the log.
     pub(crate) fn frame(
         &mut self,
         reader: &RecordReader,

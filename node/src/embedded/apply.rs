@@ -1,9 +1,9 @@
 //! The state machine's thread: applies committed records, takes snapshots periodically, and
 //! restores one at startup.
 //!
-//! A snapshot is taken between two batches. Another thread writes it while this one continues to
-//! apply records. The log is trimmed up to the snapshot, so a restart applies only the records
-//! after the newest one.
+//! A snapshot is taken between two batches. Another thread writes the snapshot while the state
+//! machine's thread continues to apply records. The log is trimmed up to the snapshot, so a restart
+//! applies only the records after the newest snapshot.
 //!
 //! The log may no longer hold the records that the machine needs, for example after a long absence
 //! of the node. The machine then restores a snapshot that is recent enough for the log to continue
@@ -32,7 +32,8 @@ use crate::service::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
 const APPLY_BYTES: usize = 256 << 10;
-/// Pause before the state machine retries after reading a damaged entry or finding no snapshot.
+/// Pause before the state machine's thread tries again, after it has read a damaged log entry or
+/// has found no snapshot to restore.
 const RETRY: Duration = Duration::from_secs(1);
 
 struct MachineThread<'a, M: StateMachine> {
@@ -47,7 +48,8 @@ struct MachineThread<'a, M: StateMachine> {
     since: Since,
 }
 
-/// What the state machine has applied since its last snapshot; decides when the next one is due.
+/// How much the state machine has applied since its last snapshot. These amounts decide when the
+/// next snapshot is due.
 struct Since {
     bytes: u64,
     entries: u64,
@@ -90,8 +92,8 @@ pub(crate) fn run<M: StateMachine>(
         let (expected, queries, since) = (BTreeMap::new(), BTreeMap::new(), Since::nothing(0));
         let thread = MachineThread { machine, context, feed, next, expected, queries, out: Vec::new(), saver, since };
         let result = runtime.block_on(thread.run(commands));
-        // Does not wait for the runtime's threads: one may be stuck reading a hung disk, which
-        // would delay reporting the state machine's failure.
+        // Do not wait for the runtime's threads. One of them may be stuck reading a hung disk, and
+        // waiting would delay the report of the state machine's failure.
         runtime.shutdown_background();
         result
     });
@@ -118,8 +120,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 },
                 item = self.feed.next(APPLY_BYTES) => item,
             };
-            // Drains the commands first: a proposer must be registered before its record is
-            // applied, or it would miss the response.
+            // Handle all queued commands before applying records. A proposer must be registered
+            // before its record is applied, or the proposer would miss the response.
             while let Ok(command) = commands.try_recv() {
                 self.on_command(command);
             }
@@ -131,7 +133,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 FeedItem::Trimmed { .. } => self.begin_with_later_state().await?,
                 FeedItem::End(failure) if failure.code == ErrorCode::Trimmed => self.begin_with_later_state().await?,
                 // The scrubber knows of the damage and fetches the entry from another node. The
-                // machine lags until then.
+                // state machine lags until the entry is repaired.
                 FeedItem::End(failure) if failure.code == ErrorCode::Damaged => {
                     error!("the state machine cannot continue yet: {failure}");
                     tokio::time::sleep(RETRY).await;
@@ -145,8 +147,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
 
     fn on_command(&mut self, command: Command<M>) {
         match command {
-            // The state machine has restored a snapshot that includes this record, so there is no
-            // response.
+            // The state machine has restored a snapshot that includes this record, so it never
+            // applies the record and has no response for the proposer.
             Command::Expect(offset, response) if offset < self.next => drop(response.send(Err(NodeError::Skipped))),
             Command::Expect(offset, response) => {
                 self.expected.insert(offset, response);
@@ -172,7 +174,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
             }
             for (record, response) in batch.iter().zip(self.out.drain(..)) {
                 if let Some(waiting) = self.expected.remove(&record.offset) {
-                    // The receiver is gone if the proposal was dropped.
+                    // The send fails if the proposer has dropped its `Proposal`.
                     let _ = waiting.send(Ok(response));
                 }
             }
@@ -194,13 +196,14 @@ impl<M: StateMachine> MachineThread<'_, M> {
         }
     }
 
-    /// Tells the replica how far the state machine has applied the log. Best effort: a report
-    /// dropped on a full queue is superseded by the next one.
+    /// Tells the replica how far the state machine has applied the log. Best effort: if the
+    /// protocol thread's queue is full, this report is discarded and the next report replaces it.
     fn report(&self) {
         let _ = self.context.inputs.try_send(Input::Applied(self.feed.passed()));
     }
 
-    /// Takes a snapshot if one is due and none is being written.
+    /// Takes a snapshot of the state machine if a snapshot is due and no earlier snapshot is still
+    /// being written.
     fn maybe_save(&mut self) {
         if self.since.is_due(&self.context.config.snapshot, Instant::now()) && self.saver.is_free() {
             let snapshot = self.machine.snapshot();
@@ -209,8 +212,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
         }
     }
 
-    /// Restores the newest readable snapshot of this node that covers everything below `least`.
-    /// Returns whether there was one.
+    /// Restores this node's newest readable snapshot whose offset is at least `least`. Returns
+    /// whether a snapshot was restored.
     fn begin_with_own_state(&mut self, least: Offset) -> bool {
         let disk = RealDisk::open(&self.context.config.data_dir);
         machine_snapshots::set_damaged_aside(&disk);
@@ -231,8 +234,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
             let mut reader = BodyReader::open(disk, file)?;
             let timestamp_ms = reader.info().header.timestamp_ms;
             let machine = self.machine.restored(&mut reader)?;
-            // Reads the file to its end, which verifies it. A state machine that stops reading
-            // early would not notice a truncated file.
+            // Read the snapshot file to its end, because only a complete read verifies the file. A
+            // state machine that stops reading early would not notice a truncated file.
             std::io::copy(&mut reader, &mut std::io::sink())?;
             std::io::Result::Ok((machine, timestamp_ms))
         };
@@ -243,8 +246,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 Ok(())
             }
             Err(cause) => {
-                // Renames the snapshot out of the way only if the file is damaged. If it is intact,
-                // the fault lies with the state machine's decoding.
+                // Set the snapshot file aside only if it is damaged. If the file is intact, the
+                // restore failed because of the state machine's decoding.
                 let kept = match body::verify(disk, file) {
                     Err(flaw) if flaw.is_damage() => body::set_aside(disk, file).ok(),
                     _ => None,
@@ -270,7 +273,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
     }
 
     /// Restores a snapshot when the records that the state machine needs next are no longer in the
-    /// log. Tries this node's snapshots first, then downloads one from another node.
+    /// log. Tries this node's snapshots first, then downloads a snapshot from another node.
     async fn begin_with_later_state(&mut self) -> Result<(), Stop> {
         let mut looked_here = false;
         loop {
@@ -286,8 +289,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 self.feed = NodeFeed::of_machine(self.context, self.next);
                 return Ok(());
             }
-            // Local snapshots are tried only once: an unreadable one stays unreadable, and no new
-            // one is written while this loop runs.
+            // Local snapshots are tried only once: an unreadable snapshot stays unreadable, and no
+            // new snapshot is written while this loop runs.
             if !looked_here {
                 looked_here = true;
                 if self.begin_with_own_state(first) {

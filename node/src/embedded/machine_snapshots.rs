@@ -22,10 +22,11 @@ use crate::peers_file;
 use crate::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 
 /// Maximum number of outdated snapshots kept because other nodes are downloading them. The limit
-/// bounds the disk space; a node that needs yet another one has to restart its download.
+/// bounds the disk space used. A node whose snapshot is removed because of this limit has to
+/// restart its download.
 const IN_USE_MAX: usize = 2;
-/// How often to check whether other nodes still need the outdated snapshots kept for their
-/// downloads.
+/// How often to check whether an outdated snapshot, which was kept for another node's download, can
+/// be removed.
 const IN_USE_LOOK: Duration = Duration::from_secs(30);
 
 /// Writes snapshots on a thread of its own, one at a time.
@@ -44,7 +45,8 @@ struct Save<S> {
 
 impl<S: WriteSnapshot> Saver<S> {
     pub(crate) fn start(context: &Arc<NodeContext>) -> std::io::Result<Saver<S>> {
-        // Never full: a snapshot is handed over only while none is being written.
+        // This channel is never full, because a snapshot is sent only while no other snapshot is
+        // being written.
         let (tasks, queue) = sync_channel(1);
         let (busy, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
         let (for_thread, is_busy, must_stop) = (Arc::clone(context), Arc::clone(&busy), Arc::clone(&stop));
@@ -82,14 +84,16 @@ impl<S> Drop for Saver<S> {
 
 fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>, busy: &AtomicBool, stop: &AtomicBool) {
     let disk = RealDisk::open(&context.config.data_dir);
-    // Starts as true, because an earlier run may have left outdated snapshots to remove.
+    // Starts as true, because an earlier run of the node may have left outdated snapshots to
+    // remove.
     let mut kept_for_readers = true;
     while let Some(save) = next(context, &disk, queue, &mut kept_for_readers) {
         let offset = save.offset;
         match write(context, &disk, save, stop) {
             Ok(bytes) => {
                 info!(offset, bytes, "wrote a snapshot of the state machine");
-                // Fails only if the node is stopping. The next start lists the files anyway.
+                // Sending fails only if the node is stopping. The next startup lists the snapshot
+                // files anyway.
                 let _ = context.inputs.blocking_send(Input::StatesKept(kept(&disk)));
                 // Removing a large snapshot file takes a while, but this thread has nothing urgent
                 // to do.
@@ -105,7 +109,7 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
     }
 }
 
-/// Waits for the next snapshot to write; `None` when the saver is dropped. While waiting, removes
+/// Waits for the next snapshot to write; `None` when the `Saver` is dropped. While waiting, removes
 /// outdated snapshots once no other node is downloading them.
 fn next<S>(
     context: &NodeContext,
@@ -165,7 +169,7 @@ pub(crate) fn set_damaged_aside(disk: &RealDisk) {
     }
 }
 
-/// Removes all but the newest [`KEPT`] snapshots. Returns whether some older ones had to stay
+/// Removes all but the newest [`KEPT`] snapshots. Returns whether some older snapshots were kept
 /// because other nodes are downloading them.
 pub(crate) fn remove_older(log: &LogActivity, readers: &SnapshotReaders, disk: &RealDisk) -> Result<bool, BodyError> {
     let mut staying = 0;
@@ -199,8 +203,9 @@ pub(crate) fn first_offset(context: &NodeContext) -> Option<Offset> {
     context.reader.header(first).ok().map(|header| header.base_offset)
 }
 
-/// Fetches a snapshot of the state machine at or after `least` from another node: resumes a partial
-/// transfer, or begins with the newest one. Returns its offset and its local file.
+/// Downloads a state machine snapshot whose offset is at least `least` from another node. Resumes a
+/// partial download if there is one, and otherwise fetches the newest snapshot. Returns the
+/// snapshot's offset and its local file.
 pub(crate) async fn fetch(context: &NodeContext, least: Offset) -> Result<(Offset, String), FetchError> {
     let peers = || peers_file::others(&context.members.borrow(), context.identity.node);
     let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;

@@ -47,7 +47,7 @@ pub struct Machine<M: StateMachine> {
 }
 
 impl<M: StateMachine> Machine<M> {
-    /// Starts the thread that applies the log to `machine`. It ends when the node does.
+    /// Starts the thread that applies the log to `machine`. The thread ends when the node stops.
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
         let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
@@ -59,7 +59,7 @@ impl<M: StateMachine> Machine<M> {
         Ok((Machine { context, commands }, thread))
     }
 
-    /// Proposes a record without waiting.
+    /// Proposes a record, without waiting for its commit.
     pub fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
         let limit = self.context.config.limits.max_record_bytes;
         let size = limited_bytes(meta.len(), payload.len());
@@ -81,7 +81,7 @@ impl<M: StateMachine> Machine<M> {
         Ok(Proposal { offset, responded })
     }
 
-    /// Runs `look` on the state machine's thread.
+    /// Runs the query closure `look` on the state machine's thread.
     pub async fn query<T, F>(&self, consistency: Consistency, look: F) -> Result<T, NodeError>
     where
         T: Send + 'static,
@@ -93,7 +93,7 @@ impl<M: StateMachine> Machine<M> {
         };
         let (answer, answered) = oneshot::channel();
         let run = Box::new(move |machine: &M| {
-            // The receiver is gone if the query was cancelled.
+            // The send fails if the caller has cancelled the query.
             let _ = answer.send(look(machine));
         });
         self.commands.send(Command::Query(from, run)).await.map_err(|_| NodeError::Stopped)?;
@@ -105,7 +105,7 @@ impl<M: StateMachine> Machine<M> {
         LocalStream::open(&self.context, start).await
     }
 
-    /// Sets the handler of clients' calls, unless there is one.
+    /// Sets the handler for clients' calls. Does nothing if a handler is already set.
     pub fn on_call(&self, handler: Box<CallHandler>) {
         let _ = self.context.calls.set(handler);
     }
@@ -128,12 +128,12 @@ impl<M: StateMachine> Machine<M> {
     }
 }
 
-/// An offset beyond all acknowledged records.
+/// Returns a log offset that is beyond all acknowledged records, using a read index.
 fn confirmed_offset(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
     Box::pin(with_leader(context, || read_index(context)))
 }
 
-/// A proposed record. Await it for the state machine's response.
+/// A proposed record. Awaiting this value returns the state machine's response.
 ///
 /// Dropping the proposal does not cancel it.
 #[derive(Debug)]
@@ -173,9 +173,9 @@ impl<M: StateMachine> std::fmt::Debug for Proposed<M> {
 }
 
 impl<M: StateMachine> LocalReply for Proposed<M> {
-    /// Registers the proposer. Runs on the protocol thread, before the state machine's thread can
-    /// see the committed entry. The proposer is therefore always registered before its record is
-    /// applied.
+    /// Registers the proposer with the state machine's thread. Runs on the protocol thread, before
+    /// the state machine's thread can see the committed entry. The proposer is therefore always
+    /// registered before its record is applied.
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>) {
         match answer {
             Ok(placed) => {
@@ -199,7 +199,8 @@ impl<M: StateMachine> LocalReply for Proposed<M> {
 /// A stream of committed records from a node in this process; see `Node::subscribe`.
 #[derive(Debug)]
 pub struct LocalStream {
-    /// A notice that the records before the log's start were trimmed; returned as the first item.
+    /// A notice that the requested records before the log's first offset were trimmed. The stream
+    /// returns this notice as its first item.
     trimmed: Option<Item>,
     feed: NodeFeed,
     from: Offset,
@@ -254,8 +255,8 @@ impl LocalStream {
     }
 }
 
-/// Retries `ask` while there is no leader, for up to the duration of two elections (twice
-/// `raft.election_ms` each) and at least [`LEADER_TIMEOUT_MIN`].
+/// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
+/// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
 async fn with_leader<T, F>(context: &NodeContext, ask: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,

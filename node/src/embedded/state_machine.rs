@@ -29,8 +29,8 @@ pub trait StateMachine: Send + 'static {
     /// records after it.
     ///
     /// A machine with a store restores a snapshot ([`StateMachine::restore`]) only if this node's
-    /// log no longer has the records that the machine lacks. It gets a snapshot of this node if
-    /// that reaches the log's first record, otherwise one of another node.
+    /// log no longer has the records that the machine lacks. It restores a local snapshot if one
+    /// reaches the log's first record, and otherwise a snapshot from another node.
     fn applied(&self) -> Option<Offset> {
         None
     }
@@ -38,7 +38,7 @@ pub trait StateMachine: Send + 'static {
     /// Takes a snapshot of the state after the last applied record. This runs on the machine's
     /// thread between two batches, so it should be cheap, such as a copy-on-write clone or a
     /// handle. Another thread writes the snapshot. The `[snapshot]` section of the configuration
-    /// sets how often.
+    /// sets how often snapshots are taken.
     ///
     /// The log is trimmed up to the snapshots of a majority of the voters, so a snapshot must
     /// contain the whole effect of all records before it.
@@ -56,8 +56,8 @@ pub trait StateMachine: Send + 'static {
         Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "this state machine cannot restore snapshots"))
     }
 
-    /// As [`StateMachine::restore`], for a machine that holds more than its state, such as a handle
-    /// to a store. `self` is the current machine, whose state is outdated. Calls
+    /// Like [`StateMachine::restore`], but for a machine that holds more than its state, such as a
+    /// handle to a store. `self` is the current machine, whose state is outdated. Calls
     /// [`StateMachine::restore`] by default.
     ///
     /// # Errors
@@ -79,7 +79,8 @@ pub trait WriteSnapshot: Send + 'static {
     fn write(self, out: &mut dyn std::io::Write) -> std::io::Result<()>;
 }
 
-/// Returned by a state machine that cannot continue; stops the node. The text is the reason.
+/// The error that a state machine returns when it cannot continue. This error stops the node. The
+/// string is the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ApplyError(pub String);
@@ -93,7 +94,7 @@ pub enum NodeError {
     #[error(transparent)]
     Failed(#[from] Failure),
     /// The proposals waiting for an answer on this node exceed `limits.queue_bytes`. Retry after
-    /// some are answered.
+    /// some proposals are answered.
     #[error("too many proposals are waiting; await some of them first")]
     Busy,
     /// The record is larger than `limits.max_record_bytes`, and was not appended.
@@ -131,7 +132,7 @@ pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 pub(crate) enum Command<M: StateMachine> {
     /// Send the response of the record at this offset to its proposer.
     Expect(Offset, oneshot::Sender<Result<M::Response, NodeError>>),
-    /// Run the query when everything below the offset is applied.
+    /// Run the query once all records below this offset are applied.
     Query(Offset, Query<M>),
 }
 

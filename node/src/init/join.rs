@@ -2,7 +2,7 @@
 //!
 //! The log of the new node is empty: the leader sends it all entries, including the membership.
 //! Node ids are never reused, so a file in the certificate authority's directory records the
-//! highest one. That file is written before the node's certificate: a crash in between skips an id,
+//! highest id. That file is written before the node's certificate: a crash in between skips an id,
 //! but never assigns one twice.
 
 use std::fs;
@@ -24,7 +24,8 @@ const SHARED_SECTIONS: [&str; 8] = ["raft", "wal", "limits", "retention", "archi
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct JoiningNode {
-    /// The directory of `graven init` or `graven dev`, which contains the certificate authority.
+    /// The cluster directory that `graven init` or `graven dev` created. It contains the
+    /// certificate authority.
     pub dir: PathBuf,
     pub node: NewNode,
     /// Explicit settings for the new node. They override the cluster-wide settings that are copied
@@ -60,7 +61,8 @@ impl JoiningNode {
         remove(&staging, fs::remove_dir_all)?;
         let identity = Identity { cluster: authority.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
-        // A node that other hosts can reach needs TLS, even if the nodes on this machine have none.
+        // A node that other hosts can reach needs TLS, even if the nodes on this machine run
+        // without TLS.
         settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());
         settings.extend(self.settings.iter().cloned());
         stage_node(&staging, &authority, &self.node, identity, &settings, &[])?;

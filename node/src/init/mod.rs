@@ -89,9 +89,9 @@ impl NewNode {
         self.host.parse().ok().map(|ip: IpAddr| ip.to_canonical()).filter(IpAddr::is_loopback)
     }
 
-    /// The address to bind for `port`. A node on a loopback address binds only that; any other
-    /// binds the wildcard address. A host name gets the IPv6 wildcard, which also accepts IPv4,
-    /// because the name may resolve to either.
+    /// The address to bind for `port`. A node on a loopback address binds only that address; any
+    /// other node binds the wildcard address. A host name gets the IPv6 wildcard, which also
+    /// accepts IPv4, because the name may resolve to either.
     fn listen(&self, port: u16) -> String {
         let all = match self.host.parse() {
             Ok(IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
@@ -202,7 +202,7 @@ pub struct Created {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages and the names of the fields say it")]
 pub enum InitError {
-    /// The nodes or settings cannot form a cluster.
+    /// The requested nodes or settings are not valid for a cluster.
     #[error("{0}")]
     Request(String),
     #[error("{} exists already; take another directory, or move it away if it is not needed", path.display())]
@@ -260,7 +260,7 @@ impl NewCluster {
     }
 
     /// Creates a cluster with a new random id. `stage` writes its files into the staging directory,
-    /// from which they are then moved into place.
+    /// and this function then moves the files into the cluster's directory.
     fn create_with<E: From<InitError>>(&self, stage: impl FnOnce(&Path, u128) -> Result<(), E>) -> Result<Created, E> {
         self.check()?;
         let mut builder = fs::DirBuilder::new();
@@ -276,7 +276,8 @@ impl NewCluster {
     fn put_in_place(&self, staging: &Path, cluster: u128) -> Result<Created, InitError> {
         sync_tree(staging)?;
         // Mark the point of no return. After a crash before this marker file exists, the next run
-        // starts over. After a later crash it is refused, because moved files may be in use.
+        // starts over. After a later crash, the next run is refused, because moved files may be in
+        // use.
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
         for name in self.entries() {
@@ -327,8 +328,8 @@ impl NewCluster {
         Ok(())
     }
 
-    /// Creates an empty staging directory, replacing a leftover one. Fails if an interrupted run
-    /// had begun to move files out of it.
+    /// Creates an empty staging directory, replacing any staging directory from an earlier run.
+    /// Fails if an interrupted run had begun to move files out of staging.
     fn staging(&self) -> Result<PathBuf, InitError> {
         let staging = self.dir.join(STAGING);
         if staging.join(MOVING).exists() {
@@ -341,7 +342,7 @@ impl NewCluster {
 
     fn stage(&self, staging: &Path, cluster: u128) -> Result<(), InitError> {
         let members = self.members(1, NEWEST_LEVEL);
-        // Entry 1 has the same bytes in every node's log.
+        // The first log entry has the same bytes in every node's log.
         let first = next_entry(&LogBase::default(), 1, Kind::Membership, members.encode()?, now_ms());
         self.stage_nodes(staging, cluster, &members, &[first])
     }
@@ -430,7 +431,8 @@ impl NewNode {
             ("tls.certificate", "node.crt".into()),
             ("tls.key", "node.key".into()),
         ];
-        // Kafka's TCP port cannot collide with the next node's port for peers, which is UDP.
+        // The Kafka port may have the same number as the next node's peer port. They do not
+        // collide, because Kafka uses TCP and peers use UDP.
         let kafka = self.port.checked_add(3).map(|port| ("listen.kafka", self.listen(port).into()));
         let own: Vec<Setting> =
             own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect();
@@ -493,8 +495,8 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
     Ok(true)
 }
 
-/// Builds the control entry that follows the entry `before`. Its timestamp is `now_ms`, but never
-/// earlier than that of `before`.
+/// Builds the control entry that follows the log entry `before`. The new entry's timestamp is
+/// `now_ms`, but never earlier than the timestamp of `before`.
 fn next_entry(before: &LogBase, term: u64, kind: Kind, body: Vec<u8>, now_ms: u64) -> Frame {
     let body = Body::from_chunks(vec![body.into()]);
     let crc = body.crc();
@@ -522,7 +524,7 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), InitError> {
     write().map_err(InitError::io("write", path))
 }
 
-/// Removes a file or directory with `how`, if it exists.
+/// Removes a file or directory if it exists, by calling the function `how`.
 fn remove<'a>(path: &'a Path, how: fn(&'a Path) -> io::Result<()>) -> Result<(), InitError> {
     match how(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(InitError::io("remove", path)(error)),

@@ -52,7 +52,7 @@ pub struct Survivor {
     /// Set if a damaged tail was cut off the log: the highest index found in that tail, or 0 if
     /// unknown.
     pub was_cut: Option<u64>,
-    /// Whether an earlier recovery was interrupted; [`recover`] then completes it.
+    /// Whether an earlier recovery was interrupted; [`recover`] then completes that recovery.
     pub interrupted: bool,
 }
 
@@ -82,7 +82,7 @@ pub enum RecoverError {
     /// The surviving node's log is damaged. The recovery did not start, and nothing was changed.
     #[error("the log is damaged: {0}")]
     Damaged(graven_wal::Damage),
-    /// The log and its checkpoints do not contain a state to start from.
+    /// The replicated state cannot be rebuilt from the log and its checkpoints.
     #[error(transparent)]
     Restore(#[from] RestoreError),
     /// A checkpoint could not be written.
@@ -95,7 +95,7 @@ pub enum RecoverError {
     Append(#[from] AppendError),
     #[error(transparent)]
     Marker(#[from] MarkerError),
-    /// The membership is too large for an entry.
+    /// The membership is too large for a log entry.
     #[error(transparent)]
     Members(#[from] MembersError),
     /// A certificate or file could not be made.
@@ -123,11 +123,11 @@ pub enum RecoverError {
 }
 
 const STAGING: &str = ".recover-staging";
-/// Prefix of the final name of a recovery's staging directory: `recovered-1`, `recovered-2`, and so
-/// on.
+/// Name prefix of the directory that a completed recovery leaves: `recovered-1`, `recovered-2`, and
+/// so on.
 const PLACE: &str = "recovered-";
-/// Subdirectory that keeps the node's old certificates. It is not a valid node name, so it cannot
-/// collide with a node's subdirectory.
+/// Name of the subdirectory that keeps the node's old certificates. This name is not a valid node
+/// name, so it cannot collide with a node's subdirectory.
 const BEFORE: &str = "certificates.before";
 
 /// Verifies and summarises the surviving node's log, without changing it.
@@ -169,8 +169,8 @@ pub fn survey(config: &NodeConfig) -> Result<Survivor, RecoverError> {
 fn cut_mark(disk: &RealDisk) -> Result<Option<u64>, RecoverError> {
     match Marker::read(disk) {
         Ok(marker) => Ok(marker.map(|marker| marker.highest_index)),
-        // A damaged marker file need not stop the recovery. It also guards against voting twice,
-        // but old votes mean nothing in a new cluster.
+        // A damaged marker file need not stop the recovery. The marker also guards against voting
+        // twice, but old votes mean nothing in a new cluster.
         Err(MarkerError::Damaged) => Ok(Some(0)),
         Err(error) => Err(error.into()),
     }
@@ -185,7 +185,8 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     recover_with(config, Tokens::Keep).map(|(recovered, _)| recovered)
 }
 
-/// [`recover`] with a choice about access tokens. Also returns the names of the revoked tokens.
+/// Like [`recover`], but `tokens` selects whether access tokens are kept or revoked. Also returns
+/// the names of the revoked tokens.
 ///
 /// # Errors
 /// As [`recover`].
@@ -218,7 +219,7 @@ pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredClu
     Ok((recovered, voided))
 }
 
-/// This node's record in the new cluster's membership, as a voter.
+/// Builds this node's member description for the new cluster, with the role of a voter.
 fn member_of(config: &NodeConfig, identity: &Identity) -> Member {
     Member {
         id: identity.node,
@@ -239,11 +240,12 @@ struct Place {
 
 impl Place {
     /// Durably creates the new certificate authority and certificates in a staging directory.
-    /// Reuses those of an interrupted run with the same cluster id.
+    /// Reuses the files of an interrupted run with the same cluster id.
     fn prepare(home: &Path, config: &NodeConfig, identity: Identity) -> Result<Place, RecoverError> {
         let staging = home.join(STAGING);
         let made = places(home).into_iter().map(|(_, path)| path).chain([staging.clone()]);
-        // The certificate authority is written last, so a directory that has it is complete.
+        // The certificate authority is written last, so a directory that contains the authority is
+        // complete.
         let is_ours =
             |path: &PathBuf| Authority::load(path.join("ca")).is_ok_and(|ca| ca.cluster() == identity.cluster);
         let home = home.to_owned();
@@ -267,7 +269,8 @@ impl Place {
         let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
         write_node_certificates(&node, &authority, &config.name, identity.node, host)?;
         // Keep a copy of the node's configuration next to its certificate. Nodes that join later
-        // take their settings from it, and reissuing this node's certificate needs its id.
+        // take their settings from this copy, and reissuing this node's certificate needs the
+        // node's id.
         copy(&config.file, &node.join("graven.toml"))?;
         for (name, path) in files(config) {
             // A missing certificate must not prevent the recovery.
@@ -281,8 +284,9 @@ impl Place {
         sync_dir(&self.home)
     }
 
-    /// Writes the highest node id in use into the certificate authority's directory. Skipped once
-    /// that directory has left staging, because a higher id may have been assigned since.
+    /// Writes the highest node id in use into the certificate authority's directory. Does nothing
+    /// if the staging directory already has its final name, because a higher id may have been
+    /// assigned after the rename.
     fn note_newest(&self, newest: u64) -> Result<(), InitError> {
         if !self.is_staging() {
             return Ok(());
@@ -313,7 +317,7 @@ impl Place {
     }
 
     /// Renames the staging directory to `recovered-<n>` with the next free number, unless an
-    /// interrupted run already did.
+    /// interrupted run has already renamed it.
     fn settle(self) -> Result<PathBuf, InitError> {
         if !self.is_staging() {
             return Ok(self.at);
@@ -326,8 +330,8 @@ impl Place {
     }
 }
 
-/// The node's key, certificate and CA certificate. For each, the file name in the staging directory
-/// and the path that the node's configuration uses.
+/// Lists the node's key file, certificate file and CA certificate file. Each item has the file's
+/// name in the staging directory, and the file's path in the node's configuration.
 fn files(config: &NodeConfig) -> [(&'static str, &Path); 3] {
     let tls = &config.tls;
     [("node.key", tls.key.as_path()), ("node.crt", &tls.certificate), ("ca.crt", &tls.ca)]

@@ -37,17 +37,17 @@ use super::{Created, InitError, NewCluster, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 
-/// Why a cluster was not restored. No files were made.
+/// Why a cluster was not restored. No files were left behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages and the names of the fields say it")]
 pub enum RestoreError {
-    /// Files cannot be written, or existing ones are in the way.
+    /// Files cannot be written, or files already exist at the target paths.
     #[error(transparent)]
     Files(#[from] InitError),
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The membership is too large for an entry.
+    /// The membership is too large for a log entry.
     #[error(transparent)]
     Members(#[from] MembersError),
     #[error("cannot open the new log of {name}: {cause}")]
@@ -104,17 +104,18 @@ impl RestoreError {
     }
 }
 
-/// A restore into an empty or missing directory.
+/// A restore of a backup into an empty or missing directory.
 #[derive(Debug)]
 pub struct Restoration {
     cluster: NewCluster,
-    /// Whether the directory existed before. If not, a failed restore removes it.
+    /// Whether the target directory existed before the restore. If it did not, a failed restore
+    /// removes the directory.
     was_there: bool,
 }
 
 impl Restoration {
-    /// Checks that the cluster can be made, and changes nothing. Files of an interrupted run are
-    /// ignored.
+    /// Checks that the new cluster can be created, without changing any file. Files left by an
+    /// interrupted restore are ignored.
     ///
     /// # Errors
     /// [`RestoreError::Files`]: the nodes cannot form a cluster, or the directory is not empty.
@@ -213,8 +214,8 @@ impl Restoration {
         made
     }
 
-    /// Removes the staging directory. Keeps it if files were already moved out of it, because the
-    /// cluster may be complete.
+    /// Removes the staging directory, unless files were already moved out of it. In that case the
+    /// cluster may be complete, so nothing is removed.
     fn clean(&self) {
         let staging = self.cluster.dir.join(STAGING);
         if staging.join(super::MOVING).exists() {
@@ -222,7 +223,7 @@ impl Restoration {
         }
         let _ = fs::remove_dir_all(&staging);
         if !self.was_there {
-            // Fails, as intended, if the directory is not empty.
+            // The removal fails, as intended, if the cluster's directory is not empty.
             let _ = fs::remove_dir(&self.cluster.dir);
         }
     }
@@ -231,8 +232,8 @@ impl Restoration {
 /// A snapshot from the backup that is copied to every restored node.
 struct CopiedSnapshot<'a> {
     file: &'a SnapshotFile,
-    /// An application's snapshot keeps its id, because log entries refer to it. The embedded state
-    /// machine's snapshot gets a random one.
+    /// The snapshot's id. An application's snapshot keeps its old id, because log entries refer to
+    /// that id. The embedded state machine's snapshot gets a random id.
     id: u64,
     /// Timestamp of the last record in the snapshot; 0 if the log does not contain that record.
     timestamp_ms: u64,
@@ -244,8 +245,8 @@ impl CopiedSnapshot<'_> {
         CopiedSnapshot { file, id, timestamp_ms: 0 }
     }
 
-    /// Called for each restored entry. If `frame` holds the last record that the snapshot covers,
-    /// remembers its timestamp.
+    /// Remembers the timestamp of `frame` if that entry holds the last record that the snapshot
+    /// covers. The restore calls this method for each log entry.
     fn pass(&mut self, frame: &Frame) {
         let header = frame.header();
         if header.base_offset < self.file.offset && self.file.offset <= header.next_offset() {

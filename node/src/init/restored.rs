@@ -13,7 +13,8 @@ use super::restore::RestoreError;
 use crate::backup::BackupError;
 
 const BATCH_BYTES: usize = 1 << 20;
-/// Bytes of restored entries between two syncs, so that the final sync is short.
+/// Bytes of restored log entries that are written between two syncs, so that the final sync is
+/// short.
 const SYNC_BYTES: u64 = 64 << 20;
 /// Minimum log growth between two checkpoints, as a multiple of the earlier checkpoint's size.
 const CHECKPOINT_SPACING: u64 = 16;
@@ -32,8 +33,9 @@ impl End {
     /// `replayed` is the state after the backup's entries.
     ///
     /// The entries set the new members, delete the snapshots whose ids are not in `held`, and
-    /// repeat later token revocations and fencing. Two more entries keep the downtime from counting
-    /// towards idle timeouts. `now_ms` is the time in milliseconds since 1970.
+    /// repeat the token revocations and fencing tokens from after the restore point. Two more
+    /// entries keep the downtime from counting towards idle timeouts. `now_ms` is the time in
+    /// milliseconds since 1970.
     ///
     /// # Errors
     /// [`RestoreError`]: the state and the new members do not fit into a checkpoint.
@@ -47,8 +49,8 @@ impl End {
         let term = replayed.at().term + 1;
         let words = replayed.words_to_hold(held);
         let prohibitions = replayed.prohibitions().to_vec();
-        // Do not let streams and groups expire for being idle between the backup and the restore:
-        // clients could not use them.
+        // Streams and consumer groups must not expire for being idle between the backup and the
+        // restore, because clients could not use them in that time.
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
         let outage = replayed.outage_until(now_ms, members.feature_level);
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
@@ -149,8 +151,8 @@ impl<D: Disk> RestoredLog<D> {
         wal.close().map_err(|cause| RestoreError::Append { name, cause })
     }
 
-    /// Makes the empty log begin after the checkpoint `base`, by the same steps as a follower that
-    /// installs a checkpoint from its leader.
+    /// Sets the start of the empty log to just after the checkpoint `base`. This takes the same
+    /// steps as a follower that installs a checkpoint from its leader.
     fn begin_behind(&mut self, base: &Checkpoint) -> Result<(), RestoreError> {
         self.checkpoint(|disk| graven_snapshot::stage(disk, base))?;
         self.checkpoint(|disk| graven_snapshot::note_released(disk, base.base.index, Some(base.base)))?;

@@ -19,8 +19,8 @@ use super::next_entry;
 use super::recover::RecoverError;
 use super::survivor_archive::{SurvivorArchive, examine};
 
-/// A surviving node's log while it is converted to a new cluster. The node cannot start on it until
-/// [`SurvivorLog::settle`] completes the conversion.
+/// A surviving node's log while it is converted to a new cluster. The node cannot start with this
+/// log until [`SurvivorLog::settle`] completes the conversion.
 #[derive(Debug)]
 pub struct SurvivorLog<D: Disk> {
     wal: Wal<D>,
@@ -31,8 +31,8 @@ pub struct SurvivorLog<D: Disk> {
 
 impl<D: Disk> SurvivorLog<D> {
     /// Moves the log to the new cluster: gives it the identity `wanted`, and appends a membership
-    /// with this node as the only member. If an earlier run was interrupted, the identity that it
-    /// chose is used instead.
+    /// with this node as the only member. If an earlier run was interrupted, the identity that the
+    /// earlier run chose is used instead.
     ///
     /// `me` builds this node's member record, and `now_ms` is the time in milliseconds since 1970.
     /// After a crash at any point, the next call continues.
@@ -49,8 +49,8 @@ impl<D: Disk> SurvivorLog<D> {
         SurvivorLog::adopt_with(disk, options, (wanted, Tokens::Keep), me, now_ms).map(|(log, _)| log)
     }
 
-    /// [`SurvivorLog::adopt`] with a choice about access tokens. Also returns the names of the
-    /// tokens that this call revoked.
+    /// Like [`SurvivorLog::adopt`], but `tokens` selects whether access tokens are kept or revoked.
+    /// Also returns the names of the tokens that this call revoked.
     ///
     /// # Errors
     /// [`RecoverError`].
@@ -75,8 +75,8 @@ impl<D: Disk> SurvivorLog<D> {
         Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, state.tokens()))
     }
 
-    /// Removes the marker file that says a damaged tail was cut off the log, if there is one. A
-    /// node without peers cannot fetch the lost entries anyway.
+    /// Removes the marker file that records the truncation of a damaged log tail, if the file
+    /// exists. A node without peers cannot fetch the lost entries anyway.
     ///
     /// # Errors
     /// I/O errors.
@@ -119,8 +119,8 @@ pub(super) fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<R
     Ok(state)
 }
 
-/// Checks that the log can be moved to the new cluster `cluster`, and returns the identity that it
-/// would get. Changes nothing beyond the normal recovery on opening the log.
+/// Checks that the log can be moved to the new cluster `cluster`, and returns the identity that the
+/// log would get. Changes nothing beyond the normal recovery on opening the log.
 ///
 /// # Errors
 /// [`RecoverError`]: there is nothing to recover, or the log cannot be opened.
@@ -137,7 +137,7 @@ pub fn new_identity<D: Disk>(disk: &D, options: &Options, cluster: u128) -> Resu
     let identity = recovered.identity;
     // Only the cluster id changes, which is enough to lock out old copies of the data directory.
     // The node keeps its id and incarnation: nodes that join later replay the old memberships, and
-    // would refuse a leader that does not match them.
+    // would refuse a leader whose id or incarnation differs from those memberships.
     Ok(Identity { cluster, ..identity })
 }
 
@@ -153,8 +153,8 @@ fn members_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Members, R
     restore::newest_members(recovered, &reader, &restored)?.ok_or(RecoverError::NoMembers)
 }
 
-/// Rewrites the checkpoints with the new cluster's id. Damaged ones are skipped; the node sets them
-/// aside at its next startup.
+/// Rewrites the checkpoints with the new cluster's id. Damaged checkpoints are skipped; the node
+/// sets them aside at its next startup.
 fn rename_checkpoints<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     for index in graven_snapshot::stored(disk)? {
         match graven_snapshot::load(disk, index) {
@@ -174,13 +174,14 @@ fn check_room<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     let wanted = others.filter(|info| info.header.cluster != cluster).map(|info| info.file_bytes()).max().unwrap_or(0);
     match disk.free_bytes() {
         Ok(free) if free < wanted => Err(RecoverError::NoRoom { wanted, free }),
-        // There is enough space, or the free space is unknown and the copy may fail later.
+        // Continue if there is enough disk space. Also continue if the free space is unknown,
+        // although copying a snapshot may then fail.
         _ => Ok(()),
     }
 }
 
 /// Rewrites the application snapshots with the new cluster's id, because no other node can supply
-/// them. Damaged ones keep the old id, and are ignored from then on.
+/// them. Damaged snapshots keep the old id, and are ignored from then on.
 fn rename_snapshots<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     for stored in body::stored(disk)? {
         match stored.info {
@@ -208,7 +209,7 @@ fn rename_snapshot<D: Disk>(disk: &D, file: &str, cluster: u128) -> Result<(), B
 }
 
 /// Durably appends a membership entry with this node as the only member, unless an interrupted run
-/// already did. Returns the members and the entry's index.
+/// has already appended that entry. Returns the members and the entry's index.
 fn found_cluster<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &Recovered,
@@ -232,8 +233,8 @@ fn found_cluster<D: Disk>(
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
     let tail = wal.tail();
-    // The membership entry comes last, because a rerun takes it as proof that the other entries are
-    // written.
+    // The membership entry comes last, because a rerun takes that entry as proof that the other
+    // entries were written.
     let (mut frames, mut founded) = (Vec::new(), tail);
     for (kind, body) in first.into_iter().chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
         let frame = next_entry(&founded, term, kind, body, now_ms);
@@ -241,12 +242,13 @@ fn found_cluster<D: Disk>(
         frames.push(frame);
     }
     if members.feature_level >= IDLE_TIME_LEVEL {
-        // Clients could not use their streams during the outage. Log an entry that excludes the
-        // outage from idle time, so that streams with a time to live do not expire because of it.
+        // Clients could not use their streams during the outage. Append a log entry that excludes
+        // the outage from idle time, so that the outage does not make streams with a time to live
+        // expire.
         let ms = founded.timestamp_ms - tail.timestamp_ms;
         let excluded = next_entry(&founded, term, Kind::Cursor, encode_excluded(ms), now_ms);
-        // Likewise exclude the outage from the timeouts of consumer groups, replays and workers'
-        // leases.
+        // Also exclude the cluster's outage from the timeouts of consumer groups, replays and
+        // workers' leases.
         let (end, outage) = (LogBase::after(excluded.header()), encode_outage(ms, founded.timestamp_ms));
         frames.push(excluded);
         if members.feature_level >= OUTAGE_LEVEL {

@@ -11,18 +11,19 @@ use graven_wal::{Disk, Options, Recovered, Wal};
 use super::recover::RecoverError;
 use super::survivor::state_of;
 
-/// The state of a survivor's archive.
+/// Whether the surviving node has all archive files.
 pub(super) enum SurvivorArchive {
     Complete,
-    /// The node lacks the newest archive files, but still has the files that they replace. Holds
-    /// the body of the log entry that reverts to the older files.
+    /// The node lacks the newest archive files, but still has the older files that were replaced.
+    /// The value is the body of the log entry that reverts to the older files.
     Earlier(Vec<u8>),
-    /// Records before this offset are missing.
+    /// The node lacks archived records before this offset.
     LacksBefore(u64),
 }
 
-/// The offset before which a node lacks archived records; `None` if it has them all. If
-/// records were ever deleted, this opens the log, with the same recovery as at a start.
+/// The offset before which a node lacks archived records; `None` if the node has all archived
+/// records. If records were ever deleted, this function opens the log, which runs the same log
+/// recovery as a node startup.
 ///
 /// # Errors
 /// [`RecoverError`]: the log cannot be opened or read.
@@ -54,7 +55,7 @@ pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Su
     Ok(state.archive_entry().map_or(SurvivorArchive::Complete, |entry| SurvivorArchive::Earlier(entry.to_vec())))
 }
 
-/// The newest list of archive files in the log for which `is_complete` holds.
+/// Searches the log for the newest list of archive files that passes the test `is_complete`.
 fn last_list<D: Disk>(
     wal: &Wal<D>,
     recovered: &Recovered,

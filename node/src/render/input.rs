@@ -30,7 +30,8 @@ pub enum InputFormat {
 pub type InputRecord<'a> = (Vec<u8>, Cow<'a, [u8]>);
 
 impl InputFormat {
-    /// Converts one piece of input. `None` for a line that reports trimmed records.
+    /// Converts one piece of input, usually a line, to a record. Returns `None` for a line of
+    /// `read` output that only reports trimmed records.
     ///
     /// # Errors
     /// What is wrong, as the end of a sentence about the line.
@@ -84,7 +85,8 @@ struct Line {
     hold: IgnoredAny,
 }
 
-/// The field `kafka`. Apart from the timestamp, it only repeats other fields.
+/// The `kafka` field of a JSON input line. Except for the timestamp, its contents repeat other
+/// fields of the line.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 #[allow(dead_code, reason = "the fields that are passed over are never read")]
@@ -156,7 +158,8 @@ pub(super) fn decode(field: &str, encoded: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(encoded).map_err(|cause| format!("has an invalid {field:?} ({cause})"))
 }
 
-/// The parser's message without its line number, which is always 1, and without its list of fields.
+/// The JSON parser's error message, without the line number (always 1) and without the list of
+/// expected fields.
 pub(super) fn without_position(cause: &serde_json::Error) -> String {
     let text = cause.to_string();
     let end = text.find(", expected one of").or_else(|| text.rfind(" at line "));
@@ -176,8 +179,8 @@ impl JsonPointer {
         Ok(JsonPointer(text.to_owned()))
     }
 
-    /// The key in `json`: a string's content, or a number or boolean as it is written. `None` for
-    /// `null`.
+    /// Extracts the record key that this pointer selects in `json`. A string yields its content,
+    /// and a number or boolean yields its literal text. Returns `None` for `null`.
     fn key_in(&self, json: &[u8]) -> Result<Option<String>, String> {
         let not_json = |cause: serde_json::Error| {
             format!("is not JSON ({})", text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause)))

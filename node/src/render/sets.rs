@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::render::{Preview, json_preview};
 
-/// The scope of a read, which decides the position fields in each record's JSON.
+/// What a read covers: the log, a stream, a partition, a topic or a prefix. This decides which
+/// position fields each record's JSON has.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Selection {
     /// The whole log, or one stream.
@@ -17,23 +18,26 @@ pub enum Selection {
     Partition(u32),
     /// All partitions of the topic with this name.
     Topic(String),
-    /// The streams with a prefix.
+    /// All streams whose names start with a given prefix.
     Prefix,
 }
 
 /// The position and time of a record, as its reader reports them.
 #[derive(Debug, Clone, Copy)]
 pub struct Place<'a> {
-    /// The offset in the log, or in the only stream that is read.
+    /// The record's offset in its stream if a single stream is read, and otherwise its offset in
+    /// the log.
     pub offset: u64,
     /// The time of the append, in milliseconds since 1970.
     pub timestamp: u64,
-    /// The record's stream and its offset there, unless only that stream is read.
+    /// The name of the record's stream, and the record's offset in that stream. `None` if a single
+    /// stream is read.
     pub stream: Option<(&'a str, u64)>,
 }
 
 impl Selection {
-    /// Whether several streams are read, with the offsets of the log.
+    /// Whether the read covers several streams. Such a read uses log offsets instead of stream
+    /// offsets.
     pub fn is_set(&self) -> bool {
         matches!(self, Selection::Topic(_) | Selection::Prefix)
     }
@@ -61,8 +65,8 @@ impl Selection {
         out.extend_from_slice(b"}\n");
     }
 
-    /// The JSON line that reports lost records: one stream of a set was trimmed up to its offset
-    /// `to` before they were read.
+    /// The JSON line that reports lost records in a read of several streams: `stream` was trimmed
+    /// up to the stream offset `to` before those records were read.
     pub fn json_trimmed(&self, stream: &str, to: u64) -> String {
         match self {
             Selection::Topic(topic) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),

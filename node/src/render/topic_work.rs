@@ -5,7 +5,7 @@ use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;
 use serde_json::{Value, json};
 
-/// Adds `partition` to the object in the last line of `out`.
+/// Adds the field `partition` to the JSON object in the last line of `out`.
 pub fn add_partition(out: &mut Vec<u8>, partition: u32) {
     out.truncate(out.len() - "}\n".len());
     out.extend(format!(",\"partition\":{partition}}}\n").as_bytes());
@@ -18,7 +18,8 @@ pub fn dead_letter_streams(info: &TopicCursorInfo) -> Vec<String> {
     info.partitions.iter().filter(|it| it.failed > 0).map(name).collect()
 }
 
-/// A topic's cursor in a list, which omits unfinished records.
+/// Formats a topic's cursor as JSON for a list of cursors. The JSON omits the cursor's unfinished
+/// records.
 #[must_use]
 pub fn json_listed(info: &TopicCursorInfo) -> Value {
     let TopicCursorInfo { name, topic, lag, lag_ms, still_ms, workers, failed, full, partitions, .. } = info;
@@ -28,7 +29,7 @@ pub fn json_listed(info: &TopicCursorInfo) -> Value {
     })
 }
 
-/// A topic's cursor with its unfinished records.
+/// Formats a topic's cursor as JSON, including the cursor's unfinished records.
 #[must_use]
 pub fn json_info(info: &TopicCursorInfo) -> Value {
     let unfinished = info.unfinished.iter().map(|(partition, record)| {

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::render::{JsonRetention, JsonStream};
 
-/// The fields of a stream's description that concern its whole topic.
+/// The JSON fields of a stream's description that apply to the whole topic to which the stream
+/// belongs.
 #[derive(Serialize)]
 pub struct JsonWhole<'a> {
     partitions: &'a [PartitionInfo],
@@ -26,7 +27,7 @@ impl<'a> JsonWhole<'a> {
     }
 }
 
-/// A group as JSON. Its details, if any, are flattened into the same object.
+/// Formats a consumer group as JSON. The group's details, if any, become fields of the same object.
 pub fn json_group(group: &GroupInfo) -> Value {
     let mut value = json!(group);
     if let Some(fields) = value.as_object_mut()
@@ -37,7 +38,8 @@ pub fn json_group(group: &GroupInfo) -> Value {
     value
 }
 
-/// A topic in a list. It has no offsets, because each partition has its own.
+/// Formats a topic as JSON for a list of topics. The JSON has no offsets, because offsets exist
+/// only per partition.
 pub fn json_topic(topic: &TopicInfo) -> Value {
     #[derive(Serialize)]
     struct Shared<'a> {

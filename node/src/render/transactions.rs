@@ -1,4 +1,4 @@
-//! The JSON of `graven transact` and `POST /v1/transactions`: the lines, and the answer.
+//! The JSON of `graven transact` and `POST /v1/transactions`: the input lines and the response.
 
 use graven_net::text_file;
 use graven_protocol::keys::Change;
@@ -12,10 +12,11 @@ use serde_json::value::RawValue;
 
 use super::input::{decode, encode, without_position};
 
-/// Maximum size of a transaction's JSON. Base64 and escapes make it larger than the transaction.
+/// Maximum size of a transaction in JSON form. Base64 and escapes make the JSON larger than the
+/// binary transaction.
 pub const LINES_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 
-/// Parses a transaction, a JSON object in each line. Blank lines are skipped.
+/// Parses a transaction that has one JSON object per line. Blank lines are skipped.
 ///
 /// # Errors
 /// `usage`, with the number of the first invalid line, or if there is no line.
@@ -33,7 +34,7 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<(u32, Line)>, Failure> {
     if lines.is_empty() { Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines")) } else { Ok(lines) }
 }
 
-/// The answer to a transaction, without a newline.
+/// Formats the response to a committed transaction as JSON, without a trailing newline.
 #[must_use]
 pub fn json_committed(Committed { streams, revision, repeated, .. }: &Committed) -> String {
     if *repeated {
@@ -60,7 +61,8 @@ fn parse_line(json: &[u8]) -> Result<Line, String> {
     fields.0.first().map_or(Ok(line), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
 }
 
-/// The fields of a JSON line that are not consumed yet. A list, so that duplicate names are kept.
+/// The fields of a JSON line that are not consumed yet. They are stored in a list instead of a map,
+/// so that duplicate field names are kept.
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
 impl Fields<'_> {

@@ -1,7 +1,7 @@
 //! The node's service, for the protocols other than graven's native one, such as HTTP.
 //!
-//! Native clients are redirected to the leader. Other clients cannot be, so the methods here
-//! forward to the leader themselves, and wait while there is none. Methods off the append path
+//! Native clients are redirected to the leader. Other clients cannot be redirected, so the methods
+//! here forward to the leader themselves, and wait while there is none. Methods off the append path
 //! return boxed futures, so that they are compiled once and not in each port.
 
 use bytes::Bytes;
@@ -94,8 +94,8 @@ impl Admitted {
         operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
     }
 
-    /// Commits a transaction through the leader. After a lost answer it is retried only if the
-    /// leader can detect the duplicate.
+    /// Commits a transaction through the leader. If the answer is lost, the transaction is retried
+    /// only if the leader can detect the duplicate.
     pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             let semantics = if request.retry == Retry::Never { Semantics::AtMostOnce } else { Semantics::Idempotent };
@@ -115,8 +115,8 @@ impl Admitted {
                 Semantics::Idempotent => Again::Always,
                 Semantics::AtMostOnce => Again::IfRefused,
             };
-            // Refuse early if the leader may be too old for this request. It would close the QUIC
-            // stream without an answer, and the client would not know the outcome.
+            // Refuse early if the leader may be too old for this request. An old leader would close
+            // the QUIC stream without an answer, and the client would not know the outcome.
             check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
             let attempt = |leader| async move {
                 let Leader::There(streams, leader) = leader else {
@@ -138,7 +138,8 @@ impl Admitted {
         })
     }
 
-    /// Looks up a stream, also a dropped one that still has forks. Linearizable.
+    /// Looks up a stream with a linearizable read. Also finds a dropped stream that still has
+    /// forks.
     pub async fn stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
         match self.query(&Request::StreamInfo { name: name.to_owned() }).await? {
             Response::StreamInfo(info) => Ok(info),
@@ -153,7 +154,8 @@ impl Admitted {
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
-    /// not count against the caller's concurrent requests. It is not retried if this node lags.
+    /// not count against the caller's concurrent requests. A read of changes is not retried if this
+    /// node lags.
     pub fn keys<'a>(&'a self, range: &'a KeyRange) -> BoxFuture<'a, Result<KeyPage, Failure>> {
         Box::pin(async move {
             let page = || keys::page(&self.node.context, &self.caller, range.clone());
@@ -161,8 +163,8 @@ impl Admitted {
         })
     }
 
-    /// Whether the work queue `cursor` gives out no new records until some are finished, as far as
-    /// this node knows.
+    /// Whether the work queue `cursor` has reached its limit of unfinished records, and so delivers
+    /// no new records. The answer comes from this node's local state.
     pub fn is_queue_full<'a>(&'a self, cursor: &'a CursorName) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
             let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
@@ -193,7 +195,8 @@ impl Admitted {
         })
     }
 
-    /// Opens a feed of the stream with the id `from.0`, at the position `from.1`.
+    /// Opens a subscription to one stream. `from.0` is the stream's id, and `from.1` is the start
+    /// position.
     pub fn read_stream<'a>(
         &'a self,
         from: (u64, StreamStart),
@@ -202,7 +205,8 @@ impl Admitted {
         Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, from, request).await })
     }
 
-    /// Opens a feed of a set of streams, at a position in the log.
+    /// Opens a subscription to a set of streams (a topic or a name prefix), starting at a position
+    /// in the log.
     pub fn read_set<'a>(
         &'a self,
         from: (StreamSet, StreamStart),

@@ -1,7 +1,8 @@
-//! Units: several appends of one caller that a port hands to the leader together.
+//! Append units. A unit is a batch of appends from one caller that the HTTP or Kafka port hands to
+//! the leader together.
 //!
-//! A unit costs one message to the protocol thread, or to the stream that forwards it, and one
-//! reply. Each of its appends is validated and answered by itself.
+//! A unit costs one message to the protocol thread, or to the network stream that forwards the
+//! unit, and one reply. Each append in a unit is validated and answered separately.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -18,16 +19,16 @@ use super::leader::{Leader, leader_of};
 use super::{Admitted, forward};
 use crate::budget::Charge;
 
-/// The result of each append of a unit, in order.
+/// The results of several appends that were submitted together, in the order of the appends.
 pub type AppendResults = Vec<Result<Ack, Failure>>;
 
 impl Admitted {
-    /// Starts appends through the leader, without a client session and without retries. They stay
-    /// in order, also relative to the appends of later calls. `charge` is released when all are
-    /// answered.
+    /// Starts appends through the leader, without a client session and without retries. The appends
+    /// stay in order, also relative to the appends of later calls. `charge` is released when all
+    /// appends are answered.
     ///
-    /// The unit is admitted to the caller's limits as a whole, so it should not be much larger than
-    /// a megabyte.
+    /// The appends of one call count against the caller's limits all at once, so together they
+    /// should not be much larger than a megabyte.
     pub fn start_appends(&self, groups: Vec<Group>, charge: Option<Charge>) -> Appending {
         let (node, (reply, appending)) = (&self.node.context, UnitReply::new(groups.len(), charge));
         match leader_of(node) {
@@ -44,16 +45,17 @@ impl Admitted {
     }
 }
 
-/// Polls the future `queueing` once, which fixes the unit's position in the append order; it must
-/// not yield before that. If it is still pending, a spawned task finishes it, because later units
-/// wait for it.
+/// Polls the future `queueing` once, which fixes the position of its appends in the append order.
+/// The future must not yield before that position is fixed. If the future is still pending, a
+/// spawned task finishes it, because later appends wait for it.
 fn start(mut queueing: BoxFuture<'static, ()>) {
     if unconstrained(&mut queueing).now_or_never().is_none() {
         task::spawn(queueing);
     }
 }
 
-/// The handle that answers a unit. Dropping it reports that no append has reached the leader.
+/// Sends the results of a batch of appends to their caller. Dropping this handle without sending
+/// reports that none of the appends has reached the leader.
 #[derive(Debug)]
 pub(super) struct UnitReply {
     to: oneshot::Sender<AppendResults>,
@@ -79,7 +81,8 @@ impl UnitReply {
     }
 }
 
-/// The results of [`Admitted::start_appends`]. Dropping it does not cancel the appends.
+/// A future for the results of [`Admitted::start_appends`]. Dropping the future does not cancel the
+/// appends.
 #[derive(Debug)]
 pub struct Appending {
     answered: oneshot::Receiver<AppendResults>,

@@ -21,7 +21,8 @@ use crate::context::archive_state::ArchiveSummary;
 use crate::range::now_ms;
 use crate::refused::Refused;
 
-/// How long [`ArchiveNow`] waits for its goal before it reports the progress.
+/// How long [`ArchiveNow`] waits for archiving to reach the requested offset, before it replies
+/// with the progress so far.
 const REPORT_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of names in the reply to [`ListUncompacted`].
 const NAMES_MAX: usize = 8;
@@ -39,8 +40,8 @@ impl Execute for ArchiveNow {
         };
         let waits_for = look(context, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
-        // Cap the goal at the log's end. Goals are merged, so an unreachable one would block other
-        // callers.
+        // Cap the requested archive offset at the log's end. The requests of all callers are
+        // merged, so an unreachable offset would block the other callers.
         let until = goal.until.min(read_index(context).await?);
         context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
         let is_done =

@@ -1,9 +1,9 @@
 //! Writes the audit log: who made the changes that cannot be undone.
 //!
-//! An event is committed after its change, and before the caller gets the answer. While that is
-//! impossible, for example on a full disk, the node keeps trying in the background. So an event is
-//! missing only if its node dies in between; `replica/src/journal.rs` logs the change itself
-//! on every node.
+//! An event is committed after its change, and before the caller gets the answer. While the event
+//! cannot be committed, for example on a full disk, the node keeps trying in the background. So an
+//! event is missing only if its node dies between the change and the event;
+//! `replica/src/journal.rs` logs the change itself on every node.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -32,9 +32,10 @@ use crate::range::now_ms;
 use crate::receipts::hex;
 use crate::refused::Refused;
 
-/// The name under which nodes record events. No certificate or token can have it.
+/// The caller name under which nodes record their own audit events. No certificate or token can
+/// have this name.
 const NODE: &str = "(node)";
-/// The caller name recorded for changes that retention makes.
+/// The caller name in audit events for changes made by automatic retention.
 const AUTOMATIC: &str = "automatic";
 const TARGET_BYTES_MAX: usize = 600;
 const PAGE_EVENTS: usize = 1000;
@@ -108,8 +109,8 @@ pub(super) async fn audited<T: Send + 'static>(
     let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
     // Run in a separate task, so that a caller cannot avoid the audit event by disconnecting.
     let task = task::spawn(async move {
-        // A leader that has removed itself cannot reach its successor, so it records the event
-        // before the removal.
+        // A leader that has removed itself from the cluster cannot reach the next leader, so it
+        // records the audit event before the removal.
         let is_own_removal = event.what == "members" && removes(&event.target, &context.config.name);
         if is_own_removal && context.view.borrow().role == graven_raft::Role::Leader {
             let asked = AuditEvent { target: format!("{} (requested)", event.target), ..event.clone() };
@@ -136,8 +137,9 @@ pub(super) async fn audited<T: Send + 'static>(
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
 }
 
-/// Whether `target` is a stream trim without effect, whose audit event is already recorded or may
-/// be pending. Applications often repeat such a trim after each batch.
+/// Whether `target` is a repeated stream trim: the trim has no effect, and the audit event of the
+/// original trim is already recorded or may be pending. Applications often repeat a trim after each
+/// batch.
 async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
     let Target::Stream(id, Some(before), _) = *target else { return Ok(false) };
     let may_be_pending = !context.pending_events.is_empty();
@@ -150,9 +152,9 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
     look(context, is_repeated).await
 }
 
-/// Reserves a slot for the audit event of `change`. If none is free, the change is refused, unless
-/// an admin makes it to free disk space, which the pending events may need. That change proceeds
-/// without an event, and the result is `None`.
+/// Reserves a slot for the pending audit event of `change`. If no slot is free, the change is
+/// refused. The exception is an admin's change that frees disk space, because the pending events
+/// may need that space. Such a change proceeds without an audit event, and the result is `None`.
 fn admit(context: &NodeContext, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
     let (events, is_admin) = (&context.pending_events, caller.role == Role::Admin && caller.scope.is_none());
     let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };
@@ -224,7 +226,8 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
     if first <= seen && !has_trimmed_streams {
         return true;
     }
-    // Wait for pending events: one of them may show that a caller made the trim, not retention.
+    // Wait until the pending audit events are committed. One of them may show that the trim was
+    // made by a caller instead of by retention.
     if !context.pending_events.is_empty() {
         return false;
     }
@@ -247,7 +250,7 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
 }
 
 /// Adds an audit event for each change of the certificate authorities that this node trusts, until
-/// the node stops. The change comes from a file, so it has no caller.
+/// the node stops. The change comes from a file, so the audit event names no caller.
 pub(crate) async fn record_authorities(context: Weak<NodeContext>, mut credentials: watch::Receiver<Arc<Credentials>>) {
     let fingerprints = |credentials: &Credentials| {
         credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")

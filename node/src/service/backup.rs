@@ -1,4 +1,4 @@
-//! Backups: streams the whole log to a client, and gives it the files of the archive.
+//! Backups: streams the whole log to a client, and gives the client the files of the archive.
 //!
 //! Each backup has its own thread, which reads slightly ahead of the client. Old segments may block
 //! on the disk, and a slow client must not delay others. Every frame is verified before it is sent.
@@ -22,8 +22,8 @@ use crate::disk_calls::with_permit;
 use crate::refused::{Refused, unreadable};
 use crate::transfer::bulk::read_archive;
 
-/// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the
-/// disk's full speed.
+/// Maximum number of concurrent backups. Each backup has a thread and two batches in memory, and
+/// reads at the disk's full speed.
 pub(crate) const BACKUPS_MAX: usize = 2;
 /// Number of batches of log entries that a backup reads ahead of its client.
 const BATCHES: usize = 2;
@@ -92,7 +92,8 @@ fn check(view: &View) -> Result<(), Failure> {
 
 /// Returns the backup's first and last entry index, and the encoded checkpoint with the state
 /// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
-/// the archive's front, and `first_staged` the oldest entry that a transaction still needs.
+/// the offset up to which the log is archived. `first_staged` is the oldest log entry that a Kafka
+/// transaction still needs.
 fn begin(
     context: &NodeContext,
     view: &View,

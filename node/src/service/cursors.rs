@@ -7,8 +7,8 @@ use crate::ask::look_linearizable;
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// Maximum number of cursors in one response. Even with the longest names, they take only 38 KiB of
-/// the 64 KiB message limit.
+/// Maximum number of cursors in one response. Even with the longest names, that many cursors take
+/// only 38 KiB of the 64 KiB message limit.
 const PAGE: usize = 512;
 
 pub(super) async fn get(context: &NodeContext, name: String) -> Result<Response, Refused> {

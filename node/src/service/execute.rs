@@ -10,8 +10,9 @@ use crate::refused::Refused;
 
 /// The server-side implementation of a client operation.
 pub(crate) trait Execute: Operation {
-    /// Whether `execute` checks the names that the caller uses. Otherwise the operation is refused
-    /// to all callers that are restricted to some names.
+    /// Whether `execute` itself checks the caller's rights to the stream, key and lock names in the
+    /// request. If this is false, the operation is refused to every caller that is restricted to
+    /// certain names.
     const CHECKS_SCOPE: bool = false;
 
     /// The audit log's description of the operation; `None` if it is reversible or routine.
@@ -27,14 +28,16 @@ pub(crate) trait Execute: Operation {
     ) -> impl Future<Output = Result<Self::Reply, Refused>> + Send;
 }
 
-/// A change for the audit log: its kind, such as `trim`, and what it applies to.
+/// The description of a change in the audit log: the kind of change, such as `trim`, and the object
+/// that was changed.
 pub(crate) type Change = (&'static str, Target);
 
 #[derive(Debug)]
 pub(crate) enum Target {
-    /// The log's records before this offset.
+    /// The change affects the log's records before this offset.
     Log(u64),
-    /// A stream: its id, the offset before which it is trimmed, and text to append to its name.
+    /// The change affects a stream. The fields are the stream's id, the offset up to which the
+    /// stream is trimmed, and text to append to the stream's name in the audit event.
     Stream(u64, Option<u64>, String),
     Other(String),
 }

@@ -21,8 +21,8 @@ use crate::context::NodeContext;
 
 /// The lowest cluster feature level at which every node accepts appends forwarded by another node.
 const FORWARD_LEVEL: u32 = 5;
-/// Maximum number of one caller's units of appends that wait to be forwarded to the leader. Their
-/// bytes are bounded by the memory limit of their port.
+/// Maximum number of batches of appends per caller that wait to be forwarded to the leader. The
+/// memory limit of the HTTP or Kafka port bounds their total size.
 const QUEUE_MAX: usize = 1024;
 const BATCH_MAX: usize = 64;
 /// A network stream that forwards appends to the leader is closed after this long without appends.
@@ -42,7 +42,8 @@ struct Stream {
 #[derive(Debug)]
 struct Queue {
     units: mpsc::Sender<Forwarded>,
-    /// Held while a unit waits for room in the channel, so that a later unit cannot overtake it.
+    /// This lock is held while a batch of appends waits for room in the channel, so that later
+    /// appends cannot overtake the waiting ones.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -68,7 +69,8 @@ impl ForwardedCallers {
         })
     }
 
-    /// Queues a unit of appends for `leader`, in the order in which the futures are first polled.
+    /// Queues a batch of appends for forwarding to `leader`. Concurrent calls are queued in the
+    /// order in which their futures are first polled.
     pub(super) fn queue(
         &self,
         node: &Arc<NodeContext>,
@@ -83,7 +85,8 @@ impl ForwardedCallers {
             reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
             return Box::pin(async {});
         }
-        // An older leader would end the stream without an answer.
+        // A leader with older software would close the network stream without an answer if a record
+        // has large metadata.
         if groups.iter().any(Group::has_large_meta)
             && let Err(failure) = check_large_meta(node.members.borrow().feature_level)
         {
@@ -93,8 +96,9 @@ impl ForwardedCallers {
         let queue = self.stream(node, leader, caller);
         Box::pin(async move {
             let _turn = queue.turn.lock().await;
-            // A unit that is never sent drops its reply, which reports it as refused. One that was
-            // sent always gets an answer, at the latest from `Sent::drop`.
+            // If the appends are never sent to the leader, dropping `reply` reports them as
+            // refused. Appends that were sent always get an answer, at the latest from
+            // `Sent::drop`.
             let _ = queue.units.send(Forwarded { groups, reply }).await;
         })
     }
@@ -150,8 +154,8 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
             Ok(0) => return sent.answered().await,
             Ok(_) => {}
             Err(_) if sent.is_empty() => {
-                // The stream is idle, so it accepts no more appends. Any that were queued just
-                // before the close are still sent.
+                // The network stream to the leader is idle, so close its queue. Appends that were
+                // queued just before the close are still sent.
                 queue.close();
                 continue;
             }
@@ -177,7 +181,8 @@ struct InFlight {
     /// Sequence number of the most recently forwarded append; the leader's answers refer to these
     /// numbers.
     last: u64,
-    /// The units that wait for an answer, by the number of their first append.
+    /// The batches of forwarded appends that wait for an answer, by the sequence number of each
+    /// batch's first append.
     waiters: BTreeMap<u64, Waiter>,
 }
 
@@ -188,7 +193,8 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Sends the results. Unanswered appends fail with `otherwise`.
+    /// Sends the append results to the waiting caller. Appends that the leader has not answered
+    /// fail with the error from `otherwise`.
     fn finish(self, otherwise: &dyn Fn() -> Failure) {
         self.reply.send(self.results.into_iter().map(|result| result.unwrap_or_else(|| Err(otherwise()))).collect());
     }
@@ -201,8 +207,8 @@ impl InFlight {
         }
     }
 
-    /// Finds the unit that contains the unanswered append `number`. Returns the number of the
-    /// unit's first append, and its waiter.
+    /// Finds the batch of forwarded appends that contains the unanswered append `number`. Returns
+    /// the sequence number of the batch's first append, and the batch's waiter.
     fn unit_of(&mut self, number: u64) -> Option<(u64, &mut Waiter)> {
         let (first, waiter) = self.waiters.range_mut(..=number).next_back()?;
         waiter.results.get(usize::try_from(number - first).ok()?)?.is_none().then_some((*first, waiter))
@@ -236,13 +242,13 @@ impl Sent {
     }
 
     /// Delivers the leader's answer for append `number` to the waiting caller. Returns `false` if
-    /// the stream to the leader must be abandoned.
+    /// the network stream to the leader must be abandoned.
     fn answer(&self, number: u64, result: Result<Ack, Rejection>) -> bool {
         let mut in_flight = self.in_flight();
         let result = result.map_err(failure);
         let Some((first, waiter)) = in_flight.unit_of(number) else {
             // An answer that matches no pending append means that the leader rejects the whole
-            // stream.
+            // network stream.
             in_flight.fail_all(&result.err().unwrap_or_else(lost));
             return false;
         };

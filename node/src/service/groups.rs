@@ -1,7 +1,7 @@
 //! Requests about consumer groups; their rules are in [`graven_replica::groups::commands`].
 //!
-//! The lookups do not check the caller's rights, which depend on a group's topics: the port filters
-//! their results with [`Admitted::check_offsets`].
+//! The methods that look up groups do not check the caller's rights, which depend on a group's
+//! topics: the Kafka port filters their results with [`Admitted::check_offsets`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::ask::{look, look_linearizable, submit};
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
-    /// The names and protocol types of all stored groups, from this node's local state.
+    /// The names and protocol types of all stored consumer groups, from this node's local state.
     pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
         Box::pin(look(&self.context, |replica| {
             let groups = replica.stream_cursors().groups().iter();
@@ -26,14 +26,15 @@ impl NodeHandle {
         }))
     }
 
-    /// The protocol type of a group; `None` if this node has no such group.
+    /// The protocol type of a consumer group; `None` if this node has no such group.
     pub fn group_type(&self, name: String) -> BoxFuture<'_, Result<Option<String>, Failure>> {
         Box::pin(look(&self.context, move |replica| {
             replica.stream_cursors().groups().get(&name).map(|group| group.protocol_type.clone())
         }))
     }
 
-    /// The names and encoded members of the groups that have members. Linearizable.
+    /// Lists the consumer groups that have members, with each group's name and encoded members. The
+    /// read is linearizable.
     pub fn group_members(&self) -> BoxFuture<'_, Result<GroupMembers, Failure>> {
         Box::pin(look_linearizable(&self.context, |replica| {
             let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
@@ -50,8 +51,9 @@ impl NodeHandle {
         }))
     }
 
-    /// A group's offsets in the streams with these ids, and the ids of the streams in which open
-    /// transactions have staged new offsets. Linearizable.
+    /// Returns a consumer group's committed offsets in the streams with these ids. Also returns the
+    /// ids of the streams for which open transactions have staged new offsets. The read is
+    /// linearizable.
     pub fn group_offsets(
         &self,
         name: String,
@@ -69,8 +71,9 @@ type GroupMembers = Vec<(String, Vec<u8>)>;
 /// Committed offsets with their metadata strings, by stream id.
 type GroupOffsets = BTreeMap<u64, (i64, String)>;
 
-/// A group's offset in a stream, and the metadata string committed with it. Other protocols may
-/// have created or moved the cursor.
+/// Returns a consumer group's offset in a stream, and the metadata string committed with that
+/// offset. The offset is stored in a cursor, which clients of other protocols may have created or
+/// moved.
 fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String)> {
     let cursors = replica.stream_cursors();
     let cursor = cursors.get(&(stream, group.to_owned()))?.offset();

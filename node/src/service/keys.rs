@@ -26,7 +26,8 @@ const PAGE_BYTES: usize = 256 << 10;
 /// node is alive.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Changes a key and waits for the commit; leader only. Returns the revision of the change.
+/// Changes a key and waits for the commit. Fails unless this node is the leader. Returns the
+/// revision of the change.
 pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
     check_key(caller, &key)?;
@@ -105,7 +106,7 @@ fn item(key: &str, found: &KeyValue) -> KeyChange {
 }
 
 /// Moves items from `from` to `items` until the count or byte limit of a response is reached.
-/// Returns whether `from` may have more.
+/// Returns whether `from` may have more items.
 fn fill(items: &mut Vec<KeyChange>, mut from: impl Iterator<Item = KeyChange>) -> bool {
     let mut bytes = 0;
     while items.len() < PAGE && bytes < PAGE_BYTES {
@@ -128,8 +129,8 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
 
 /// Returns the changes after revision `after`, or an empty page if there are none within [`IDLE`].
 async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<KeyPage, Failure> {
-    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
-    // new commits without delay.
+    // Holding a clone of `view` marks this node as having readers, and the leader then sends new
+    // commits to this node without delay.
     let _reader = context.view.clone();
     let mut revision = context.keys_revision.clone();
     let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
@@ -144,7 +145,7 @@ async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<Ke
     Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
 }
 
-/// Fails if this node no longer has all changes after revision `after`.
+/// Fails if this node has already discarded some key changes made after revision `after`.
 pub(crate) async fn check_remembered(context: &NodeContext, after: u64) -> Result<(), Failure> {
     look(context, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
 }
@@ -155,7 +156,7 @@ fn forgotten(upto: u64) -> Failure {
 }
 
 /// Returns the changes of all keys after revision `after`, as many as fit in a page. The page's
-/// `revision` tells up to where the list is complete.
+/// `revision` is the revision up to which the list of changes is complete.
 fn changes_after(replica: &Replica, after: u64) -> Result<KeyPage, u64> {
     let keys = replica.keys();
     let mut items = Vec::new();

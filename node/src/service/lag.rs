@@ -1,9 +1,9 @@
 //! Ends subscriptions on a node that lacks records which other nodes have, so that their clients
 //! switch to another node.
 //!
-//! One task serves all subscriptions. While there are any, it requests a read index once a second.
-//! If this node cannot catch up with it, or gets none, the task asks the other members for the ends
-//! of their logs:
+//! One task serves all subscriptions. While there are subscriptions, the task requests a read index
+//! once a second. If this node gets no read index or cannot catch up with it, the task asks the
+//! other members for the ends of their logs:
 //!
 //! | other members | subscriptions |
 //! |---|---|
@@ -11,9 +11,9 @@
 //! | none answers | end, because only the client can reach other nodes |
 //! | answer, and have no more | continue, because no node has newer records |
 //!
-//! A client that reconnects during the same outage has found no better node. It may stay for
-//! [`CAME_BACK_FOR`] in the first case, and until the outage ends in the second, so that clients do
-//! not keep switching between nodes.
+//! A client that reconnects during the same outage has found no better node. If another member has
+//! more records, such a client may stay for [`CAME_BACK_FOR`]. If no member answers, it may stay
+//! until the outage ends. This keeps clients from switching between nodes endlessly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ use crate::context::NodeContext;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long to wait for another member to report the end of its log.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a lagging node keeps a subscriber that it disconnected and that came back. Such a
-/// client has found no better node.
+/// How long a lagging node keeps serving a subscriber that reconnected after the node had
+/// disconnected it. Such a client has found no better node.
 const CAME_BACK_FOR: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,27 +50,27 @@ enum Lag {
 struct Checked {
     lag: Lag,
     at: Instant,
-    /// Counts how often this node has begun to lag or lost contact, and so identifies the current
-    /// outage.
+    /// The number of the current outage. It increases whenever this node begins to lag or loses
+    /// contact with the other members.
     outage: u64,
 }
 
 /// Handle to the background task that detects when this node lags behind the cluster. Subscriptions
-/// use it to end themselves, so that their clients switch nodes.
+/// end when the task detects lag, so that their clients switch to another node.
 #[derive(Debug)]
 pub(super) struct LagWatch(watch::Receiver<Checked>);
 
 impl LagWatch {
-    /// Starts the task that checks for lag. It ends when this `LagWatch` and all feeds that it
-    /// guards are dropped.
+    /// Starts the task that checks for lag. The task ends when this `LagWatch` and all guarded
+    /// subscription feeds are dropped.
     pub(super) fn start(context: &Arc<NodeContext>) -> LagWatch {
         let (checked, results) = watch::channel(Checked { lag: Lag::None, at: Instant::now(), outage: 0 });
         task::spawn(run(Arc::clone(context), checked));
         LagWatch(results)
     }
 
-    /// Wraps a subscription's `feed` so that it ends when this node lags. `resumes` says that the
-    /// client is reconnecting.
+    /// Wraps a subscription's `feed` so that the subscription ends when this node lags. `resumes`
+    /// is true if the client is reconnecting.
     pub(super) fn guard<F>(&self, feed: F, resumes: bool) -> GuardedFeed<F> {
         let results = self.0.clone();
         let Checked { lag, outage, .. } = *results.borrow();
@@ -85,8 +85,8 @@ async fn run(context: Arc<NodeContext>, checked: watch::Sender<Checked>) {
             () = checked.closed() => return,
             () = sleep(CHECK_EVERY) => {}
         }
-        // Checks for lag only while there are subscriptions. Each holds a receiver, and `LagWatch`
-        // holds one more.
+        // Check for lag only while there are subscriptions. Each subscription holds one receiver of
+        // this channel, and `LagWatch` holds one more.
         if checked.receiver_count() > 1 {
             let lag = lag(&context).await;
             checked.send_if_modified(|last| last.update(lag));
@@ -147,8 +147,8 @@ pub(crate) struct GuardedFeed<F> {
 #[derive(Debug, Clone, Copy)]
 struct Client {
     began: Instant,
-    /// If the client reconnected while this node was lagging or isolated: the number of that
-    /// outage.
+    /// The number of the outage during which the client reconnected; `None` unless this node was
+    /// lagging or isolated at that time.
     came_back_in: Option<u64>,
 }
 
@@ -181,8 +181,8 @@ async fn ended(client: Client, results: &mut watch::Receiver<Checked>) {
         tokio::select! {
             () = ends => return,
             changed = results.changed() => if changed.is_err() {
-                // The lag check has ended because the node is stopping. Waits forever here and lets
-                // the inner feed report the stop.
+                // The lag check task has ended because the node is stopping. Wait forever here,
+                // because the wrapped feed reports the shutdown to the subscriber.
                 std::future::pending::<()>().await;
             },
         }

@@ -20,12 +20,13 @@ pub const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// The retry policy of a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Again {
-    /// Make one attempt. For pipelined appends, which a retry would reorder.
+    /// Make only one attempt. Pipelined appends use this policy, because a retry would reorder
+    /// them.
     Never,
     /// Retry only if the previous attempt was certainly not executed.
     IfRefused,
-    /// Retry even if the previous attempt's outcome is unknown. Only for requests whose duplicates
-    /// the leader detects.
+    /// Retry even if the previous attempt's outcome is unknown. This is safe only for requests
+    /// whose duplicates the leader detects.
     Always,
 }
 
@@ -34,8 +35,8 @@ pub(super) enum Leader<'a> {
     There(&'a PeerStreams, NodeId),
 }
 
-/// Runs `attempt` against the current leader, retrying for up to [`LEADER_WAIT`] while there is
-/// none.
+/// Runs `attempt` against the current leader, retrying for up to [`LEADER_WAIT`] while there is no
+/// leader.
 ///
 /// # Errors
 /// The last attempt's error. If an earlier attempt's answer was lost, the outcome is reported as
@@ -69,8 +70,8 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
     // Classifies each attempt for `until_led`: `Err(_)` is retried, while `Ok(Err(_))` is a final
     // failure.
     let classified = async || match attempt().await {
-        // Only `Unavailable` is retried, and not if it has the detail `limit`: that means a
-        // replicated table is full.
+        // Only `Unavailable` errors are retried. An `Unavailable` error with the detail `limit` is
+        // not retried, because it means that a replicated table is full.
         Err(failure) if failure.code != ErrorCode::Unavailable || failure.number("limit").is_some() => Ok(Err(failure)),
         Err(failure) if again == Again::Never => Ok(Err(failure)),
         Err(failure) if failure.outcome == Outcome::Refused => Err(failure),

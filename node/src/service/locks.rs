@@ -13,11 +13,11 @@ use crate::ask::{check_level, look, look_linearizable, page_of, submit};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// How long a lock request waits for the lock before it is answered with "not yet", and the client
-/// asks again. Shorter than the timeout of requests between nodes.
+/// How long a lock request waits for the lock. After this time the node answers "not yet", and the
+/// client asks again. The value is shorter than the timeout of requests between nodes.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
-/// How long a request that observes a lock waits for its holder to change. Short, so that the
-/// observer soon notices if this node dies.
+/// How long a request that observes a lock waits for the lock's holder to change. The wait is
+/// short, so that the observer soon notices if this node dies.
 const HOLDER_WAIT: Duration = Duration::from_secs(1);
 /// Approximate size of one response in a listing of lock holders: half of the message size limit.
 const PAGE_BYTES: usize = 32 << 10;
@@ -26,14 +26,14 @@ const PAGE_BYTES: usize = 32 << 10;
 /// be held.
 ///
 /// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
-/// for a very high ordinary one, and reject all other appends from then on.
+/// for a very high ordinary fencing token, and reject all other appends from then on.
 pub(crate) async fn under_lock(context: &NodeContext, fence: u64) -> Result<u64, Failure> {
     look(context, has_locks).await??;
     Ok(fence | LOCK_BIT)
 }
 
-/// Requests a lock. If it is not granted within [`CLAIM_WAIT`], the request stays queued and the
-/// answer has no fencing token.
+/// Requests a lock. If the lock is not granted within [`CLAIM_WAIT`], the request stays queued and
+/// the answer has no fencing token.
 pub(super) async fn claim(context: &NodeContext, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
     let (lease, number) = (claim.lease, claim.number);
     if let Ok(claimed) = timeout(CLAIM_WAIT, submit(context, caller, LockCommand::Claim(claim))).await {
@@ -79,11 +79,12 @@ pub(super) async fn holder(
     known: Option<u64>,
 ) -> Result<Option<LockHolder>, Failure> {
     let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
-    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
-    // new commits without delay.
+    // Holding a clone of `view` marks this node as having readers, and the leader then sends new
+    // commits to this node without delay.
     let _reader = context.view.clone();
     let mut changes = context.lock_changes.clone();
-    // Linearizable, because a lagging node would return an earlier holder.
+    // The read is linearizable, because a lagging node could otherwise return a previous holder of
+    // the lock.
     let mut found = look_linearizable(context, find.clone()).await??;
     let Some(known) = known else { return Ok(found) };
     let until = Instant::now() + HOLDER_WAIT;

@@ -15,20 +15,22 @@ use crate::refused::Refused;
 /// than the clients' request timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Transfers the leadership to the node of this name; leader only. Returns when that node leads.
+/// Transfers the leadership to the node named `node`, and returns when that node leads. Fails
+/// unless this node is the leader.
 pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer, Refused> {
     let member = context.members.borrow().by_name(node).map(|member| member.id);
     let Some(id) = member else {
         let message = format!("no node is named {node}; `graven status` lists them");
         return Err(Failure::refused(ErrorCode::Usage, message).into());
     };
-    // The pause between two transfer attempts lets appends through, which are refused during a
-    // transfer.
+    // Pause between two transfer attempts so that appends can proceed. The leader refuses appends
+    // during a leadership transfer.
     let pause = 2 * Duration::from_millis(context.config.raft.election_ms);
     let until = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         match ask(context, move |replica, now, request| replica.transfer(now, request, NodeId(id))).await {
-            // The target's disk or CPU was busy, so another attempt may succeed.
+            // The transfer timed out, probably because the target node's disk or CPU was busy.
+            // Another attempt may succeed.
             Err(Refused::Rejected(Rejection::TransferLate)) if Instant::now() + pause < until => {}
             answered => return answered,
         }
@@ -42,12 +44,13 @@ pub(crate) async fn change_members(context: &NodeContext, change: MemberChange) 
     self::change(context, change).await.map(drop).map_err(Failure::from)
 }
 
-/// Changes the membership and waits for the commit; leader only.
+/// Changes the membership and waits for the commit. Fails unless this node is the leader.
 pub(super) async fn change(context: &NodeContext, change: MemberChange) -> Result<Answer, Refused> {
     ask(context, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
-/// Lists the members; leader only, because a partitioned node may have an outdated list.
+/// Lists the cluster's members. Only the leader answers, because a partitioned node may have an
+/// outdated list.
 pub(super) fn list(context: &NodeContext) -> Result<Response, Refused> {
     if context.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());

@@ -5,9 +5,9 @@
 //! | native clients, over QUIC or TCP | [`NodeService`], from the listener | a redirect |
 //! | HTTP, Kafka | [`Admitted`] | [`leader`] |
 //!
-//! Both entries apply the same role check and the same limits by caller name, which the listener
-//! keeps. Appends go to the protocol thread through a bounded channel, limited by a budget in
-//! bytes. Subscriptions read records through their feed, never on the protocol thread.
+//! Both entry points apply the same role check and the same per-caller limits. The client listener
+//! tracks those limits. Appends go to the protocol thread through a bounded channel, limited by a
+//! budget in bytes. Subscriptions read records through their feed, never on the protocol thread.
 //!
 //! A new request is an operation: see [`operations`].
 
@@ -80,7 +80,7 @@ use crate::transfer::bulk::NodeBulk;
 pub(crate) struct NodeService {
     context: Arc<NodeContext>,
     uploads: Arc<Uploads>,
-    /// One permit per concurrent backup.
+    /// Semaphore that limits the number of concurrent backups.
     backups: Arc<Semaphore>,
     lag: LagWatch,
     stream_types: StreamTypes,
@@ -94,8 +94,9 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     config.max_record_bytes = context.config.limits.max_record_bytes;
     config.max_connections = context.config.limits.connections;
     config.max_subscriptions = 2 * config.max_connections;
-    // Memory limits for requests and responses in transit, per client and in total. They scale with
-    // `queue_bytes`, which itself limits only the appends queued for the replica.
+    // Memory limits for requests and responses in transit, per client and in total. These limits
+    // are derived from `queue_bytes`, which by itself limits only the appends queued for the
+    // replica.
     config.client_bytes = context.config.limits.queue_bytes / 4 * 3;
     config.total_bytes = (2 * context.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
     let bulk = Arc::new(NodeBulk::new(Arc::clone(context)));
@@ -117,7 +118,8 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     Ok(server)
 }
 
-/// With at most this many processors, the protocol thread also serves the TCP append streams.
+/// On a machine with at most this many processors, the protocol thread also serves the TCP append
+/// streams.
 const ONE_THREAD_PROCESSORS_MAX: usize = 2;
 
 impl Service for NodeService {
@@ -133,8 +135,8 @@ impl Service for NodeService {
                 group,
                 PendingAppend { reply_to: ReplyTo::Client(reply), .. },
             ))) => Err(Busy(Box::new((group, reply)))),
-            // Sent, or the protocol thread has ended. In the latter case `reply` is dropped, which
-            // reports an unknown outcome to the client.
+            // Either the append was queued, or the protocol thread has ended. If the thread has
+            // ended, `reply` is dropped, which reports an unknown outcome to the client.
             _ => Ok(()),
         }
     }
@@ -143,7 +145,8 @@ impl Service for NodeService {
         let place = match self.context.inputs.try_reserve() {
             Ok(place) => place,
             Err(mpsc::error::TrySendError::Full(())) => return,
-            // Dropping the replies reports an unknown outcome.
+            // The protocol thread has ended. Dropping the appends' reply handles reports an unknown
+            // outcome to the clients.
             Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
         };
         let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();

@@ -19,7 +19,7 @@ use super::execute::{Change, Execute};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// The handler of each client operation, by the name that identifies it on the wire.
+/// The handler of each client operation, keyed by the operation's name in the wire protocol.
 static OPERATIONS: &[Entry] = &[
     entry::<FindPartitions>(),
     entry::<archive::ArchiveNow>(),
@@ -74,8 +74,8 @@ type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
 /// reply.
 type Prepared = (Option<Change>, BoxFuture<'static, Result<Bytes, Refused>>);
 
-/// Builds the registry entry for `O`. It is instantiated for each operation, so shared code stays
-/// out of it.
+/// Builds the registry entry for the operation `O`. This generic function is compiled once per
+/// operation, so keep shared code out of it.
 const fn entry<O: Execute>() -> Entry {
     Entry {
         name: O::NAME,

@@ -31,8 +31,8 @@ fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
         .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
 }
 
-/// Reads and verifies the log entry `index`, or else the archived frame at `log_offset`; `None` if
-/// both are gone.
+/// Reads and verifies the log entry `index`. If that entry is trimmed, reads the archived frame at
+/// `log_offset` instead. Returns `None` if neither exists.
 fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
     match reader.log().frame(index) {
         Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
@@ -41,8 +41,8 @@ fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Fr
     }
 }
 
-/// Describes `count` records from `offset` on. The offset is one of `stream` if that is set,
-/// otherwise of the log.
+/// Computes the receipt contents for `count` records starting at `offset`. If `stream` is set,
+/// `offset` is an offset in that stream, and otherwise a log offset.
 fn describe(
     reader: &RecordReader,
     stream: Option<&Stream>,
@@ -98,7 +98,8 @@ impl Execute for IssueReceipt {
     }
 }
 
-/// The members that have synced the readable entry `index`; `None` unless this node leads.
+/// The names of the members that have synced log entry `index`, which must already be readable on
+/// this node. `None` unless this node is the leader.
 fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     let followers = replica.core().progress().filter(|follower| follower.matched.0 >= index);
     let ids: Vec<u64> = followers.map(|follower| follower.node.0).chain([replica.id().0]).collect();
@@ -106,7 +107,8 @@ fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
 }
 
-/// Adds this node's certificate authorities to the replicated state, unless it has them already.
+/// Adds the certificate authorities that this node trusts to the replicated state, skipping those
+/// that are already stored.
 async fn store_authorities(context: &NodeContext, caller: &Caller) -> Result<(), Refused> {
     let mut missing: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
     let missing = look(context, move |replica| {
@@ -143,8 +145,8 @@ impl Execute for FindEvidence {
             let frame = if !(1..=last.index).contains(&index) {
                 None
             } else if may_have_gaps && log_offset < reader.front() {
-                // Read only the archive: a segment that awaits deletion would confirm records that
-                // are no longer readable.
+                // Read only from the archive. A log segment that awaits deletion could confirm a
+                // receipt for records that are no longer readable.
                 reader.archived_frame_at(log_offset)?
             } else {
                 entry(&reader, index, log_offset)?
@@ -153,7 +155,8 @@ impl Execute for FindEvidence {
         };
         let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
         if let Some(statement) = &mut entry {
-            // Do not reveal anything about the records of another stream.
+            // Do not reveal anything about records that belong to a different stream than the
+            // receipt names.
             statement.take_if(|statement| statement.receipt.stream != receipt.stream);
         }
         let own: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();

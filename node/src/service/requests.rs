@@ -52,8 +52,8 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
         Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
         Request::CreateStream { name, attributes, is_closed, source } => {
-            // The older request form of this operation. The operation checks the caller's rights
-            // itself.
+            // This request is the older form of the `CreateStream` operation, which checks the
+            // caller's rights itself.
             let operation = CreateStream { name, attributes, is_closed, source, retention: StreamRetention::default() };
             let (id, is_new) = operation.execute(context, caller).await?;
             Response::StreamOpened { id, is_new }
@@ -112,8 +112,8 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
 
 async fn open_session(context: &Arc<NodeContext>, tag: u32) -> Result<Answer, Refused> {
     match ask(context, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
-        // Reports lost leadership as a plain redirect. Even if the session was created, it is
-        // unused, so the client can safely open another one at the new leader.
+        // Reports lost leadership as a plain redirect. Even if the client's session was created,
+        // nothing has used it yet, so the client can safely open another session at the new leader.
         Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),
         answered => answered,
     }

@@ -1,7 +1,7 @@
 //! Authorization of callers that are restricted to certain streams, keys and locks.
 //!
-//! Requests are refused unless they are listed here. Appends are checked by the listener, because
-//! they contain their stream's name: see [`Caller`].
+//! Requests are refused unless they are listed here. Appends are checked by the client listener,
+//! because each append contains its stream's name: see [`Caller`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,7 +31,7 @@ pub(super) async fn check_request(context: &NodeContext, caller: &Caller, reques
         // Cluster status is open to all callers: it reveals no names of streams, keys or locks.
         Request::NodeStatus | Request::NodeValues | Request::Followers | Request::Stopped | Request::Members => Ok(()),
         Request::Bounds { .. } => Ok(()),
-        // The leader checks that a lease belongs to the caller.
+        // These requests pass here, because the leader checks that a lease belongs to the caller.
         Request::OpenLease { .. } | Request::RenewLeases { .. } | Request::EndLease { .. } => Ok(()),
         Request::ReleaseLock { .. } => Ok(()),
         Request::ClaimLock(claim) => check_lock(caller, &claim.lock, Access::Write),
@@ -42,8 +42,8 @@ pub(super) async fn check_request(context: &NodeContext, caller: &Caller, reques
         Request::CloseStream { id, .. } | Request::DropStream { id } => {
             check_stream_id(context, caller, *id, Access::Write).await
         }
-        // A touch only restarts the stream's time to live. A read does that too, so read access
-        // suffices.
+        // A touch only restarts the stream's time to live. A read also restarts the time to live,
+        // so read access suffices.
         Request::TouchStream { id } => check_stream_id(context, caller, *id, Access::Read).await,
         _ => caller.check_unrestricted("make requests about the whole log or cluster"),
     }
@@ -53,7 +53,8 @@ fn check_lock(caller: &Caller, lock: &LockName, access: Access) -> Result<(), Fa
     caller.check_name(if lock.kind == LockKind::Lock { "lock" } else { "election" }, &lock.name, access)
 }
 
-/// Checks the right to create a stream, and to read the stream with the id `source` that it forks.
+/// Checks the caller's right to create a stream. If the new stream is a fork, also checks the right
+/// to read the parent stream, whose id is `source`.
 pub(super) async fn check_create(
     context: &NodeContext,
     caller: &Caller,
@@ -81,18 +82,19 @@ pub(super) async fn check_stream_id(
         Some(stream) => stream,
         None => look_linearizable(context, find).await?.ok_or_else(gone)?,
     };
-    // Give only the id in the error, so as not to leak the stream's name.
+    // Put only the stream's id in the error message, so that the stream's name is not revealed.
     caller
         .check_scope(|scope| scope.allows_stream(&stream.info.name, access), || format!("use stream {id} in this way"))
 }
 
-/// Narrows a listing by `prefix` to what `scope` may read. Returns the prefixes to search, sorted.
+/// Restricts a listing of names with `prefix` to the names that `scope` may read. Returns the
+/// sorted prefixes to search.
 pub(super) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a str> {
     scope.map_or_else(|| vec![prefix], |scope| scope.ranges(prefix))
 }
 
-/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits
-/// those to which `scope` lacks `access`.
+/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits the
+/// streams for which `scope` does not grant `access`.
 pub(super) fn streams_of<'a>(
     replica: &'a Replica,
     (scope, access): (Option<&'a Scope>, Access),
@@ -104,7 +106,7 @@ pub(super) fn streams_of<'a>(
 }
 
 /// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
-/// charged for the disk space of all streams that it may write.
+/// charged for the disk space of all streams that the caller may write to.
 #[derive(Debug, Default)]
 pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
@@ -133,7 +135,8 @@ fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// This node's disk and its used bytes; `None` unless the disk is so full that quotas apply.
+/// The disk's capacity and its used bytes. Returns `None` unless the disk is so full that callers'
+/// disk quotas are enforced.
 fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     let used = size(context.reader.stats().bytes + context.archive.summary().bytes);
     let free = size(free_bytes(&context.config.data_dir)?);
@@ -141,8 +144,9 @@ fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     disk.is_scarce(used).then_some((disk, used))
 }
 
-/// Fails if the dead letters of the caller that created `source` exceed their disk quota. Dead
-/// letters have a separate quota, because the leader appends them.
+/// Checks the disk quota for dead letters, which applies to the caller that created the stream
+/// `source`. Dead letters have a separate quota, because the leader appends them instead of the
+/// caller.
 pub(super) async fn check_dead_letters(context: &NodeContext, source: &Arc<Stream>) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
     let (name, source) = (format!("the creator of stream {}", source.info.name), Arc::clone(source));
@@ -155,9 +159,11 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |replica: &Replica| {
         let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
-        // Staged batches count twice, because the commit copies them.
+        // The staged batches of Kafka transactions count twice, because a commit copies them into
+        // their streams.
         kept_by(replica.streams(), streams, record_bytes_max) + 2 * replica.transactional_ids().staged_by(&by)
     };
-    // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.
+    // `look` fails only while the node shuts down. The quota check may succeed in that case,
+    // because the append will be refused anyway.
     look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))
 }

@@ -1,5 +1,5 @@
-//! Scheduled records: the task that appends them to their streams when they are due. Their rules
-//! are in [`graven_replica::scheduled`], and their requests are
+//! Scheduled records: the task that appends them to their streams when they are due. The rules for
+//! scheduled records are in [`graven_replica::scheduled`], and clients schedule records through
 //! [transactions](super::transactions).
 
 use std::sync::Weak;
@@ -18,14 +18,15 @@ use crate::ask::ask;
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 
-/// Pause between two rounds while scheduled records exist. Records are delivered late by up to
-/// about this much.
+/// Pause between two checks for due records, while any record is scheduled. A scheduled record may
+/// be delivered late by about this much.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Pause between two rounds while no record is scheduled. A new record is noticed within this time.
+/// Pause between two checks for due records, while no record is scheduled. A newly scheduled record
+/// is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
 
-/// Background task that keeps this node's heaps of scheduled records, and moves the due ones
-/// whenever it is the leader. Ends when the node shuts down.
+/// Background task that tracks the scheduled records on this node. While this node is the leader,
+/// the task appends due records to their streams. It ends when the node shuts down.
 pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
     let (mut rounds, mut pause) = (Rounds::default(), PAUSE);
     loop {
@@ -49,7 +50,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Runs one round. Returns the pause before the next one.
+    /// Runs one round of delivering due scheduled records. Returns the pause before the next round.
     async fn run(&mut self, context: &NodeContext) -> Result<Duration, Failure> {
         let survey = ask(context, |replica, now, request| replica.survey_schedules(now, request)).await?;
         let survey = survey.typed::<Survey>()?;
@@ -57,8 +58,8 @@ impl Rounds {
             *self = Rounds::default();
             return Ok(IDLE_PAUSE);
         }
-        // Wait until the surveyed entries are readable. They are committed, so only the local sync
-        // is missing.
+        // Wait until the log entries up to `survey.index` are readable on this node. They are
+        // already committed, so only the local sync may be missing.
         if context.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
             return Ok(PAUSE);
         }

@@ -29,12 +29,12 @@ use crate::refused::{Refused, client_error};
 use crate::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::transfer::snapshot_files::set_damaged_aside;
 
-/// Names of the snapshots that are being uploaded. Limited to [`UPLOADS_MAX`], because each holds a
-/// file and a few chunks.
+/// Names of the snapshots that are being uploaded. There are at most [`UPLOADS_MAX`], because each
+/// upload holds an open file and a few chunks in memory.
 #[derive(Debug, Default)]
 pub(super) struct Uploads(Mutex<BTreeSet<String>>);
 
-/// Reserves a snapshot name for one upload, until dropped.
+/// Reserves a snapshot name for one upload, until this guard is dropped.
 #[derive(Debug)]
 struct UploadSlot {
     uploads: Arc<Uploads>,
@@ -114,8 +114,8 @@ fn no_name() -> Failure {
     Failure::refused(ErrorCode::Usage, message)
 }
 
-/// Timestamp of the last record that a snapshot at this offset covers; 0 if there is none or it is
-/// trimmed.
+/// Timestamp of the last record that a snapshot at this offset covers; 0 if there is no such record
+/// or the record is trimmed.
 async fn timestamp_before(context: &NodeContext, offset: u64) -> u64 {
     let reader = context.reader.clone();
     let find = move || {
@@ -165,8 +165,8 @@ impl SnapshotSink for Upload {
 
     fn finish(self: Box<Self>) -> Pin<Box<dyn Future<Output = PutAnswer> + Send>> {
         Box::pin(async move {
-            // A separate task, so that a disconnect does not abort the upload between writing the
-            // file and committing it.
+            // Commit in a separate task, so that a client disconnect does not abort the upload
+            // between writing the file and committing the snapshot.
             let context = Arc::clone(&self.context);
             match task::spawn(commit(self)).await {
                 Ok(Ok(info)) => PutAnswer::Done(info),
@@ -179,8 +179,8 @@ impl SnapshotSink for Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        // Drops the writer on the blocking pool: that deletes the unfinished file, which takes a
-        // while if it has gigabytes.
+        // Drop the snapshot writer on the blocking pool. Dropping it deletes the unfinished file,
+        // which is slow for a file of several gigabytes.
         if let (Some(writer), Ok(runtime)) = (self.writer.take(), tokio::runtime::Handle::try_current()) {
             drop(runtime.spawn_blocking(move || drop(writer)));
         }
@@ -203,7 +203,8 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
     let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
     let offered = name.clone();
-    // Once the snapshot is offered, the replica rejects other uploads of the same name.
+    // Once the snapshot has been passed to the replica, the replica rejects other uploads of the
+    // same name.
     let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
     match tokio::time::timeout(timeout, ask(&context, offer)).await {
         Ok(named) => drop(named?),
@@ -247,8 +248,8 @@ pub(super) async fn list(context: &NodeContext) -> Response {
     Response::Snapshots(entries.collect())
 }
 
-/// Lists which members hold which snapshots, as they have reported it. Fails unless this node is
-/// the leader.
+/// Lists which members hold which snapshots, according to the members' own reports. Fails unless
+/// this node is the leader.
 pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> {
     if context.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
@@ -278,7 +279,8 @@ pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Res
     blocking(move || open(&context, body::file_of(snapshot.id), info)).await
 }
 
-/// Opens a snapshot of this node's own state machine: the one with this id, or the newest.
+/// Opens a snapshot of this node's own state machine: the snapshot with this id, or the newest if
+/// `id` is `None`.
 async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<OpenedSnapshot, Failure> {
     let context = Arc::clone(context);
     let find = move || {
@@ -296,8 +298,8 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
                     format!("no state machine has saved a snapshot on node {node}"),
                 )
                 .with(STATE_MACHINES, u64::from(context.is_embedded)),
-                // `Unavailable` makes the client try elsewhere: it may be resuming a download that
-                // it began at another node.
+                // Return `Unavailable` so that the client tries another node. The client may be
+                // resuming a download that it began at another node.
                 Some(_) => {
                     let message =
                         format!("node {node} does not have that snapshot of the state machine; ask another node");
@@ -363,11 +365,11 @@ pub(super) fn unreadable(context: &NodeContext, file: &str, id: u64, cause: &Bod
     Failure::refused(ErrorCode::Damaged, message).with("node", node.as_str())
 }
 
-/// Base timeout for replicating an uploaded snapshot to a majority of the nodes; larger snapshots
-/// get more time.
+/// Base timeout for replicating an uploaded snapshot to a majority of the nodes. Larger snapshots
+/// get additional time.
 const SPREAD_MIN: Duration = Duration::from_secs(60);
-/// Assumed replication speed in bytes per second, which scales an upload's timeout with the
-/// snapshot's size. Far below the real bandwidth between nodes.
+/// Assumed replication speed in bytes per second, used to extend an upload's timeout in proportion
+/// to the snapshot's size. The value is far below the real bandwidth between nodes.
 const SPREAD_RATE: u64 = 1 << 20;
 /// How long a snapshot request waits for a read index before it uses this node's possibly stale
 /// list of snapshots.

@@ -34,7 +34,7 @@ pub(super) async fn bounds(context: &NodeContext, linearizable: bool) -> Result<
     }))
 }
 
-/// The status of this node, and the members that it knows.
+/// The status of this node, and the cluster members that this node knows of.
 pub(crate) fn report(context: &NodeContext) -> Response {
     let members = context.members.borrow().clone();
     let leader = context.leader.borrow().leader.clone();
@@ -136,7 +136,7 @@ pub(super) fn stats(context: &NodeContext) -> Response {
 }
 
 /// The role that `graven status` shows, from the Raft role and the membership. A non-member is
-/// `Unknown` unless it leads.
+/// `Unknown` unless it is the leader.
 fn role_of(role: Role, member: Option<MemberRole>) -> NodeRole {
     match role {
         Role::Leader => NodeRole::Leader,
@@ -157,8 +157,8 @@ fn state_of(view: &View) -> NodeState {
     }
 }
 
-/// How many milliseconds the oldest unsynced log write has been waiting; 0 if there is none. `now`
-/// is the time since the node's start.
+/// How many milliseconds the oldest unsynced log write has been waiting; 0 if all writes are
+/// synced. `now` is the time since the node's start.
 pub(crate) fn stalled_ms(view: &View, now: Duration) -> u64 {
     let now_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
     view.unsynced_since.map_or(0, |since| now_us.saturating_sub(since.0) / 1000)

@@ -1,7 +1,7 @@
 //! Status fields that nodes report by name.
 //!
 //! To add a field, declare it in [`FIELDS`]; nothing else is needed. `graven status` prints it in
-//! JSON and, if it has a heading, in the table. It is `null` for nodes of earlier versions.
+//! JSON and, if it has a heading, in the table. The field is `null` for nodes of earlier versions.
 //!
 //! Fields that predate this mechanism are members of
 //! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.
@@ -24,28 +24,31 @@ pub struct StatusField {
 }
 
 impl StatusField {
-    /// A field without a value, for the tests of the command's table.
+    /// Creates a status field that never has a value, for tests of the table that `graven status`
+    /// prints.
     pub fn for_test(name: &'static str, heading: Option<&'static str>) -> StatusField {
         StatusField { name, heading, read: |_| None }
     }
 }
 
-/// The field with the `HOST:PORT` of a node's Kafka port.
+/// The name of the status field with the `HOST:PORT` of a node's Kafka port.
 pub const KAFKA_ADDRESS: &str = "kafka_address";
 
-/// The status field that lists the clients still using the old certificate authority, while a node
-/// trusts two.
+/// The name of the status field that lists the clients that still use the old certificate
+/// authority. This applies while a node trusts both an old and a new authority.
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
 
 /// The status fields with statistics of a node's archive.
 pub const ARCHIVE_FIELDS: [&str; 5] =
     ["archive_bytes", "archive_raw_bytes", "archive_front", "archive_step", "archive_list_percent"];
-/// The field with the number of archive files that a node lacks, or that are damaged there.
+/// The name of the status field with the number of archive files that are missing or damaged on a
+/// node.
 pub const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
 
-/// The fields about unfinished Kafka transactions: their number, the age of the oldest one, the
-/// size of their batches, and the offset from which the log is kept for them.
+/// The names of the status fields about unfinished Kafka transactions. The fields give the number
+/// of transactions, the age of the oldest transaction, the size of their batches, and the offset
+/// from which they keep the log from being trimmed.
 pub const TRANSACTION_FIELDS: [&str; 4] =
     ["open_transactions", "oldest_transaction_ms", "staged_bytes", "transactions_hold_offset"];
 
@@ -64,7 +67,7 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: "http_address",
         heading: None,
-        // Address of the HTTP port, on the host that the node advertises to clients.
+        // Address of the HTTP port. The host part is the host that the node advertises to clients.
         read: |context| {
             let port = context.config.http.listen?.port();
             let (host, _) = context.config.advertise.client.rsplit_once(':')?;

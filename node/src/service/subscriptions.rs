@@ -2,8 +2,8 @@
 //!
 //! One thread serves all clients, so a blocking read on it would delay everybody's appends. Records
 //! are therefore read inline only if they are known to be in memory: in the active segment or in
-//! the page cache. All other reads run on the blocking pool, one read ahead of the subscriber. So
-//! does a subscription's first read from an older segment.
+//! the page cache. All other reads run on the blocking pool, one read ahead of the subscriber. A
+//! subscription's first read from an older segment also runs on the blocking pool.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::refused::unreadable;
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// A subscription stops reading ahead once this many consecutive bytes were found in the page
-/// cache. Larger than the kernel's usual readahead.
+/// cache. The value is larger than the kernel's usual readahead.
 const ENOUGH_IN_MEMORY: usize = 8 << 20;
 
 /// Reads committed frames for a subscription.
@@ -44,10 +44,10 @@ pub struct NodeFeed {
     /// Set when a damaged entry was found: the index of the last intact entry, and the error that
     /// ends the subscription.
     broken: Option<(u64, Failure)>,
-    /// A read from an older segment that is running on the blocking pool, possibly as read-ahead.
+    /// A read of an older log segment that is running on the blocking pool. It may be a read-ahead.
     old: Option<OldRead>,
-    /// Consecutive bytes found in the page cache. Read-ahead is off while this is at its maximum,
-    /// [`ENOUGH_IN_MEMORY`].
+    /// Consecutive bytes found in the page cache. Read-ahead is off while this count is at its
+    /// maximum, [`ENOUGH_IN_MEMORY`].
     in_memory: usize,
 }
 
@@ -141,7 +141,8 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
 /// others may have.
 pub(crate) const MISSING_OFFSET: &str = "missing_offset";
 
-/// The client's error for a failed read. Reports damage of the log to the scrubber.
+/// Converts a failed read of records to the error for the client. Also reports any log damage to
+/// the scrubber.
 pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadError) -> Failure {
     let index = match error {
         RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
@@ -178,20 +179,21 @@ impl NodeFeed {
         }
     }
 
-    /// A feed for an embedded state machine, starting at `from`. It includes trimmed records whose
-    /// files still exist, because the machine's state depends on them.
+    /// Creates a feed of log records for an embedded state machine, starting at offset `from`. The
+    /// feed includes trimmed records whose files still exist, because the machine's state depends
+    /// on them.
     pub(crate) fn of_machine(context: &Arc<NodeContext>, from: u64) -> NodeFeed {
         let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) };
         feed.log.reader = RecordReader::without_archive(context.reader.clone());
         feed
     }
 
-    /// The index of the last log entry whose records this feed has returned completely.
+    /// The index of the last log entry all of whose records this feed has returned.
     pub(crate) fn passed(&self) -> u64 {
         self.broken.as_ref().map_or(self.feed.passed(), |(before, _)| *before)
     }
 
-    /// Reads the next frames, up to the first damaged one.
+    /// Reads the next frames, stopping before the first damaged frame.
     ///
     /// # Cancel safety
     /// Cancel-safe: the next call continues with the same read.
@@ -220,7 +222,7 @@ impl NodeFeed {
         if frames.is_empty() { Err(failure) } else { Ok(frames) }
     }
 
-    /// Age of the segment that the next read starts in.
+    /// The age class of the log segment in which the next read starts.
     fn age(&self) -> Age {
         let reader = self.log.reader.log();
         self.feed.entry().map_or_else(|| reader.age_at(self.feed.next_offset()), |index| reader.age(index))
@@ -259,11 +261,13 @@ impl NodeFeed {
         }
     }
 
-    /// Starts reading the next records in the background while `given` is being sent. Does so only
-    /// in older segments, and only if a recent read missed the page cache.
+    /// Starts reading the next records in the background while the frames `given` are sent to the
+    /// subscriber. Read-ahead is used only in older log segments, and only if a recent read missed
+    /// the page cache.
     fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
         let next = self.feed.next_offset();
-        // In the archive the cursor has no log entry, and does its own read-ahead.
+        // Skip the read-ahead while the cursor is in the archive, where `entry()` is `None`. The
+        // cursor does its own read-ahead there.
         if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.feed.entry().is_some() {
             let (age, reader) = (self.age(), self.log.reader.log());
             let is_there = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
@@ -308,7 +312,8 @@ impl Feed for NodeFeed {
                     Ok(Ok(frames)) if frames.is_empty() && self.feed.is_at_gap() => continue,
                     Ok(Ok(frames)) if frames.is_empty() => {}
                     // The log was trimmed during the read, or this node is about to learn of a
-                    // trim. Loops then, so that the subscriber gets a `Trimmed` item.
+                    // trim. In that case, repeat the loop so that the subscriber gets a `Trimmed`
+                    // item.
                     Ok(Err(failure))
                         if !self.trimmed_too
                             && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
@@ -327,8 +332,8 @@ impl Feed for NodeFeed {
                     Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
                 },
                 Step::Trimmed { from, to } => {
-                    // Drops any read-ahead, whose frames would keep the disk space of deleted
-                    // segments in use.
+                    // Drop any read-ahead, because its frames would keep deleted log segments from
+                    // freeing their disk space.
                     self.old = None;
                     return FeedItem::Trimmed { from, to };
                 }
@@ -362,7 +367,7 @@ mod tests {
     const RECORDS: u64 = 400;
 
     /// A log of several segments that is completely readable. Entries with one record alternate
-    /// with empty ones.
+    /// with entries without records.
     fn log() -> (SimDisk, Wal<SimDisk>, Log, watch::Sender<View>) {
         let (disk, options) = (SimDisk::new(1), Options { segment_bytes: 64 << 10, ..Options::default() });
         let noop = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
@@ -422,7 +427,7 @@ mod tests {
         let (disk, _wal, log, view) = log();
         disk.evict();
         let feed = |from| NodeFeed::of_log(log.clone(), view.subscribe(), from, Some(RECORDS));
-        // Simulates a busy disk by taking all permits.
+        // Simulates a busy disk by taking all disk read permits.
         let permits = Arc::clone(&log.disk_reads.old).acquire_many_owned(READS_MAX as u32).await.expect("open");
         let (mut old, mut new) = (feed(0), feed(RECORDS - 1));
         assert!(old.next(4096).now_or_never().is_none(), "it waits, and does not read on this thread");
@@ -457,8 +462,8 @@ mod tests {
         let _recent = Arc::clone(&log.disk_reads.recent).acquire_many_owned(READS_MAX as u32).await.expect("open");
         let mut next = 1;
         while next < RECORDS {
-            // Touches the entry so that its segment is memory-mapped. The feed does not map
-            // segments inline, because that may block.
+            // Read the log entry once, so that its segment gets memory-mapped. The feed never maps
+            // a segment on the client thread, because mapping may block.
             log.reader.log().header(2 + 2 * next).expect("readable");
             let got = offsets(feed.next(1).now_or_never().expect("all of it is in memory"));
             assert_eq!(got, (next..next + got.len() as u64).collect::<Vec<_>>());

@@ -2,10 +2,12 @@
 //!
 //! The replicated state holds a digest of each token. Each node caches the digests for one second,
 //! so a revocation takes effect everywhere within that time. The cache is refreshed by a
-//! linearizable read. An unknown token triggers an early refresh, because it may be new.
+//! linearizable read. An unknown token triggers an early refresh, because the token may have just
+//! been created.
 //!
 //! A node without a leader may have missed a revocation. After [`LEADERLESS_MAX`] it refuses data
-//! requests that use a token. Status and metrics stay available, because operators need them then.
+//! requests that use a token. Status and metrics stay available, because operators need them during
+//! an outage.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,11 +27,12 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// Minimum interval between refreshes of the token cache. Each unknown token triggers a refresh, so
 /// this bounds the load that bad tokens can cause.
 const REFRESH_PAUSE: Duration = Duration::from_millis(50);
-/// How long a node without a leader still accepts tokens for data requests. It cannot learn of
-/// revocations in that state.
+/// How long a node without a leader still accepts tokens for data requests. Without a leader, the
+/// node cannot learn of revoked tokens.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 
-/// What a caller wants to use, which decides how recently its token must have been confirmed.
+/// The kind of resource that a caller requests. It decides how recently a leader must have
+/// confirmed that the caller's token is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource {
     /// The log, streams, keys and locks.
@@ -41,11 +44,12 @@ pub enum Resource {
 /// The SHA-256 of a token.
 pub type Digest = [u8; 32];
 
-/// One port's copy of the cluster's tokens.
+/// A cache of the cluster's access tokens. The HTTP port and the Kafka port each have their own
+/// cache.
 #[derive(Debug, Default)]
 pub struct TokenCache {
     cached: Mutex<CachedTokens>,
-    /// Held during a refresh, so that there is one at a time.
+    /// This lock is held during a cache refresh, so that only one refresh runs at a time.
     refreshing: tokio::sync::Mutex<()>,
     /// Notified when a cache refresh finds that a token was revoked.
     removed: Notify,
@@ -55,7 +59,7 @@ pub struct TokenCache {
 struct CachedTokens {
     callers: Arc<HashMap<Digest, Caller>>,
     refreshed: Option<Instant>,
-    /// When a leader last confirmed that the digests are up to date.
+    /// When a leader last confirmed that the cached token digests are up to date.
     confirmed: Option<Instant>,
 }
 
@@ -104,8 +108,8 @@ impl TokenCache {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the cached tokens, after refreshing them if they were last read before the instant
-    /// `wanted`.
+    /// Returns the cached tokens. First refreshes the cache if its last refresh was before the
+    /// instant `wanted`.
     fn tokens_since<'a>(
         &'a self,
         node: &'a NodeHandle,

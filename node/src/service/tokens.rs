@@ -15,7 +15,7 @@ use crate::ask::{ask, look_linearizable};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// Adds a token and waits for the commit; leader only.
+/// Adds an access token and waits for the commit. Fails unless this node is the leader.
 pub(super) async fn add(
     context: &NodeContext,
     token: TokenInfo,

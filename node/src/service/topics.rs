@@ -24,7 +24,7 @@ use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
 use crate::refused::Refused;
 
-/// Number of streams that a listing reads per call to the protocol thread.
+/// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
 
 impl Execute for CreateTopic {
@@ -79,8 +79,8 @@ impl Execute for FindPartitions {
     }
 }
 
-/// Checks the caller's right to a topic's partitions. The right to `T` includes the streams `T/1`
-/// and `T/failed`, but not partitions of those streams.
+/// Checks the caller's right to a topic's partitions. A right to the name `T` also covers the
+/// streams `T/1` and `T/failed`, but does not cover partitions of those two streams.
 fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
     if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
 }
@@ -88,7 +88,7 @@ fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(),
 /// A partition and its topic, as this node knew them at one moment.
 #[derive(Debug, Clone)]
 pub struct Partition {
-    /// Partition 0, which holds the settings.
+    /// The stream of partition 0, which holds the topic's settings.
     pub topic: Arc<Stream>,
     /// The partition's own stream.
     pub stream: Arc<Stream>,
@@ -116,7 +116,8 @@ impl Admitted {
         look(&self.node.context, find).await?.ok_or_else(missing)
     }
 
-    /// All partitions of a topic in this node's state, which may be outdated; none without a topic.
+    /// All partitions of a topic, from this node's local state, which may be outdated. The result
+    /// is empty if the topic does not exist.
     pub fn all_partitions<'a>(
         &'a self,
         topic: &'a str,
@@ -133,8 +134,8 @@ impl Admitted {
         })
     }
 
-    /// Looks up several partitions at once, like [`Admitted::cached_partition`]. Returns those that
-    /// exist, with their numbers.
+    /// Looks up several partitions at once, like [`Admitted::cached_partition`]. Returns the
+    /// partitions that exist, with their partition numbers.
     pub fn cached_partitions<'a>(
         &'a self,
         topic: &'a str,
@@ -173,7 +174,8 @@ impl Admitted {
         })
     }
 
-    /// Follows the state of a topic's partition 0, which changes with the topic's settings.
+    /// Subscribes to the state of a topic's partition 0. That state changes whenever the topic's
+    /// settings change.
     pub fn follow_topic<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<Following, Failure>> {
         Box::pin(async move { follow(&self.node.context, partition.topic.info.id).await })
     }
@@ -183,8 +185,8 @@ impl Admitted {
         Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
     }
 
-    /// The stream for each id, from this node's local state; `None` if it is dropped, or the caller
-    /// may not read it.
+    /// The stream for each id, from this node's local state; `None` for a stream that is dropped or
+    /// that the caller may not read.
     pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
         Box::pin(async move {
             let is_visible =

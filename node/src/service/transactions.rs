@@ -1,5 +1,5 @@
-//! Transactions of clients: checks rights and limits, and turns names and records into the steps
-//! that [`graven_replica::transactions`] validates.
+//! Handles clients' transactions: checks rights and limits, and turns names and records into the
+//! steps that [`graven_replica::transactions`] validates.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -56,8 +56,9 @@ impl Execute for Transact {
                     lookup = Lookup::Fresh;
                     continue;
                 }
-                // Submit the refusal as a step: an earlier attempt may have committed, so the
-                // leader must check for a duplicate first.
+                // Pass the failure to the leader as a `Refuse` step instead of failing here. An
+                // earlier attempt of this transaction may have committed, so the leader must check
+                // for a duplicate first.
                 Err(failure) => vec![(0, Step::Refuse(failure))],
             };
             match submit(context, caller, Transaction::new(steps, attempt)).await {
@@ -77,7 +78,8 @@ impl Execute for Transact {
                         Err(refused) => return Err(refused),
                     }
                 }
-                // Only the client knows whether it has made an earlier attempt.
+                // Report the expired session as refused. Only the client knows whether an earlier
+                // attempt of this transaction may have committed.
                 Err(Refused::Rejected(Rejection::SessionExpired)) => {
                     return Err(Failure::refused(ErrorCode::SessionExpired, "the session has expired").into());
                 }
@@ -92,7 +94,8 @@ impl Execute for Transact {
     }
 }
 
-/// Checks the caller's right to each line, and the number of names.
+/// Checks the caller's rights for each line of a transaction, and the limit on the number of names
+/// in the transaction.
 fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
     let mut names = HashSet::new();
     for (number, line) in lines {
@@ -129,8 +132,9 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
         Retry::Session { session, sequence } => {
             caller.check_session(session).map(|()| Some(Attempt { session, sequence }))
         }
-        // Hash the idempotency key here, so that no caller can forge another's. The hash input
-        // begins differently from that of an append.
+        // Hash the idempotency key here, together with the caller's name, so that no caller can
+        // forge another caller's key. The prefix `transact` keeps these hashes distinct from those
+        // of plain appends.
         Retry::Key { key, digest: sequence } => {
             let name = caller.name.as_bytes();
             let hash = digest(&SHA256, &[b"transact", &name.len().to_le_bytes()[..], name, &key].concat());
@@ -140,8 +144,8 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
     }
 }
 
-/// Looks up the streams, checks the records and the caller's share of the disk, and builds the
-/// steps.
+/// Builds the steps of a transaction. First looks up its streams, validates its records, and checks
+/// the caller's disk quota.
 async fn steps(
     context: &NodeContext,
     caller: &Caller,
@@ -184,14 +188,15 @@ async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<Known
 }
 
 struct StepBuilder {
-    /// All streams that the lines name.
+    /// All streams that the transaction's lines refer to, by name.
     streams: HashMap<String, KnownStream>,
     record_bytes: usize,
     is_admin: bool,
 }
 
 impl StepBuilder {
-    /// A step for each line, then one append for each stream that gets records.
+    /// Builds one step for each line of the transaction, followed by one append step for each
+    /// stream that receives records.
     fn build(&self, lines: &[(u32, Line)]) -> Result<Vec<(u32, Step)>, Failure> {
         let (mut steps, mut appends) = (Vec::new(), BTreeMap::new());
         for (number, line) in lines {
@@ -216,7 +221,8 @@ impl StepBuilder {
         Ok(steps)
     }
 
-    /// The step of a line, apart from the records that it appends.
+    /// Builds the transaction step for one line. The records that the line appends are not part of
+    /// this step.
     fn step(&self, line: &Line) -> Result<Step, Failure> {
         Ok(match line {
             Line::Stream { name, expected, .. } => Step::Stream { id: self.streams[name].id, next_offset: *expected },
@@ -229,7 +235,8 @@ impl StepBuilder {
                 cursor: (self.streams[&cursor.stream].id, cursor.name.clone()),
                 offset: *offset,
                 expected: *expected,
-                // The same rule as for a cursor move outside a transaction.
+                // Only an admin's unconditional cursor move may discard unfinished work. The same
+                // rule applies outside a transaction.
                 by_admin: self.is_admin && expected.is_none(),
             },
             Line::Ack { cursor, hold, offsets } => {
@@ -238,8 +245,8 @@ impl StepBuilder {
             }
             Line::Lock(fence) => Step::Lock(*fence),
             Line::Schedule { name, placement, due, records } => {
-                // Validate the records now by building their append, so that it cannot fail when
-                // they are due.
+                // Validate the scheduled records now by building their append, so that the append
+                // cannot fail when the records are due.
                 let mut group = GroupBuilder::new();
                 self.push(&mut group, name, records)?;
                 if group.count() == 0 {
@@ -251,7 +258,7 @@ impl StepBuilder {
         })
     }
 
-    /// Checks records, and adds them to the append to the stream `name`.
+    /// Validates `records`, and adds them to `group`, which is the append for the stream `name`.
     fn push(&self, group: &mut GroupBuilder, name: &str, records: &PackedRecords) -> Result<(), Failure> {
         let (limit, holds_json) = (self.record_bytes, self.streams[name].holds_json);
         for record in records.iter() {
@@ -277,7 +284,8 @@ impl StepBuilder {
     }
 }
 
-/// Queues a transaction within the node's budget for appends, and waits for its answer.
+/// Queues a transaction for the replica, and waits for the answer. The transaction counts against
+/// the node's memory budget for appends.
 async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transaction) -> Result<Transacted, Refused> {
     let (client, by) = (context.forwarded_clients.number(caller)?, submitter(caller));
     let charge = loop {
@@ -296,7 +304,8 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
     Ok(answered.await.map_err(stopped)??.typed()?)
 }
 
-/// Reads the effects of an earlier attempt from its entry; `None` if that is trimmed or unreadable.
+/// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
+/// entry is trimmed or unreadable.
 async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> Option<Effects> {
     let first_offset = context.view.clone().wait_for(|view| view.readable_index >= index).await.ok()?.first_offset;
     let reader = context.reader.clone();
@@ -311,7 +320,8 @@ fn committed(effects: Option<Effects>) -> Committed {
     let mut committed = Committed::default();
     committed.repeated = effects.is_none();
     let Effects { mut appended, revision } = effects.unwrap_or_default();
-    // Scheduled records are in a hidden stream, and have no offsets yet.
+    // Omit scheduled records from the result. They are stored in a hidden stream, and have no
+    // offsets in their target stream yet.
     appended.retain(|(name, _)| is_stream_name(name));
     let offsets =
         |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });

@@ -1,5 +1,5 @@
 //! The archive thread: runs the [keeper](graven_replica::archive::keeper) of this node's archive
-//! files, and decides how often it surveys the log and scrubs the files.
+//! files, and decides how often the keeper scans the log and verifies the archive files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,30 +27,32 @@ use crate::peers_file::Peer;
 use crate::range::now_ms;
 use crate::transfer::fetch_entries::Fetcher;
 
-/// Pause between two rounds.
+/// Pause between two rounds of archive maintenance while nothing changes.
 const IDLE: Duration = Duration::from_secs(1);
-/// Pause between two rounds for [`BUSY_FOR`] after a change, so that steps follow each other
-/// quickly.
+/// The shorter pause between rounds of archive maintenance that applies for [`BUSY_FOR`] after the
+/// archive has changed. It lets archiving steps follow each other quickly.
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
-/// Records are archived only after one to two times this delay, so that slightly lagging readers of
-/// the whole log see no gaps.
+/// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
+/// delay keeps slightly lagging readers of the whole log from seeing gaps.
 const SETTLING: Duration = Duration::from_secs(3);
 /// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
 /// the scan's duration.
 const SURVEY_REST: u32 = 50;
-/// Pause between two passes of verifying all files. Readers notice damage too.
+/// Pause between two passes that verify all archive files. Between passes, readers also detect
+/// damage.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
-/// With segments up to this size, the archive always keeps its reserve of disk space. The reserve
-/// is cheap then, and such a small disk can fill up between two rounds.
+/// If log segments are at most this large, the archive always keeps its reserve of disk space. The
+/// reserve is small in that case, and a disk that needs such small segments can fill up between two
+/// rounds of archive maintenance.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
-/// Minimum interval between two warnings.
+/// Minimum interval between two warnings about a problem with the archive.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
-/// A problem is logged only after it has lasted this long, because a node that is catching up may
-/// briefly request files that were already replaced.
+/// An archive problem is logged only after it has lasted this long, because a node that is catching
+/// up may briefly request files that were already replaced.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
 
-/// The thread's main loop; runs until `stopped` becomes true.
+/// The archive thread's main loop; runs until `stopped` becomes true.
 pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -78,9 +80,9 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
         thread.keeper.reserve_permanently();
     }
-    // A new node waits until its addition to the cluster is committed. Earlier entries may claim
-    // more of the log as archived than is true after a restore, and the node would delete that
-    // part.
+    // A new node waits until its addition to the cluster is committed. After a restore from a
+    // backup, older log entries may describe more of the log as archived than really is, and the
+    // node would delete those unarchived records.
     let me = context.identity.node;
     let is_added = move |replica: &Replica| {
         let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
@@ -102,12 +104,14 @@ struct ArchiveThread<'a> {
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
     settled: u64,
-    /// The next value of `settled`, and when the log ended there.
+    /// The log's end offset at a recent instant, and that instant. This offset becomes the next
+    /// value of `settled`.
     settling: (u64, Instant),
     next_survey: Instant,
     /// The index of the next archive file to verify, and when to verify it.
     next_scrub: (usize, Instant),
-    /// When to log a problem, while there is one.
+    /// When to log the next warning about the archive's current problem; `None` if there is no
+    /// problem.
     next_warning: Option<Instant>,
 }
 
@@ -129,8 +133,8 @@ impl ArchiveThread<'_> {
         let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
         if !round.trims.is_empty() {
-            // Best effort: the stream's next trim, or the next compaction pass, recomputes its
-            // size.
+            // Submitting these size updates of streams is best effort. If the report is lost, a
+            // stream's size is recomputed at its next trim or in the next compaction pass.
             let trims = std::mem::take(&mut round.trims);
             let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
@@ -192,8 +196,8 @@ impl ArchiveThread<'_> {
 
     fn maybe_scrub(&mut self, now: Instant) {
         let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.config.wal.scrub_bytes_per_second);
-        // Credit the pause since the last round to the rate limit, so that one round can verify
-        // several small files.
+        // Let the rate limit count the pause since the last round as available time, so that one
+        // round can verify several small archive files.
         due = due.max(now.checked_sub(IDLE).unwrap_or(now));
         while rate > 0 && due <= now && now.elapsed() < IDLE {
             (at, due) = match self.keeper.scrub(at) {
@@ -217,7 +221,7 @@ struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// Runs `work` to its end; `None` if the node stops first.
+    /// Runs the future `work` to completion. Returns `None` if the node stops first.
     fn wait<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut stopped = self.stopped.clone();
         self.runtime.block_on(async {
@@ -258,7 +262,7 @@ impl Peers for Nodes<'_> {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
         let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
         let mut peers = peers_file::others(&self.context.members.borrow(), self.context.identity.node);
-        // Ask the leader first, because it writes new files.
+        // Ask the leader first, because the leader creates new archive files.
         let leader = self.context.view.borrow().leader;
         peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
         peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))

@@ -1,28 +1,29 @@
 //! Frees the space of deleted segments in small steps while the log is in use.
 //!
-//! A file system that discards freed blocks delays all syncs meanwhile, by about a millisecond for
-//! each MiB on a virtual disk.
+//! While a file system discards freed blocks, it delays all syncs. On a virtual disk, the delay is
+//! about a millisecond for each freed MiB.
 
 use std::time::{Duration, Instant};
 
 use graven_wal::DiskFile;
 
 const STEP_BYTES: u64 = 1 << 20;
-/// Pause between two steps. With [`STEP_BYTES`], about 50 MB a second are freed beyond what is
-/// appended.
+/// Pause between two steps of freeing a deleted segment. With [`STEP_BYTES`] per step, the rate of
+/// freeing exceeds the append rate by about 50 MB/s.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
-/// Files are freed at once when nothing was appended for this long.
+/// If nothing was appended for this long, a deleted segment file is freed all at once instead of in
+/// steps.
 const IDLE_AFTER: Duration = Duration::from_millis(200);
 
-/// The deleted file whose space is being freed.
+/// The deleted segment file whose space is being freed.
 pub(super) struct Freeing<F> {
     /// The open file and its remaining length.
     file: Option<(F, u64)>,
     next_step: Instant,
-    /// The log is in use until this time.
+    /// The log counts as busy until this time, because of a recent append.
     busy_until: Instant,
-    /// Bytes appended since the last step. The next step frees that many extra bytes, to keep up
-    /// with the appends.
+    /// Bytes appended since the last step of freeing disk space. The next step frees that many
+    /// extra bytes, to keep up with the appends.
     appended: u64,
 }
 
@@ -31,7 +32,8 @@ impl<F: DiskFile> Freeing<F> {
         Freeing { file: None, next_step: now, busy_until: now, appended: 0 }
     }
 
-    /// Starts freeing a deleted file, replacing the previous one.
+    /// Starts freeing the disk space of a deleted segment file. This file replaces any file that
+    /// was still being freed.
     pub(super) fn begin(&mut self, file: Option<F>, now: Instant) {
         self.file = file.and_then(|file| file.len().ok().filter(|len| *len > STEP_BYTES).map(|len| (file, len)));
         if now > self.next_step + IDLE_AFTER {
@@ -51,12 +53,13 @@ impl<F: DiskFile> Freeing<F> {
         (now + IDLE_AFTER).saturating_duration_since(self.busy_until)
     }
 
-    /// When the next step is due; `None` if there is no file.
+    /// When the next step of freeing disk space is due; `None` if no deleted file is left to free.
     pub(super) fn due(&self) -> Option<Instant> {
         self.file.as_ref().map(|_| self.next_step.min(self.busy_until))
     }
 
-    /// Frees what is due: everything if the log is idle or the disk `is_full`.
+    /// Frees the next part of the deleted file, if a step is due. Frees the whole file if the log
+    /// is idle or `is_full` reports a full disk.
     pub(super) fn step(&mut self, now: Instant, is_full: bool) {
         if is_full || now >= self.busy_until {
             self.file = None;

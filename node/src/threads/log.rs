@@ -1,8 +1,8 @@
 //! The log thread: owns the log, writes and syncs it, and preallocates segments while idle.
 //!
-//! It writes all queued jobs, syncs once and reports once, so a slower disk means larger batches.
-//! The first error ends the thread: the log stays closed for the life of the process, and nothing
-//! more is reported as durable.
+//! The thread writes all queued jobs, syncs once and reports once, so a slower disk means larger
+//! batches. The first error ends the thread: the log stays closed for the life of the process, and
+//! nothing more is reported as durable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::metrics::{Counter, Histogram, Metric};
 pub enum LogInput {
     /// A write for the log, and the time at which it was queued.
     Job(DiskJob, Instant),
-    /// A closure that needs exclusive access to the log; runs between two writes.
+    /// A closure that needs exclusive access to the log; the log thread runs it between two writes.
     Errand(Errand),
 }
 
@@ -67,15 +67,15 @@ pub struct Synced {
     pub(crate) records: u64,
 }
 
-/// Maximum bytes written per sync. Bounds the memory held by a batch, and how long its first job
-/// waits to be reported durable.
+/// Maximum bytes written per sync. Bounds the memory held by a batch, and how long the batch's
+/// first job waits to be reported durable.
 const BATCH_BYTES: usize = 8 << 20;
 /// If the log is idle this long after a sync, a sync-point record is written to prove that the
-/// preceding entries were durable. Until then, recovery could mistake their corruption for a torn
-/// write.
+/// preceding entries were durable. Until then, recovery could mistake corruption of those entries
+/// for a torn write.
 const SYNC_POINT_AFTER: Duration = Duration::from_millis(8);
 /// Bytes of segment space preallocated in one step. Small, because an arriving write has to wait
-/// for the current step.
+/// until the current step is finished.
 const PREPARE_STEP_BYTES: u64 = 256 << 10;
 /// Pause between segment preallocation steps while the log is idle. It limits preallocation to 4
 /// MB/s, leaving disk and CPU to readers.
@@ -83,7 +83,7 @@ const PREPARE_PAUSE: Duration = Duration::from_millis(64);
 /// Write batches of at least this size go into segment space that was not zeroed beforehand. That
 /// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/storage.md).
 const BULK_BYTES: usize = 64 << 10;
-/// A segment of this size holds any entry.
+/// A log segment of this size is large enough for any single entry.
 const LARGE_SEGMENT_BYTES: u64 = 17 << 20;
 /// How often the log thread checks whether a full disk has room again.
 const FULL_RETRY: Duration = Duration::from_millis(200);
@@ -92,7 +92,7 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 const SLOW: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about a slow disk.
 const SLOW_TOLD_EVERY: Duration = Duration::from_secs(10);
-/// Longest wait for a job before the thread looks for maintenance work.
+/// Longest wait for a job before the log thread looks for maintenance work.
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(crate) const SYNCS: Metric = Metric { name: "log_syncs_total", help: "Syncs of the log." };
@@ -160,11 +160,12 @@ struct LogThread {
     handed: Vec<(Instant, u64)>,
     done: u64,
     full: bool,
-    /// Whether the last report limited the size of entries because the disk is nearly full. That
-    /// limit must then be refreshed.
+    /// Whether the log thread's last report limited the size of new entries because the disk is
+    /// nearly full. If so, the log thread must keep sending updates of that limit.
     is_tight: bool,
     preparing: bool,
-    /// Appended bytes for which no replacement space has been preallocated yet.
+    /// Bytes of preallocated segment space that appends have used up, and that have not been
+    /// preallocated again yet.
     behind_bytes: u64,
     /// If set, the entries up to this index are no longer needed, and some of their segment files
     /// have yet to be deleted.
@@ -190,13 +191,13 @@ impl LogThread {
                 Err(RecvTimeoutError::Timeout) => self.idle()?,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
-            // Checks here whether a full disk has room again. The idle path does so too, but may
-            // never run under steady load.
+            // Check here whether a full disk has free space again. The thread also checks this when
+            // idle, but under steady load it may never be idle.
             if self.full && self.prepared.elapsed() >= FULL_RETRY {
                 self.prepare()?;
             }
-            // Runs even with an empty queue if the disk is full, so that the protocol thread is
-            // told.
+            // If the disk is full, run this block even when no job is queued, so that the protocol
+            // thread gets a report about the full disk.
             if !self.queue.is_empty() || self.full || self.wal.disk_full() || self.is_tight {
                 let appended: usize = self.queue.iter().map(bytes_of).sum();
                 let began = Instant::now();
@@ -218,8 +219,8 @@ impl LogThread {
                 }
                 self.done = ran.done.unwrap_or(self.done);
                 self.released = ran.released.or(self.released);
-                // Preallocate before reporting: the report lets the leader send more entries, so
-                // the reported space must exist.
+                // Preallocate segment space before reporting to the protocol thread. The report
+                // lets the leader send more entries, so the space for them must already exist.
                 while self.wal.lacks_margin() {
                     self.prepare()?;
                 }
@@ -234,8 +235,8 @@ impl LogThread {
                 self.keep_ahead(appended)?;
             }
             self.free_space()?;
-            // Preallocates as much space as was just appended. The idle path, which also
-            // preallocates, may never run under steady load.
+            // Preallocate as much segment space as was just appended. The thread also preallocates
+            // when idle, but under steady load it may never be idle.
             while self.preparing && self.behind_bytes >= PREPARE_STEP_BYTES {
                 self.prepare()?;
             }
@@ -252,8 +253,8 @@ impl LogThread {
         largest.map_or(self.wal.free_space(), |largest| self.wal.free_space().with_largest_segment(largest))
     }
 
-    /// Deletes at most one trimmed segment: each deletion costs a directory sync, and one trim may
-    /// free a thousand files.
+    /// Deletes at most one trimmed log segment per call. Each deletion costs a directory sync, and
+    /// one trim may release a thousand segment files.
     fn free_space(&mut self) -> Result<(), DiskError> {
         if self.freeing.due().is_none() && self.released.is_some() {
             let file = jobs::let_go_step_open(&mut self.wal, &mut self.released)?;
@@ -281,7 +282,8 @@ impl LogThread {
         }
     }
 
-    /// Records how long the jobs of this batch were queued. Returns their number of records.
+    /// Records how long the jobs of this batch were queued. Returns the total number of records in
+    /// these jobs.
     fn begins(&mut self, now: Instant, measures: &LogMeasures) -> u64 {
         let waited = |(handed, records): (Instant, u64)| {
             measures.stages.note(Stage::LogWait, micros(now - handed), records);

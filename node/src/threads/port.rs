@@ -9,12 +9,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Runtime};
 
-/// Number of processors that the default leaves free for the protocol thread and the log thread.
+/// Number of processors that the default of `limits.port_threads` leaves free for the protocol
+/// thread and the log thread.
 const SERIAL_THREADS: usize = 2;
-/// Upper limit of the default thread count. More port threads would only wait for the protocol
-/// thread.
+/// Upper limit for the default number of threads of the HTTP or Kafka port. Additional threads
+/// would only wait for the protocol thread.
 const DEFAULT_THREADS_MAX: usize = 8;
-/// How long a stopping port waits for its threads to drop their tasks. A disk read may take longer.
+/// How long the HTTP or Kafka port waits at shutdown for its threads to drop their tasks. The wait
+/// is limited because a disk read may block for longer.
 const STOP_MAX: Duration = Duration::from_secs(1);
 
 /// The default of `limits.port_threads` on this machine.
@@ -26,7 +28,7 @@ fn threads_for(processors: usize) -> usize {
     processors.saturating_sub(SERIAL_THREADS).clamp(1, DEFAULT_THREADS_MAX)
 }
 
-/// The threads that serve one port's connections.
+/// The threads that serve the connections of the HTTP port or the Kafka port.
 #[derive(Debug, Clone, Copy)]
 pub struct PortThreads {
     name: &'static str,
@@ -50,7 +52,8 @@ impl PortThreads {
     pub fn start(self, serve: BoxFuture<'static, ()>, running: Box<dyn Send>) -> io::Result<JoinHandle<()>> {
         let (tell, started) = mpsc::sync_channel(1);
         let run = move || {
-            // On Linux, `nice` affects only the calling thread and those that it starts.
+            // On Linux, `nice` affects only the calling thread and the threads that it starts
+            // afterwards.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(self.nice);
             let runtime = match self.runtime() {

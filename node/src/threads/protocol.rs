@@ -47,13 +47,14 @@ use crate::transfer::divergence;
 use crate::transfer::snapshot_files::SnapshotFileTask;
 
 /// How often the protocol thread publishes the peers' state for `graven status`. At the same
-/// interval, a follower with readers renews its request to be sent commits without delay.
+/// interval, a follower that is serving subscribers asks the leader again to send new commits
+/// without delay.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long a stopping leader waits for a successor.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(3);
 
-/// How long a node that stops permanently, because its log has diverged, waits for its peers to
-/// receive the reason.
+/// How long a node waits for its peers to receive its reason for stopping. This applies when the
+/// node stops permanently because its log has diverged.
 const CLOSE_REASON_MAX: Duration = Duration::from_secs(1);
 
 struct ProtocolMetrics {
@@ -126,8 +127,8 @@ pub(crate) struct Channels {
     /// Reports the id and new address of a member that answered at an address other than the one in
     /// the log.
     pub(crate) reached: mpsc::Sender<(u64, String)>,
-    /// The node's data directory, in which a marker file is written if its log turns out to have
-    /// diverged.
+    /// The node's data directory. The marker file `diverged` is written there if the node's log
+    /// turns out to have diverged.
     pub(crate) data_dir: PathBuf,
 }
 
@@ -155,8 +156,8 @@ pub(crate) struct Protocol {
     /// Memory reservations for the replication messages received in this loop iteration. They count
     /// against the limit for data from peers.
     arrived: Vec<Held>,
-    /// Memory reservations for received entries that are not durable yet. Each is released when the
-    /// disk job with the given sequence number is done.
+    /// Memory reservations for received entries that are not durable yet. Each reservation is
+    /// released when the disk job with the given sequence number is done.
     unsynced: VecDeque<(u64, Vec<Held>)>,
     /// Sequence number of the last job sent to the log thread.
     last_job: u64,
@@ -172,16 +173,16 @@ pub(crate) struct Protocol {
 }
 
 /// A separate thread, started on first use, that serves clients whose connections other nodes
-/// forward to this one.
+/// forward to this node.
 ///
-/// The protocol thread is unsuitable, because requests may block on the disk. So is the regular
-/// client thread: its hanging may be the reason for the forwarding.
+/// The protocol thread is unsuitable, because requests may block on the disk. The regular client
+/// thread is unsuitable too, because clients may be forwarded precisely when that thread hangs.
 #[derive(Default)]
 struct ForwardingThread(Option<Runtime>);
 
 impl ForwardingThread {
-    /// Runs `serve` on the forwarding thread, starting that if necessary. If the thread cannot be
-    /// started, `serve` is dropped and its client retries.
+    /// Runs `serve` on the forwarding thread, starting the thread if necessary. If the thread
+    /// cannot be started, `serve` is dropped and its client retries.
     fn spawn(&mut self, serve: impl Future<Output = ()> + Send + 'static) {
         if self.0.is_none() {
             let started =
@@ -209,8 +210,8 @@ struct SteppingDown {
     done: oneshot::Sender<()>,
 }
 
-/// Sends and disk reads that the replica requested but that could not be started; they are reported
-/// back to it as failures.
+/// The sends and disk reads that the replica requested, but that could not be started. They are
+/// reported back to the replica as failures.
 #[derive(Default)]
 struct Undone {
     /// Peers to which an append could not be sent.
@@ -284,12 +285,12 @@ impl Protocol {
             }
             self.turn_end();
             if let Some((alarm, reason)) = self.closing.take() {
-                // Writes the `diverged` marker file before telling the peers. Once they report the
-                // stop, an operator or supervisor may restart this node, and the marker must
-                // prevent that.
+                // Write the `diverged` marker file before telling the peers that this node stops.
+                // Once the peers report the stop, an operator or supervisor may restart this node,
+                // and the marker file must prevent that restart.
                 let (data_dir, why) = (self.channels.data_dir.clone(), alarm.clone());
-                // Runs on the blocking pool, so that this thread keeps the peer connections alive
-                // meanwhile.
+                // Write the marker file on the blocking pool, so that this thread can keep the peer
+                // connections alive meanwhile.
                 let _ = task::spawn_blocking(move || divergence::note(&data_dir, &why)).await;
                 // Sends the peers the reason for stopping, so that their status can show it after
                 // this process has exited.
@@ -298,8 +299,8 @@ impl Protocol {
                 return;
             }
         }
-        // Drops forwarded client streams first, including those in unread peer events: they would
-        // keep the peer connections from closing.
+        // Drop the forwarded client streams first, including the streams in unread peer events.
+        // Open streams would keep the peer connections from closing.
         drop(self.forwarding);
         drop(self.channels.peers);
         self.plane.close().await;
@@ -462,7 +463,8 @@ impl Protocol {
         let others = core.progress().filter(|follower| follower.node != self.replica.id());
         let best = others.filter(|other| core.membership().is_voter(other.node)).max_by_key(|other| other.matched);
         let Some(best) = best.filter(|_| self.replica.leads()) else {
-            // This node does not lead, or there is no other voter.
+            // No leadership transfer is possible: either this node is not the leader, or there is
+            // no other voter.
             let _ = done.send(());
             return;
         };
@@ -473,8 +475,8 @@ impl Protocol {
         self.stepping_down = Some(SteppingDown { until: Instant::now() + STEP_DOWN_MAX, answer, done });
     }
 
-    /// Ends the wait for a shutdown's leadership transfer, once the transfer is over or has timed
-    /// out.
+    /// If the node is waiting for a leadership transfer before shutting down, ends that wait once
+    /// the transfer has finished or timed out.
     fn maybe_stepped_down(&mut self) {
         let Some(stepping) = &mut self.stepping_down else { return };
         let answered = !matches!(stepping.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty));
@@ -494,7 +496,7 @@ impl Protocol {
         let mut undone = Undone::default();
         loop {
             // Publishes snapshots, keys, locks and streams before any answer is sent. A client that
-            // receives a read index must already find the state that it covers.
+            // receives a read index must already find all state up to that index.
             self.publish_names();
             let revision = self.replica.keys().revision();
             let counter = self.replica.locks().counter();
@@ -553,8 +555,8 @@ impl Protocol {
             }
             Effect::Load(load) => self.load(load, undone),
             Effect::Fetch(fetch) => {
-                // The download task reports its result later. If its queue is full or closed, the
-                // download is reported as failed at once.
+                // The download task reports its result later. If the task's queue is full or
+                // closed, the download is reported as failed at once.
                 let guest = self.plane.unknown_member(fetch.from);
                 if self.channels.fetches.try_send((fetch, guest)).is_err() {
                     let now = self.now();
@@ -596,7 +598,8 @@ impl Protocol {
     fn hand_to_disk(&mut self, job: DiskJob) {
         let handed = Instant::now();
         self.replica.note_handed(&job, self.tick_of(handed));
-        // A closed channel means that the log thread has failed; its report will follow.
+        // A closed channel means that the log thread has failed; the log thread's error report will
+        // follow.
         if let Err(TrySendError::Full(_)) = self.channels.jobs.try_send(LogInput::Job(job, handed)) {
             let _ = self.channels.fatal.try_send(Fatal::Alarm(Alarm::DiskStalled));
         }
@@ -643,7 +646,7 @@ impl Protocol {
                     self.metrics.appends_acked.add(effects.appended.len() as u64);
                     self.metrics.records_acked.add(effects.appended.iter().map(|(_, it)| it.end - it.start).sum());
                 }
-                // The receiver is gone if the client has disconnected.
+                // The send fails if the client has disconnected, and the answer is then discarded.
                 drop(reply.send(answer));
             }
             Some(Pending::Append(pending)) => self.answer_append(pending, answer),
@@ -752,14 +755,14 @@ impl Protocol {
 
 impl Protocol {
     /// Every [`LOOK_EVERY`], publishes the state of the peers. Also tells the leader if this node
-    /// has readers, so that it sends commits without delay.
+    /// is serving subscribers or other readers, so that the leader sends commits without delay.
     fn look_at_peers(&mut self) {
         if self.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
             return;
         }
         self.looked = Some(Instant::now());
-        // True if this node has active readers: each holds a receiver of `view`, and `NodeContext`
-        // holds one more.
+        // True if this node has active readers: each reader holds a receiver of `view`, and
+        // `NodeContext` holds one more.
         if self.channels.view.receiver_count() > 1 {
             let now = self.now();
             self.replica.tell_of_readers(now);

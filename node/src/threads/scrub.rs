@@ -1,9 +1,9 @@
 //! The scrubber: verifies sealed segments at a limited rate, and repairs damage with entries from
 //! other nodes.
 //!
-//! It reads with `pread` on its own thread. The steps of a repair that modify the log are sent to
-//! the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is repaired at
-//! once. The active segment is not scrubbed: its damage is found at the next start.
+//! The scrubber reads with `pread` on its own thread. The steps of a repair that modify the log are
+//! sent to the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is
+//! repaired at once. The active segment is not scrubbed: its damage is found at the next start.
 //!
 //! Opening a log reads little more than segment footers, so older damage is found only by the
 //! scrubber's first pass. That pass is faster: it uses half of the disk's throughput while the log
@@ -74,7 +74,8 @@ pub(crate) struct Scrubber {
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) data_dir: PathBuf,
     pub(crate) written_bytes: Counter,
-    /// Rate limit for scrubbing. 0 disables it; damage that readers report is still repaired.
+    /// Rate limit for scrubbing. 0 disables scrubbing, but damage that readers report is still
+    /// repaired.
     pub(crate) bytes_per_second: u64,
 }
 
@@ -104,8 +105,8 @@ impl NotRepaired {
 
 /// The scrubber thread's main loop; runs until `stopped` becomes true.
 pub(crate) fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
-    // The scrubber has its own runtime, so that its downloads do not depend on one that may be
-    // shutting down.
+    // The scrubber has its own runtime, so that its downloads do not depend on a runtime that may
+    // be shutting down.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(cause) => return error!("cannot scrub the log while this node runs: {cause}"),
@@ -132,15 +133,16 @@ struct State {
     scrubber: Scrubber,
     /// The damaged segments that are not repaired yet.
     broken: BTreeMap<SegmentId, Broken>,
-    /// Position in the peer list of the node to ask first for missing entries: the one that helped
-    /// last.
+    /// The position in the peer list of the node to ask first for missing entries. This is the peer
+    /// that last supplied entries.
     turn: usize,
     position: ScrubPosition,
     first_pass: bool,
-    /// The log's written-bytes counter as last seen, and when it last changed. Used to detect an
-    /// idle log.
+    /// The last value seen of the log's written-bytes counter, and the time at which that value
+    /// last changed. This detects an idle log.
     written: (u64, Instant),
-    /// The damage flag as last sent to the protocol thread; while true, the node does not vote.
+    /// The damage flag as last sent to the protocol thread. While the flag is true, the node does
+    /// not vote.
     told: bool,
 }
 
@@ -178,8 +180,8 @@ impl State {
                     None => std::future::pending().await,
                 }
             };
-            // Not `biased`: readers may report the same damage continuously, which must not delay
-            // its repair.
+            // This `select!` is not `biased`, because readers may report the same damage
+            // continuously, and their reports must not delay the repair.
             tokio::select! {
                 Some(index) = self.scrubber.reported.recv() => self.look_at(index).await,
                 () = due => self.retry().await,
@@ -191,7 +193,8 @@ impl State {
         }
     }
 
-    /// Verifies the next piece of the log. Returns how long to pause before the following one.
+    /// Verifies the next piece of the log. Returns how long to pause before verifying the piece
+    /// after that.
     async fn step(&mut self, pace: &mut RateLimit) -> Duration {
         let began = Instant::now();
         let idle = self.first_pass && self.is_idle(began);
@@ -232,8 +235,8 @@ impl State {
         }
     }
 
-    /// Verifies all checkpoint files. A damaged one is renamed and reported to the replica, which
-    /// replaces it.
+    /// Verifies all checkpoint files. A damaged file is renamed and reported to the replica, which
+    /// then writes a new checkpoint.
     async fn check_checkpoints(&self, pace: &mut RateLimit) {
         let dir = &self.scrubber.data_dir;
         let Ok(stored) = graven_snapshot::stored(&RealDisk::open(dir)) else { return };
@@ -247,8 +250,8 @@ impl State {
         }
     }
 
-    /// Handles a reader's report that entry `index` is damaged: starts repairing its segment,
-    /// unless that is already known to be damaged.
+    /// Handles a reader's report that entry `index` is damaged: starts repairing the entry's
+    /// segment, unless the segment is already known to be damaged.
     async fn look_at(&mut self, index: u64) {
         let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
         if self.broken.contains_key(&segment) {
@@ -266,7 +269,7 @@ impl State {
         self.retry().await;
     }
 
-    /// Tries to repair all damage whose next attempt is due.
+    /// Retries the repair of each damaged segment whose retry time has come.
     async fn retry(&mut self) {
         let now = Instant::now();
         let due: Vec<Damage> =
@@ -303,7 +306,7 @@ impl State {
         self.tell_protocol().await;
     }
 
-    /// Requests a repair of the whole log at the next start.
+    /// Requests a repair of the whole log at the node's next startup.
     fn ask_at_start(&self) {
         let disk = RealDisk::open(&self.scrubber.data_dir);
         if repair::is_requested(&disk) {

@@ -8,7 +8,8 @@ use tokio::sync::mpsc::Receiver;
 /// timers are checked between bursts.
 pub(super) const TURN_INPUTS: usize = 1024;
 
-/// What one iteration of the protocol loop has to handle besides messages from peers and clients.
+/// The events that one iteration of the protocol loop has to handle, besides messages from peers
+/// and clients.
 pub(super) struct Turn<R> {
     /// The log thread's oldest unread report.
     pub(super) report: Option<R>,
@@ -16,11 +17,11 @@ pub(super) struct Turn<R> {
     pub(super) is_due: bool,
 }
 
-/// Waits for an input or the deadline, then takes what is ready in every queue. `None` means that a
-/// queue is closed because the node is stopping.
+/// Waits for an input or the deadline, then takes the available messages from every queue. `None`
+/// means that a queue is closed because the node is stopping.
 ///
-/// A queue that is never empty starves neither the other queues nor the deadline. An overloaded
-/// leader therefore still sends heartbeats.
+/// Even a queue that is never empty cannot starve the other queues or delay the deadline. An
+/// overloaded leader therefore still sends heartbeats.
 pub(super) async fn next<R, P, I>(
     reports: &mut Receiver<R>,
     (peers, events): (&mut Receiver<P>, &mut Vec<P>),

@@ -28,8 +28,8 @@ use crate::peers_file::roster_of;
 pub(crate) struct NodeBulk {
     context: Arc<NodeContext>,
     snapshots: SnapshotSource,
-    /// Highest entry index that a peer has requested to check for log divergence. Used to warn only
-    /// once, although the peer repeats its requests.
+    /// Highest entry index that a peer has requested to check for log divergence. It is stored so
+    /// that this node warns only once, although the peer repeats its requests.
     compared: AtomicU64,
 }
 
@@ -74,8 +74,8 @@ impl BulkSource for NodeBulk {
             FrameFilter::Durable | FrameFilter::Compared => view.durable_index,
         };
         if wanted.first > last {
-            // While recovering a lost log tail, this node answers `Busy`: `NotYet` would wrongly
-            // claim that it never had the entries.
+            // While this node is recovering a lost log tail, it answers `Busy`. The answer `NotYet`
+            // would wrongly claim that the node never had the requested entries.
             return Err(if view.recovering { Refusal::Busy } else { Refusal::NotYet { last } });
         }
         let frames = match context.reader.frames(wanted.first, wanted.last.min(last), max_bytes) {

@@ -1,4 +1,5 @@
-//! Transfer of checkpoints: serves them to other nodes, and fetches those that a leader offers.
+//! Transfer of checkpoints: serves them to other nodes, and fetches the checkpoints that a leader
+//! offers.
 
 use std::fs::File;
 use std::io;
@@ -40,8 +41,9 @@ impl CheckpointReader for OpenCheckpoint {
     }
 }
 
-/// Opens the oldest intact checkpoint that a peer can use. Its index must be at least the requested
-/// one (`place`, little-endian) and at least `base`, the index before this log's first entry.
+/// Opens the oldest intact checkpoint that a peer can use. The checkpoint's index must be at least
+/// the index that the peer requested, which `place` holds in little-endian. It must also be at
+/// least `base`, the index before this log's first entry.
 ///
 /// The file is verified completely before any of it is sent. Damaged checkpoints are renamed, and
 /// their indexes passed to `lost`.
@@ -62,7 +64,8 @@ pub(crate) fn open_checkpoint(
                 lost(index);
                 refusal = Refusal::Busy;
             }
-            // If the checkpoint was removed since it was listed, the other node asks again.
+            // If the checkpoint file was removed after the directory was listed, answer `Busy` so
+            // that the other node asks again.
             opened => return opened.map_err(|_| Refusal::Busy),
         }
     }
@@ -92,8 +95,8 @@ fn set_aside(disk: &RealDisk, index: u64, error: &CheckpointError) {
     }
 }
 
-/// Opens and verifies a checkpoint file. Opens it first, so that the file that is served is the one
-/// that was verified.
+/// Opens and verifies a checkpoint file. The file is opened before verification, so that the
+/// verified file is the same file that is served.
 fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn CheckpointReader>, CheckpointError> {
     let name = graven_snapshot::name_of(index);
     let failed = |cause| CheckpointError::Io { operation: "open", name: name.clone(), cause };
@@ -103,7 +106,8 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn Checkpo
     Ok(Box::new(OpenCheckpoint { file, size, meta: index.to_le_bytes() }))
 }
 
-/// Fetches offered checkpoints one at a time, until the channel is closed.
+/// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
+/// `fetches` is closed.
 pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Receiver<Wanted>) {
     while let Some((wanted, guest)) = fetches.recv().await {
         let fetched = match fetch(&context, &wanted, guest).await {
@@ -138,8 +142,8 @@ pub(crate) enum FetchError {
 }
 
 impl FetchError {
-    /// Whether retrying at the same peer is pointless, as opposed to the peer being busy or
-    /// unreachable.
+    /// Whether this error is permanent, so that retrying at the same peer is pointless. A busy or
+    /// unreachable peer is not a permanent error.
     pub(crate) fn is_final(&self) -> bool {
         !matches!(
             self,
@@ -152,14 +156,14 @@ impl FetchError {
     }
 }
 
-/// A checkpoint to fetch, and the offering node's address if it is not a known member.
+/// A checkpoint to fetch, and the offering node's address if that node is not a known member.
 pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
 
 /// Name and client address of the node that offers a checkpoint.
 ///
-/// A new node does not know the members yet, only the sender's peer address (`guest`). It guesses
-/// the client port as the peer port plus one, as `graven init` assigns it. A wrong guess is safe,
-/// because the certificate is checked.
+/// A new node does not know the members yet, only the sender's peer address (`guest`). The new node
+/// guesses that the client port is the peer port plus one, which is how `graven init` assigns
+/// ports. A wrong guess is safe, because the certificate is checked.
 fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
     if let Some(member) = context.members.borrow().by_id(from) {
         return Some((member.name.clone(), member.client_address.clone()));

@@ -2,8 +2,9 @@
 //! marks the data directory as unusable with a file named `diverged`.
 //!
 //! [`graven_replica::replicate::divergence`] decides what follows from the comparison. A node whose
-//! log is wrong, or may be wrong, stops. The marker file then prevents a restart, during which the
-//! node would serve wrong entries until it meets a leader. Only an operator removes the file.
+//! log is wrong, or may be wrong, stops. The marker file then prevents a restart, because a
+//! restarted node would serve wrong entries until it hears from a leader. Only an operator removes
+//! the file.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -28,8 +29,8 @@ use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
 
-/// Timeout for writing the `diverged` marker file. Long enough for a busy disk, but lets the node
-/// exit and report the divergence if the disk hangs.
+/// Timeout for writing the `diverged` marker file. The timeout is long enough for a busy disk, but
+/// still lets the node exit and report the divergence if the disk hangs.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const MARK: &str = "diverged";
 /// Maximum number of bytes read from the `diverged` marker file; more than graven ever writes
@@ -43,7 +44,8 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// results. A comparison reads only about twenty entries.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
-/// Compares this node's log with the other members' on the replica's request, until the node stops.
+/// Compares this node's log with the other members' logs whenever the replica requests a
+/// comparison. Runs until the node stops.
 pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Receiver<Compare>) {
     let fetcher = Fetcher { local: context.bulk_identity(), tls: context.tls.clone() };
     while let Some(Compare { index, leader, again }) = wanted.recv().await {
@@ -67,7 +69,8 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
             match answer {
                 Ok(Ok(Ok(one))) => said.extend(one),
                 Ok(Ok(Err::<_, BulkError>(cause))) => info!("cannot compare entry {index}: {cause}"),
-                // The answer came too late for this round, or the task panicked, which was printed.
+                // Ignore this result: either the peer's answer came too late for this round of
+                // comparisons, or the task panicked and the panic was printed.
                 _ => {}
             }
         }
@@ -78,8 +81,8 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
 }
 
 /// Asks a third node to arbitrate, when the logs `own` and `leader` differ at `index`. Returns
-/// `Some(true)` if `peer`'s log supports `own`, `Some(false)` if it contradicts it, and `None` if
-/// its entries do not tell.
+/// `Some(true)` if `peer`'s log supports `own`, `Some(false)` if it contradicts `own`, and `None`
+/// if the peer's entries are inconclusive.
 async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Option<bool>, BulkError> {
     let (there, last) = match peer.at(index).await? {
         Found::Entry(entry) => (Some(entry), index),
@@ -93,15 +96,16 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
     if at == index || matches!(leader.at(at).await?, Found::Entry(leaders) if leaders != mine) {
         return Ok(Some(true));
     }
-    // The three logs agree up to `at`, which decides nothing. The peer still contradicts `own` if
-    // its entry at `index` equals the leader's.
+    // All three logs agree up to index `at`, which does not show whether this node or the leader is
+    // right. The peer's log still contradicts `own` if the peer's entry at `index` equals the
+    // leader's entry.
     let Some(theirs) = there else { return Ok(None) };
     Ok(matches!(leader.at(index).await?, Found::Entry(leaders) if leaders == theirs).then_some(false))
 }
 
-/// Finds the highest index up to `last` at which both logs have the same term. Returns it with each
-/// log's entry there. By Raft's log matching property the two entries must be equal, so a
-/// difference proves that one log is corrupt.
+/// Finds the highest index up to `last` at which both logs have the same term. Returns that index
+/// and each log's entry at that index. By Raft's log matching property the two entries must be
+/// equal, so a difference proves that one log is corrupt.
 ///
 /// Searches backwards in doubling steps, then bisects.
 async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<(u64, Entry, Entry)>, BulkError> {
@@ -131,7 +135,7 @@ enum Log {
     Given(Vec<Entry>),
 }
 
-/// Another node's log; connects on first use.
+/// Another node's log, read over the network. The connection is opened on first use.
 struct Remote {
     fetcher: Fetcher,
     peer: Peer,
@@ -140,14 +144,14 @@ struct Remote {
 
 enum Found {
     Entry(Entry),
-    /// The log ends before the requested index; this is its last index.
+    /// The log ends before the requested index. The value is the log's last index.
     EndsAt(u64),
     /// The requested entry was trimmed or cannot be read.
     Nothing,
 }
 
 /// A log entry's fingerprint. Its hash chain value covers all earlier entries, so equal
-/// fingerprints mean equal logs up to there.
+/// fingerprints mean equal logs up to that entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
     term: u64,
@@ -165,8 +169,8 @@ impl Log {
         Log::Other(Box::new(Remote { fetcher: fetcher.clone(), peer, client: OnceCell::new() }))
     }
 
-    /// The lowest index at which this log can be compared. That is the last trimmed entry, whose
-    /// term and hash are retained, or else 1.
+    /// The lowest index at which this log can be compared. This is the index of the last trimmed
+    /// entry, whose term and hash are retained, or 1 if nothing is trimmed.
     fn first(&self) -> u64 {
         match self {
             Log::Own(reader) => reader.base().index.max(1),
@@ -284,7 +288,8 @@ mod tests {
             ("aabb", "a'abb", "aab", 4, Some(true)),
             ("aabb", "a'abb", "a'a", 4, Some(false)),
             ("aabb", "aabb'", "aa", 4, None),
-            // Cases in which the peer's last entries have other terms, as uncommitted entries may.
+            // Cases in which the peer's last entries have different terms, which is possible for
+            // uncommitted entries.
             ("aabbbbbb", "a'abbbbbb", "aaaa", 8, Some(true)),
             ("aabbbbbbbbbb", "a'abbbbbbbbbb", "aaaaaaaaaaaa", 12, Some(true)),
             ("aabb", "a'abb", "aabc", 4, Some(true)),
@@ -293,7 +298,8 @@ mod tests {
             // leader's.
             ("aabb", "aabc", "aabc", 4, Some(false)),
             ("aabb", "aabc", "aabd", 4, None),
-            // The peer's log has no entry in common with this node's, so it decides nothing.
+            // The peer's log has no entry in common with this node's log, so the comparison is
+            // inconclusive.
             ("bb", "bb'", "cc", 2, None),
         ] {
             let found = agrees(&log(own), &log(peer), &log(leader), index).await.expect("nobody is asked");

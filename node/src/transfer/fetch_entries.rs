@@ -2,7 +2,7 @@
 //!
 //! Entries are verified on arrival, by checksum, index and hash chain. The log under repair then
 //! accepts them only if their hash chain connects to its entries on both sides of the gap. Any node
-//! may therefore be the source, even one that does not know whether the entries are committed.
+//! may therefore be the source, even a node that does not know whether the entries are committed.
 
 use graven_frame::Frame;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
@@ -29,14 +29,14 @@ pub(crate) enum Round {
     Closed,
     /// Every peer has answered, and none has the missing entries.
     Nobody {
-        /// Each peer's reason, for the error message.
+        /// Each peer's reason for not supplying the entries, for the error message.
         sentences: Vec<String>,
-        /// Whether every peer's intact log shows that it never had the missing entries. If so, they
-        /// were never committed.
+        /// Whether every peer has an intact log that never contained the missing entries. If so,
+        /// those entries were never committed.
         never: bool,
     },
-    /// Some peer was unreachable or busy, so a retry may succeed. Holds each peer's reason, for
-    /// messages.
+    /// Some peer was unreachable or busy, so a retry may succeed. The strings give each peer's
+    /// reason for not supplying the entries.
     Later(Vec<String>),
 }
 
@@ -53,7 +53,7 @@ enum Asked {
     /// The peer does not have the missing entries.
     Lacks(String),
     /// The peer never had the missing entries: its intact log ends before them, or has different
-    /// ones.
+    /// entries at those indexes.
     Never(String),
     /// The peer is unreachable or busy.
     Away(String),
@@ -65,8 +65,8 @@ const BATCH_BYTES: usize = 1 << 20;
 
 impl Fetcher {
     /// Fetches the entries that `hole` lacks, asking `peers` in order from position `turn`. Goes
-    /// through the peers again as long as that makes progress, because each may have a different
-    /// part. Sets `turn` to the peer that supplied the last entries.
+    /// through the peers again as long as entries keep arriving, because each peer may have a
+    /// different part of the range. Sets `turn` to the peer that supplied the last entries.
     ///
     /// # Errors
     /// An I/O error of this node's own disk.
@@ -76,8 +76,8 @@ impl Fetcher {
         turn: &mut usize,
         hole: &mut dyn Hole,
     ) -> Result<Round, RepairError> {
-        // The highest index that the repair has reached so far. Only passing it counts as progress,
-        // because a repair may have to restart and refetch earlier entries.
+        // The highest index that the repair has reached so far. Only getting beyond this index
+        // counts as progress, because a repair may have to restart and refetch earlier entries.
         let mut furthest = hole.wanted()?.map_or(0, |(first, _)| first);
         loop {
             let round = self.ask_each(peers, turn, hole).await?;
@@ -158,8 +158,8 @@ impl Fetcher {
 impl Asked {
     fn of(error: &BulkError) -> Asked {
         match error {
-            // These errors say nothing about the peer's log, so it is asked again later. Even a
-            // rejection may come from another node that now has the peer's address.
+            // These errors say nothing about the peer's log, so the peer is asked again later. Even
+            // a rejection may come from another node that now has the peer's address.
             BulkError::Refused { refusal: Refusal::Busy, .. }
             | BulkError::Unreachable { .. }
             | BulkError::Unwelcome { .. } => Asked::Away(error.to_string()),

@@ -2,7 +2,7 @@
 //!
 //! Peers are asked in turn. Received chunks are verified and kept in a partial file, so a transfer
 //! can resume after a disconnect or a restart, even at another peer. If no peer sends anything, all
-//! are asked again a few times, with pauses.
+//! peers are asked again a few times, with pauses.
 //!
 //! Snapshots of the embedded state machine differ between nodes, so only the original sender can
 //! complete such a transfer. If that node no longer has the snapshot or stays unreachable, the
@@ -38,9 +38,9 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) bytes_per_second: u64,
     /// Disk space to leave free for the log.
     pub(crate) keep_free_bytes: u64,
-    /// Initial backoff before all peers are asked again; doubles while no data arrives.
+    /// Initial backoff before all peers are asked again. The backoff doubles while no data arrives.
     pub(crate) pause: Duration,
-    /// Tells when the log is writing, so that the download can yield the disk to it.
+    /// Tells when the log is writing, so that the download can give the log priority on the disk.
     pub(crate) log_activity: Arc<LogActivity>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum FetchError {
     /// kept.
     #[error("it cannot be fetched yet: {}", .0.join("; "))]
     Later(Vec<String>),
-    /// An error of this node's own disk.
+    /// A read or write on this node's own disk failed.
     #[error(transparent)]
     Own(#[from] BodyError),
 }
@@ -62,7 +62,8 @@ pub(crate) enum FetchError {
 enum Ended {
     /// The peer does not have a matching snapshot.
     Lacks(String),
-    /// The peer has a suitable snapshot, but not the one that is already partly downloaded.
+    /// The peer has a suitable snapshot, but it differs from the snapshot that this node has partly
+    /// downloaded.
     Another(String),
     /// The peer is busy or unreachable, or the connection was lost.
     Away(String),
@@ -133,8 +134,8 @@ impl SnapshotFetcher {
         }
     }
 
-    /// Downloads the `wanted` snapshot from one of `peers`, accepting only one for which `fits`
-    /// returns true. On success the file is durable under its final name.
+    /// Downloads the `wanted` snapshot from one of `peers`, accepting only a snapshot for which
+    /// `fits` returns true. On success the file is durable under its final name.
     ///
     /// # Errors
     /// [`FetchError`]. Received chunks are kept for the next attempt, unless this node's disk
@@ -150,8 +151,8 @@ impl SnapshotFetcher {
     ) -> Result<Info, FetchError> {
         let goal = Goal { wanted, fits };
         let mut received = self.begun(goal).await?;
-        // `failed` collects the peers that could not complete a download. They are asked last after
-        // starting over, so that the same snapshot is not picked again.
+        // `failed` collects the peers that could not complete a download. If the download starts
+        // over, those peers are asked last, so that the same snapshot is not picked again.
         let (mut idle, mut pause, mut failed) = (0, self.pause, BTreeSet::new());
         loop {
             let mut round = Round::default();
@@ -211,13 +212,14 @@ impl SnapshotFetcher {
         .await
     }
 
-    /// Asks one peer for the missing chunks. On failure, `received` holds what has arrived so far.
+    /// Asks one peer for the missing chunks. On failure, `received` holds the chunks that have
+    /// arrived so far.
     async fn ask(&self, peer: &Peer, goal: Goal<'_>, received: &mut Received) -> Result<Info, Ended> {
         let mut config = BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local);
         config.bytes_per_second = self.bytes_per_second;
         let client = BulkClient::connect(config, &self.tls).await?;
         // When resuming, first requests only the snapshot's header, to check that the peer has the
-        // same snapshot before it sends any chunks.
+        // same snapshot before the peer sends any chunks.
         let max_chunks = if received.is_some() { 0 } else { u64::MAX };
         let mut stream = client.snapshot(goal.wanted, resume(received), max_chunks).await?;
         let info =
@@ -262,7 +264,7 @@ impl SnapshotFetcher {
     }
 }
 
-/// Discards the partial transfer, which no peer can complete.
+/// Discards the partial snapshot download, because no peer can complete it.
 async fn start_over(received: &mut Received, sentences: &[String]) -> Result<(), BodyError> {
     let Some(begun) = received.take() else { return Ok(()) };
     let (offset, bytes) = (begun.info().header.offset, begun.received_bytes());
@@ -275,7 +277,7 @@ async fn start_over(received: &mut Received, sentences: &[String]) -> Result<(),
 }
 
 /// Writes the chunks from `stream` to the partial snapshot file, on the blocking pool. Returns that
-/// file and how the stream ended, or an error if the local disk failed.
+/// file and the reason why the stream ended, or an error if the local disk failed.
 async fn receive(
     peer: &Peer,
     mut stream: SnapshotStream,
@@ -365,16 +367,18 @@ impl From<BodyError> for Ended {
     }
 }
 
-/// Received chunks waiting for the disk, in addition to the one being written.
+/// Maximum number of received snapshot chunks that wait to be written to disk, in addition to the
+/// chunk being written.
 const CHUNKS_AHEAD: usize = 1;
 /// Initial backoff when no peer delivers a snapshot; about as long as a node takes to restart.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum backoff when no peer delivers a snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How many times in a row all peers are asked for a snapshot without progress (about half a
-/// minute). The download then starts over with another snapshot, or fails.
+/// Maximum number of consecutive rounds in which all peers are asked for a snapshot without any
+/// progress. These rounds take about half a minute. The download then starts over with another
+/// snapshot, or fails.
 const IDLE_ROUNDS_MAX: u32 = 8;
-/// Free space below which the log calls the disk full.
+/// The log treats the disk as full when less than this much space is free.
 const LOG_MARGIN_BYTES: u64 = 16 << 20;
 
 #[cfg(test)]

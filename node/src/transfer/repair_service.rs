@@ -23,7 +23,8 @@ use crate::damage::LogHealth;
 use crate::disk_calls::free_bytes;
 use crate::peers_file::Peer;
 
-/// The state of a log repair at startup, shared with the listener that answers requests meanwhile.
+/// The state of a log repair at startup, shared with the client listener that answers requests
+/// during the repair.
 #[derive(Debug, Clone)]
 pub(crate) struct Phase {
     pub(crate) health: LogHealth,
@@ -33,7 +34,7 @@ pub(crate) struct Phase {
     pub(crate) incarnation: u128,
     /// The log's intact entries, which other nodes may fetch; `None` until the log has been read.
     pub(crate) sound: Option<ReadableEntries<RealDisk>>,
-    /// Index of the entry before the first one in the log.
+    /// The index just before the log's first entry.
     pub(crate) base: u64,
 }
 
@@ -146,8 +147,8 @@ impl Service for RecoveringService {
     }
 }
 
-/// A placeholder for the `Feed` type that `Service` requires. Never created: subscriptions are
-/// refused during a log repair.
+/// A placeholder for the `Feed` type that `Service` requires. No value is ever created, because
+/// subscriptions are refused during a log repair.
 #[derive(Debug)]
 pub(crate) struct NoFeed;
 
@@ -164,8 +165,8 @@ impl BulkSource for RecoveringService {
     }
 
     fn roster(&self) -> Roster {
-        // An empty roster admits any node with a certificate of this cluster. The damaged log may
-        // not tell the current membership.
+        // An empty roster admits any node with a certificate of this cluster. The real roster is
+        // not used, because the damaged log may not contain the current membership.
         Roster { newest: NodeId(0), ..Roster::default() }
     }
 

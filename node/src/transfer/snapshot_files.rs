@@ -1,5 +1,5 @@
-//! Manages the files of named snapshots: fetches those that the log refers to, removes those that
-//! it no longer refers to, and scrubs the rest.
+//! Manages the files of named snapshots. It downloads the snapshots that the log refers to, removes
+//! the files that the log no longer refers to, and periodically verifies the remaining files.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::context::NodeContext;
 use crate::input::Input;
 use crate::peers_file;
 
-/// Capacity of the queue of snapshot file operations. Ample: only one download runs at a time, and
-/// dropping a snapshot name removes at most two files.
+/// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
+/// at a time, and dropping a snapshot name removes at most two files.
 pub(crate) const TASKS_MAX: usize = 256;
 
 /// A file operation on a named snapshot.
@@ -54,7 +54,8 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
         let (id, failed) = tokio::select! {
             task = tasks.recv(), if removing.is_none() => match task {
                 Some(SnapshotFileTask::Fetch { name, snapshot }) => {
-                    // The replica wants one fetch at a time, so a new one replaces the current one.
+                    // The replica requests only one snapshot download at a time, so a new download
+                    // replaces the current download.
                     fetching = Some((snapshot.id, Box::pin(fetch(Arc::clone(&context), name, snapshot))));
                     continue;
                 }
@@ -79,7 +80,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
         let fetched = failed.is_none();
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
-            // The snapshot is no longer wanted, so whatever was downloaded of it is removed.
+            // The snapshot is no longer wanted, so remove any data that was already downloaded.
             forget(&context, id).await;
         }
         if let Some(words) = failed.filter(|_| is_named && !is_told) {
@@ -92,7 +93,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
     }
 }
 
-/// The result of the current fetch; pending forever if there is none.
+/// Waits for the result of the current snapshot download. Never resolves if no download is running.
 async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), String>) {
     match fetching {
         Some((id, fetch)) => (*id, fetch.await),
@@ -100,7 +101,7 @@ async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), S
     }
 }
 
-/// Resolves when the log no longer refers to snapshot `id`; never if `id` is `None`.
+/// Resolves when the log no longer refers to snapshot `id`. Never resolves if `id` is `None`.
 async fn unwanted(names: &mut watch::Receiver<Arc<SnapshotCatalogue>>, id: Option<u64>) -> u64 {
     match id {
         Some(id) if names.wait_for(|names| !is_named(names, id)).await.is_ok() => id,
@@ -129,7 +130,7 @@ async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) 
     }
 }
 
-/// Removes the file of a snapshot and its partial transfer.
+/// Removes a snapshot's file, and any partial download of that snapshot.
 async fn forget(context: &NodeContext, id: u64) {
     let disk = RealDisk::open(&context.config.data_dir);
     let log = Arc::clone(&context.log_activity);
@@ -146,9 +147,9 @@ async fn forget(context: &NodeContext, id: u64) {
     }
 }
 
-/// Removes unfinished snapshot files at startup, except partial downloads that are worth resuming:
-/// those of the snapshots in `named` and, if the node has a `state_machine`, those of its
-/// snapshots.
+/// Removes unfinished snapshot files at startup. Partial downloads are kept if they are worth
+/// resuming. These are the downloads of the snapshots in `named` and, if `state_machine` is true,
+/// the downloads of state machine snapshots.
 ///
 /// Complete files always stay, because log entries that refer to them may exist on other nodes.
 ///
@@ -233,8 +234,8 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
 pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, cause: &BodyError) {
     let disk = RealDisk::open(&context.config.data_dir);
     warn!("cannot read a snapshot: {cause}");
-    // Verifies the file again, because another reader may have reported the damage already, and the
-    // file may have been replaced since.
+    // Verify the snapshot file again. Another reader may have reported the damage already, and an
+    // intact copy may have replaced the file in the meantime.
     if !cause.is_damage() || !body::verify(&disk, file).is_err_and(|error| error.is_damage()) {
         return;
     }
@@ -249,12 +250,13 @@ pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, caus
         Err(error) if error.is_missing() => {}
         Err(error) => error!("the snapshot {file} is damaged and cannot be renamed: {error}"),
     }
-    // Fails only if the node is stopping; the next start finds the file missing.
+    // Sending fails only if the node is stopping. The next startup then notices that the snapshot
+    // file is missing.
     let _ = context.inputs.blocking_send(Input::SnapshotLost(id));
 }
 
 /// Suffix of partially received files.
 const PARTIAL: &str = ".part";
-/// Pause between two passes of verifying all snapshot files. Long, because damage is also detected
-/// whenever a snapshot is served.
+/// Pause between two passes of verifying all snapshot files. The pause is long, because damage is
+/// also detected whenever a snapshot is served.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);

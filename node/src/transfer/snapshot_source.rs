@@ -56,8 +56,9 @@ impl SnapshotSource {
         }
     }
 
-    /// Chooses the state machine snapshot to send, at or after `offset`: the one that the peer has
-    /// partly downloaded (`begun`) if it still exists, otherwise the newest.
+    /// Chooses which state machine snapshot to send; its offset must be at least `offset`. Prefers
+    /// the snapshot that the peer has partly downloaded (`begun`), and falls back to the newest if
+    /// that snapshot no longer exists.
     fn own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());
@@ -73,8 +74,8 @@ impl SnapshotSource {
             return Refusal::NoSnapshot;
         }
         warn!("cannot send a snapshot to another node: {error}");
-        // Verifies the file again, because another reader may have reported the damage already, and
-        // the file may have been replaced since.
+        // Verify the snapshot file again. Another reader may have reported the damage already, and
+        // an intact copy may have replaced the file in the meantime.
         let damaged = error.is_damage() && body::verify(&self.disk, file).is_err_and(|error| error.is_damage());
         if damaged {
             match body::set_aside(&self.disk, file) {

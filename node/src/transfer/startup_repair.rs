@@ -7,7 +7,7 @@
 //!
 //! The repair keeps retrying while some peer is unreachable. It fails if all peers have answered
 //! and none has the missing entries. The exception is entries that cannot have been committed,
-//! because no peer ever had them: the log is truncated before those.
+//! because no peer ever had them: the log is truncated before those entries.
 //!
 //! A damaged checkpoint at the start of a trimmed log is also replaced by a peer's copy.
 
@@ -59,8 +59,8 @@ pub(crate) async fn run_requested_repair(config: &NodeConfig, announce: &mut imp
         Err(cause @ StartError::Unmendable { .. }) => warn!("the node starts without a repair: {cause}"),
         Err(cause) => return Err(cause),
     }
-    // Removes the repair request even if damage remains. The scrubber will find that damage again
-    // and make a new request.
+    // Remove the request for a log repair even if damage remains. The scrubber will find that
+    // damage again and make a new request.
     blocking(|| repair::withdraw_request(&disk))
         .map_err(|cause| mending(config, format_args!("the request to repair it cannot be removed: {cause}")))
 }
@@ -69,14 +69,14 @@ pub(crate) async fn run_requested_repair(config: &NodeConfig, announce: &mut imp
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RepairUntil {
     /// For damage that prevents a start: keep trying until the log is repaired, or until every peer
-    /// has answered that it lacks the entries.
+    /// has answered that it does not have the missing entries.
     Repaired,
     /// For damage that the node can run with: ask every reachable peer once, then give up.
     AllAsked,
 }
 
-/// How long a node whose log repair has failed keeps answering its peers before it exits. Long
-/// enough for every peer that is also repairing to ask it once more.
+/// How long a node whose log repair has failed keeps answering its peers before it exits. This
+/// gives every peer that is repairing its own log time to ask this node once more.
 const LINGER: Duration = Duration::from_secs(12);
 
 /// Whether this startup error indicates log damage that a repair may fix.
@@ -117,8 +117,9 @@ pub(crate) async fn repair_log(
         && startup_repair.server.is_some()
         && until == RepairUntil::Repaired
     {
-        // Keeps answering for a while. Peers with the same damage give up only after every node has
-        // answered them, and would otherwise wait for this one forever.
+        // Keep answering peers for a while after the repair has failed. Peers with the same damage
+        // give up only after every node has answered them, and would otherwise wait for this node
+        // forever.
         error!("{cause}; this node serves the others for another {} s, then ends", LINGER.as_secs());
         tokio::time::sleep(LINGER).await;
     }
@@ -170,14 +171,15 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         }
         self.maybe_fetch_checkpoint(&fetcher, &log_repair).await?;
         if let Some(kept) = log_repair.kept_before_tail() {
-            // Moves away the checkpoints beyond the new end of the log, before truncating it. After
-            // a crash in the opposite order, the node would find a checkpoint beyond its log and
-            // refuse to start.
+            // Move aside the checkpoints that lie beyond the new end of the log, and only then
+            // truncate the log. In the opposite order, a crash between the two steps would leave a
+            // checkpoint beyond the log's end, and the node would refuse to start.
             let disk = RealDisk::open(&self.config.data_dir);
             blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
                 .map_err(|cause| mending(self.config, cause))?;
             // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
-            // leaves a marker file that keeps this node from voting until it has them again.
+            // leaves a marker file that keeps this node from voting until the node has those
+            // entries again.
             let marker = blocking(|| log_repair.cut_tail()).map_err(|cause| self.failed(&cause))?;
             warn!(
                 "the damage reaches the end of the log: it now ends at entry {}, and this node does not vote until a \
@@ -266,8 +268,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         Ok(())
     }
 
-    /// If the log is trimmed and has no intact checkpoint to start from, downloads a matching one
-    /// from a peer.
+    /// If the log is trimmed and has no intact checkpoint to start from, downloads a matching
+    /// checkpoint from a peer.
     async fn maybe_fetch_checkpoint(
         &self,
         fetcher: &Fetcher,
@@ -397,7 +399,8 @@ impl Beginning {
         }
     }
 
-    /// Whether the log needs no checkpoint or has an intact one.
+    /// Whether the log can be started from: either it needs no checkpoint, or an intact checkpoint
+    /// exists.
     fn is_there(&self, disk: &RealDisk) -> bool {
         if self.base.index == 0 {
             return true;
@@ -408,8 +411,8 @@ impl Beginning {
         })
     }
 
-    /// Whether `found` matches this log: it belongs to the same cluster, and its last entry is the
-    /// one that the log has at that index.
+    /// Whether the checkpoint `found` matches this log. The checkpoint must belong to the same
+    /// cluster, and its last entry must equal the log's entry at the same index.
     fn takes(&self, found: &Checkpoint) -> bool {
         let index = found.base.index;
         if found.cluster != self.cluster || index < self.base.index {
@@ -423,8 +426,8 @@ impl Beginning {
     }
 }
 
-/// Runs blocking `work`. On a multi-threaded runtime other tasks continue, such as the listener. On
-/// a single-threaded one they wait.
+/// Runs the blocking closure `work`. On a multi-threaded runtime, other tasks such as the client
+/// listener keep running. On a single-threaded runtime, they wait until `work` returns.
 fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match tokio::runtime::Handle::current().runtime_flavor() {
         tokio::runtime::RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

@@ -27,17 +27,21 @@ use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::service::Admitted;
 
-/// Pause of the copy task after a round that copied nothing.
+/// Pause of the background task that copies committed Kafka transactions, after a round in which it
+/// copied nothing.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Number of transactions that the copy task handles at once; each has one part in memory.
+/// Number of Kafka transactions that the background task copies concurrently. Each transaction has
+/// one part of its batches in memory.
 const COPIES_MAX: usize = 4;
-/// How long a client's commit waits for the leader's disk and for the copy task. Shorter than the
-/// timeouts of Kafka's clients, so that they get an answer and retry.
+/// How long a client's request to commit a Kafka transaction waits for the leader's disk and for
+/// the batches to be copied. This is shorter than the timeouts of Kafka's clients, so that the
+/// clients get an answer and retry.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl Admitted {
-    /// Commits the transaction that is open under `id` when the future is first polled. Fails with
-    /// [`Refusal::Busy`] if copying takes too long; the copy then continues in the background.
+    /// Commits the Kafka transaction of the transactional id `id`. This is the transaction that is
+    /// open when the future is first polled. Fails with [`Refusal::Busy`] if copying takes too
+    /// long; the copy then continues in the background.
     pub fn commit_transaction<'a>(
         &'a self,
         id: &'a str,
@@ -51,7 +55,8 @@ impl Admitted {
             };
             let from = unconstrained(progress()).await?.for_client();
             let begun = from.begun;
-            // The caller's limit on concurrent requests bounds the parts in memory.
+            // Take one of the caller's request slots. The limit on concurrent requests thus also
+            // limits how many transaction parts are in memory.
             let turn = context.forwarded_clients.turn(&self.caller).await?;
             let part = read(context, Copier::default(), from).await?.1.map_err(|cause| unread(context, &cause))?;
             let is_last = part.is_last();
@@ -74,8 +79,8 @@ impl Admitted {
     }
 }
 
-/// Reads the next part of a transaction after the progress `from`. Waits until its staged entries
-/// are readable on this node.
+/// Reads the next part of a transaction's staged batches, starting at the position `from`. First
+/// waits until the transaction's staged log entries are readable on this node.
 async fn read(
     context: &NodeContext,
     mut copier: Copier,
@@ -97,8 +102,8 @@ async fn read(
     with_permit(&context.disk_reads.recent, read).await
 }
 
-/// Converts a failed read to an error. Also reports any damage, which makes this node hand over the
-/// leadership and repair its log.
+/// Converts a failed read of staged batches to a client error. Also reports any log damage, which
+/// makes this node transfer the leadership and repair its log.
 fn unread(context: &NodeContext, cause: &CopyError) -> Failure {
     if let CopyError::Damaged(index) = cause {
         context.damage_reports.report(*index);
@@ -106,8 +111,9 @@ fn unread(context: &NodeContext, cause: &CopyError) -> Failure {
     Failure::refused(ErrorCode::Unavailable, format!("this node cannot read the transaction: {cause}"))
 }
 
-/// Background task that continues decided commits whenever this node is the leader, and publishes
-/// the state of transactions on every node. Ends when the node shuts down.
+/// Background task for Kafka transactions. While this node is the leader, the task copies the
+/// remaining batches of committed transactions. On every node, it publishes the state of unfinished
+/// transactions. It ends when the node shuts down.
 pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedState>) {
     let (mut copiers, mut last_warning) = (HashMap::<String, Copier>::new(), String::new());
     let mut has_copied = false;
@@ -155,7 +161,8 @@ async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
     Ok(copies)
 }
 
-/// Copies the next part of a transaction after the progress `from`.
+/// Copies the next part of a transaction's staged batches into their streams, starting at the
+/// position `from`.
 async fn copy_next(context: &NodeContext, copier: Copier, from: Progress) -> Result<Copier, Failure> {
     let (id, begun) = (from.id.clone(), from.begun);
     let (copier, part) = read(context, copier, from).await?;

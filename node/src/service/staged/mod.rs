@@ -1,6 +1,7 @@
 //! Requests about Kafka's transactions; their rules are in [`graven_replica::staged`].
 //!
-//! Only the leader serves them. The port checks the caller's rights to topics and groups.
+//! Only the leader serves these requests. The Kafka port checks the caller's rights to topics and
+//! groups.
 
 pub(crate) mod copy;
 
@@ -34,7 +35,8 @@ use crate::replica_requests::ReplicaRequest;
 /// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// A request to stage batches, and the number of records in each.
+/// A pending request to stage Kafka batches: the receiver of the replica's answer, and the number
+/// of records in each batch.
 type Staging = (oneshot::Receiver<Result<Answer, Rejection>>, Vec<u32>);
 
 impl Admitted {
@@ -45,8 +47,8 @@ impl Admitted {
         Ok(Claim { id: id.to_owned(), by, is_restricted })
     }
 
-    /// Submits a request about the transactional id `id`. The future's first poll queues it, so
-    /// requests are ordered by their first polls.
+    /// Submits a request about the transactional id `id`. The request is queued when the future is
+    /// first polled, so the order of first polls decides the order of requests.
     pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, Failure>> {
         Box::pin(unconstrained(async move {
             let claim = self.claim(id)?;
@@ -54,8 +56,9 @@ impl Admitted {
         }))
     }
 
-    /// Stages batches in the transaction of `id`. On return they are queued at the leader, so their
-    /// order is fixed. `charge` is released when all are answered.
+    /// Stages batches in the open transaction of the transactional id `id`. When this call returns,
+    /// the batches are queued at the leader, so their order is fixed. `charge` is released when all
+    /// batches are answered.
     #[allow(clippy::async_yields_async, reason = "the caller waits for the answers later")]
     pub fn start_staging<'a>(
         &'a self,
@@ -73,7 +76,8 @@ impl Admitted {
         })
     }
 
-    /// Queues the batches in as few requests as possible, each of which fits into one log entry.
+    /// Queues the batches in as few replica requests as possible. Each request fits into one log
+    /// entry.
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
         let (context, claim) = (&self.node.context, self.claim(id)?);
         if claim.is_restricted {
@@ -102,7 +106,8 @@ impl Admitted {
         Ok(requests)
     }
 
-    /// The transactional ids that the caller may use; none unless this node leads.
+    /// Lists the transactional ids that the caller may use. The list is empty unless this node is
+    /// the leader.
     pub fn transactional_ids(&self) -> BoxFuture<'_, Result<Vec<Listed>, Failure>> {
         let restricted = self.caller.scope.is_some().then(|| self.caller.name.clone());
         Box::pin(look(&self.node.context, move |replica| {
@@ -135,9 +140,10 @@ impl NodeHandle {
         self.context.staged.open()
     }
 
-    /// Waits for the transactions that have batches for `streams` now, at most until `deadline`;
-    /// see [`awaited`](graven_replica::staged::table::TransactionalIds::awaited). Returns the end
-    /// offset of each existing stream; `None` if such a transaction is still open.
+    /// Waits until `deadline` for the end of the transactions that currently have staged batches
+    /// for `streams`; see [`awaited`](graven_replica::staged::table::TransactionalIds::awaited).
+    /// Returns the end offset of each existing stream, or `None` for a stream in which such a
+    /// transaction is still open.
     pub fn settled_ends(
         &self,
         streams: BTreeMap<u64, bool>,
@@ -162,7 +168,7 @@ impl NodeHandle {
 type Awaited = BTreeSet<(u64, u64)>;
 
 /// Returns the transactions of `before` that are still open, and the end offset of each existing
-/// stream. The offset is `None` if one of these transactions affects the stream.
+/// stream. A stream's offset is `None` if one of the open transactions affects that stream.
 fn unsettled(
     replica: &Replica,
     streams: &BTreeMap<u64, bool>,

@@ -64,18 +64,20 @@ impl Feed for ClientFeed {
 #[derive(Debug)]
 pub struct StreamFeed {
     context: Arc<NodeContext>,
-    /// The replica's state. Holding it also marks this node as having readers, which makes the
-    /// leader send it new commits without delay.
+    /// The replica's published state. Holding this receiver also marks this node as having readers,
+    /// and the leader then sends new commits to this node without delay.
     view: watch::Receiver<View>,
     followed: Following,
     cursor: StreamCursor,
     until: Option<u64>,
-    /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
+    /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
+    /// once per offset.
     told: Option<u64>,
     reading: Option<Reading>,
-    /// The frames and gaps of the last read that the subscriber has not got yet.
+    /// The frames and gap notices from the last read that have not been sent to the subscriber yet.
     unsent: VecDeque<FeedItem>,
-    /// Whether the last item was a gap that compaction has left.
+    /// Whether the last item sent to the subscriber was a notice of an offset gap left by
+    /// compaction.
     is_at_gap: bool,
     tells_gaps: bool,
 }
@@ -121,7 +123,8 @@ pub(crate) async fn open(
     Ok(Opened { from, feed })
 }
 
-/// The first offset of a stream that can be read, given its own trims and those of the log.
+/// The first readable offset of a stream, considering both the stream's own trims and trims of the
+/// whole log.
 pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
     let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
     if first_offset == 0 {
@@ -131,9 +134,9 @@ pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> 
     Ok(with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?.1)
 }
 
-/// Resolves the position at which stream `id` is forked: `further` units after `offset`. The unit
-/// is records if `counts_records`, otherwise bytes. Fails if the position lies beyond the append
-/// that contains `offset`.
+/// Computes the position at which a new fork branches off stream `id`. The position is `further`
+/// records after `offset` if `counts_records` is true, and otherwise `further` bytes after
+/// `offset`. Fails if the position lies beyond the append that contains `offset`.
 pub(crate) async fn fork_point(
     context: &NodeContext,
     id: u64,
@@ -161,11 +164,11 @@ pub(crate) async fn fork_point(
             }
         }
         if let Some(last) = source.next_offset().checked_sub(1) {
-            // If all inherited records are trimmed, the fork needs no link to its parent's last
-            // append.
+            // If all records that the fork would inherit are trimmed, the fork needs no link to the
+            // log position of its parent's last append.
             let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
-            // If the parent is an old fork without appends of its own, the link must not lie after
-            // the parent's own link.
+            // The parent may itself be an old fork without appends of its own. The new fork's link
+            // must then not point to a later log position than the parent's link.
             source.place = place.min(stream.newest());
         }
         Ok(Some(source))
@@ -176,8 +179,8 @@ pub(crate) async fn fork_point(
     found.ok_or_else(beyond)
 }
 
-/// Finds the append in `frame` that contains the record at `offset`. Returns how many records the
-/// append has from there on, and that record's size in bytes.
+/// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
+/// append's records from `offset` on, and the size in bytes of the record at `offset`.
 fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     let mut number = frame.header().base_offset;
     for group in frame.groups().map_while(Result::ok) {
@@ -196,8 +199,8 @@ pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, 
     look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }
 
-/// Whether a subscription needs a read index first, because a lagging node could resolve `start`
-/// wrongly or not know the stream yet.
+/// Whether a new subscription must first wait for a read index. This is needed if a lagging node
+/// could resolve `start` wrongly, or might not know the stream yet.
 fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> bool {
     let seen = followed.stream.borrow();
     let Some(stream) = &*seen else { return true };
@@ -217,13 +220,13 @@ pub(crate) fn unread(context: &NodeContext, error: &RecordReadError) -> Failure 
 }
 
 impl StreamFeed {
-    /// The stream's next offset and whether the stream is closed; `None` if it is gone.
+    /// The stream's next offset and whether the stream is closed; `None` if the stream was dropped.
     pub fn end(&self) -> Option<(u64, bool)> {
         self.followed.stream.borrow().as_ref().map(|stream| (stream.info.next_offset, stream.info.is_closed))
     }
 
-    /// The stream as it is now; `None` if it is gone. [`StreamFeed::changed`] waits for a later
-    /// state.
+    /// The stream's current state; `None` if the stream was dropped. [`StreamFeed::changed`] waits
+    /// for a later state.
     pub fn stream(&mut self) -> Option<Arc<Stream>> {
         self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
     }
@@ -233,13 +236,14 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
     }
 
-    /// Makes the feed skip compacted records silently, without a gap item. The caller must then
-    /// tell its reader about the compaction.
+    /// Makes the feed skip records removed by compaction, without emitting an item for the gap. The
+    /// caller of this method must then inform its own client about the compaction.
     pub fn skip_gaps(&mut self) {
         self.tells_gaps = false;
     }
 
-    /// Queues `frames`, and the gaps that they leave between the offsets `from` and `to`.
+    /// Queues `frames` for the subscriber. Also queues a gap item for each range of offsets between
+    /// `from` and `to` that the frames do not cover.
     fn queue(&mut self, frames: Vec<Frame>, mut from: u64, to: u64) {
         for run in frames.chunk_by(|one, next| !self.tells_gaps || one.next_offset() == next.header().base_offset) {
             let begins = run[0].header().base_offset;
@@ -256,7 +260,7 @@ impl StreamFeed {
         let _ = self.followed.stream.changed().await;
     }
 
-    /// Starts a read on the blocking pool, unless there is one.
+    /// Starts reading the stream on the blocking pool, unless such a read is already running.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
         self.reading.get_or_insert_with(|| {
             let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());

@@ -1,4 +1,4 @@
-//! Requests about streams; their table is [`graven_replica::streams::table`].
+//! Requests about streams; the replicated table of streams is [`graven_replica::streams::table`].
 
 pub(crate) mod feed;
 pub(crate) mod reads;
@@ -27,9 +27,10 @@ use crate::ask::{check_level, look, look_linearizable, page_of, read_index, subm
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// Approximate size limit of one page of a stream listing. The last stream may exceed it.
+/// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
+/// limit.
 const PAGE_BYTES: usize = 32 << 10;
-/// Allowance per listed stream for its numeric fields and the length prefixes of its strings.
+/// Estimated encoded size of one listed stream's numeric fields and string length prefixes.
 const NUMBERS_BYTES: usize = 64;
 
 /// Validates a stream's settings. The content type must be valid in an HTTP header. Limits must not
@@ -140,7 +141,7 @@ pub(super) async fn info(context: &NodeContext, name: String) -> Result<Option<S
     seen(context, name).await
 }
 
-/// Information on a stream as this node has it, which may be outdated.
+/// Information on a stream from this node's local state, which may be outdated.
 pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
     let named = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)
@@ -150,7 +151,7 @@ pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<S
 }
 
 /// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
-/// those that the caller may not read.
+/// the streams that the caller may not read.
 pub(super) async fn list(
     context: &NodeContext,
     caller: &Caller,

@@ -15,8 +15,8 @@ use super::feed::unread;
 use crate::context::NodeContext;
 use crate::disk_calls::{DiskReads, ended, with_permit};
 
-/// Access to the records of streams. It checks no rights, because a read needs the `Stream` object,
-/// which only authorized callers obtain.
+/// Access to the records of streams. This type does not check the caller's rights, because a read
+/// needs the `Stream` object, which only authorized callers obtain.
 #[derive(Debug, Clone)]
 pub struct StreamReads {
     context: Arc<NodeContext>,
@@ -25,7 +25,8 @@ pub struct StreamReads {
     pub(super) view: watch::Receiver<View>,
 }
 
-/// A read on the blocking pool. Dropping it cancels the read, unless that has started.
+/// A read on the blocking pool. Dropping this handle cancels the read, unless the read has already
+/// started.
 #[derive(Debug)]
 pub struct Reading<T>(JoinHandle<Result<T, Failure>>);
 
@@ -34,7 +35,7 @@ impl StreamReads {
         StreamReads { context: Arc::clone(context), view: context.view.clone() }
     }
 
-    /// The oldest offset that the whole log still has.
+    /// The first offset of the whole log that is not trimmed.
     ///
     /// # Errors
     /// This node's log has diverged, so nothing may be read from it.
@@ -52,12 +53,14 @@ impl StreamReads {
         log_offset >= self.context.records.front() && self.context.reader.age_at(log_offset) == Age::Current
     }
 
-    /// Begins a read on this thread; see [`StreamReads::is_in_memory`].
+    /// Returns a reader of log entries that runs on the calling thread; see
+    /// [`StreamReads::is_in_memory`].
     pub fn entries(&self) -> Entries<'_> {
         Entries::new(&self.context.records, self.view.borrow().first_offset)
     }
 
-    /// Runs `read` on the blocking pool. `log_offset` is the lowest offset that it may read.
+    /// Runs the closure `read` on the blocking pool. `log_offset` is the lowest log offset that the
+    /// closure may read.
     pub fn spawn<T: Send + 'static>(
         &self,
         log_offset: u64,
@@ -69,7 +72,8 @@ impl StreamReads {
         Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
     }
 
-    /// The client's error for a failed read. Reports damage to the scrubber.
+    /// Converts a failed read of records to the error for the client. Also reports any log damage
+    /// to the scrubber.
     pub fn failure(&self, error: &RecordReadError) -> Failure {
         unread(&self.context, error)
     }

@@ -1,9 +1,9 @@
 //! The leader's background trimming. It trims each stream according to its retention, and trims the
 //! log up to the oldest record that is still needed.
 //!
-//! A record is no longer needed once its stream has trimmed it or was dropped, unless a fork of the
-//! stream includes it. The search for the oldest needed record reads each part of the log only
-//! once. Trimming adds at most one entry a second to the log.
+//! A record is no longer needed once it is trimmed from its stream or the stream is dropped, unless
+//! a fork of the stream includes the record. The search for the oldest needed record reads each
+//! part of the log only once. Trimming adds at most one entry a second to the log.
 
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
@@ -28,23 +28,25 @@ use crate::range::now_ms;
 use crate::service::audit::record_retention;
 use crate::service::subscriptions::NodeFeed;
 
-/// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
-/// trying to trim the log itself.
+/// Pause between two rounds of trimming. Every second round tries to trim the log itself. A round
+/// that does not trim the log trims streams instead.
 const PAUSE: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 1 << 20;
 
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the
 /// node shuts down.
 pub(crate) async fn keep_trimmed(context: Weak<NodeContext>) {
-    // Trims not yet in the audit log: those of the log after `audited_first`, and whether streams
-    // were trimmed.
+    // These variables track the trims that are not in the audit log yet. `audited_first` is the
+    // log's first offset at the last audit event, and `has_trimmed_streams` tells whether streams
+    // were trimmed since then.
     let (mut audited_first, mut has_trimmed_streams) = (None, false);
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;
         let Some(context) = context.upgrade() else { return };
         let View { role, first_offset, .. } = *context.view.borrow();
         let seen = *audited_first.get_or_insert(first_offset);
-        // Logs of embedded state machines have no streams.
+        // Only the leader trims. A node with an embedded state machine is skipped too, because its
+        // log has no streams.
         if role != Role::Leader || context.is_embedded {
             audited_first = Some(first_offset);
             continue;
@@ -149,8 +151,8 @@ fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure
         for group in frame.groups() {
             let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
             let count = u64::from(group.header().count);
-            // The fence field doubles as the stream id, but an old append may have a real fencing
-            // token that looks like one. So also require a valid `StreamHead`.
+            // An append's fence field also carries the stream id. But an old append may have a real
+            // fencing token that looks like a stream id, so also require a valid `StreamHead`.
             let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
             let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
             let stream = stream_of(group.header().fence).zip(offsets);
@@ -173,7 +175,8 @@ fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
 }
 
 /// Describes the oldest record that is still needed, which keeps the log from being trimmed
-/// further. `None` if no dropped or trimmed stream has space to reclaim, or the record is archived.
+/// further. Returns `None` if that record is archived, or if there is no disk space to reclaim from
+/// dropped or trimmed streams.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
     let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);

@@ -1,5 +1,5 @@
 //! Subscriptions to a set of streams: a topic, or all streams with a prefix. The records come in
-//! the order of the log, with its offsets; see [`SetCursor`].
+//! log order and carry log offsets; see [`SetCursor`].
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,13 +28,14 @@ use crate::service::subscriptions::start_offset;
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// Number of streams that a listing reads per call to the protocol thread.
+/// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
-/// Limit on the streams with unread records, summed over all set subscriptions of a node. Each
-/// takes about 400 bytes. One caller's quota is enough for all streams of a cluster.
+/// Maximum number of streams with unread records, summed over all topic and prefix subscriptions of
+/// a node. Each such stream takes about 400 bytes of memory. The share that a single caller may use
+/// is large enough for all streams of a cluster.
 pub(crate) const SET_STREAMS_MAX: usize = 256 << 10;
-/// A subscription with unread records in up to this many streams does not count against the node's
-/// limit.
+/// A topic or prefix subscription counts against the node's limit `SET_STREAMS_MAX` only if more
+/// than this many of its streams have unread records.
 const FREE_STREAMS: usize = 16;
 
 /// Delivers the committed records of a set of streams to a subscriber.
@@ -44,26 +45,31 @@ pub struct SetFeed {
     members: Arc<Members>,
     reads: StreamReads,
     changes: ChangeReader,
-    /// The log offset before which `cursor` knows every append of the set.
+    /// A log offset. `cursor` knows about every append to the subscribed streams before this
+    /// offset.
     horizon: u64,
-    /// The set's cursor; empty while the background read in `reading` owns it.
+    /// The read position in all subscribed streams. This field is empty while the background read
+    /// in `reading` has taken the cursor.
     cursor: SetCursor,
     reading: Option<Reading<Read>>,
-    /// Frames that are held back until all lost records have been reported to the subscriber.
+    /// Frames that are held back until the subscriber has been told about all records that were
+    /// trimmed before it could read them.
     frames: Vec<Frame>,
     /// The log offset before which the subscriber has all records.
     delivered: u64,
     until: u64,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     is_told: bool,
-    /// The stream of the last [`FeedItem::Trimmed`]; `None` if that was a trim of the log.
+    /// The name of the stream to which the last [`FeedItem::Trimmed`] referred; `None` if that item
+    /// reported a trim of the whole log.
     trimmed: Option<String>,
     charge: Option<Charge>,
 }
 
 type Read = (SetCursor, Result<Vec<Frame>, Failure>);
 
-/// The streams of a set that a caller may read.
+/// Selects the streams of a topic or prefix subscription, limited to the streams that the caller
+/// may read.
 #[derive(Debug)]
 struct Members {
     set: StreamSet,
@@ -71,7 +77,7 @@ struct Members {
 }
 
 impl Members {
-    /// Whether a stream with this name may belong to the set.
+    /// Whether a stream with this name may belong to the subscribed topic or prefix.
     fn may_have(&self, name: &str) -> bool {
         match &self.set {
             StreamSet::Topic { name: topic, .. } => name == topic || split_partition(name).0 == topic,
@@ -83,8 +89,9 @@ impl Members {
         self.caller.scope.as_ref().is_none_or(|scope| scope.allows_stream(name, Access::Read))
     }
 
-    /// Makes `stream` a member of the set; `None` if it does not belong to it. Fails if the topic
-    /// was dropped, or if the caller may not read this partition.
+    /// Prepares `stream` for joining the subscription; `None` if the stream does not belong to the
+    /// subscribed topic or prefix. Fails if the topic was dropped, or if the caller may not read
+    /// this partition.
     fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
         let floor = match &self.set {
             StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
@@ -106,8 +113,8 @@ impl Members {
         topic.ok_or_else(topic_gone)
     }
 
-    /// A page of the set's streams whose names sort after `after`; for a topic, all partitions.
-    /// Also returns whether more may follow.
+    /// Returns one page of the subscribed streams whose names sort after `after`, and whether more
+    /// pages may follow. For a topic, the page has all partitions.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
             StreamSet::Prefix(prefix) => {
@@ -141,7 +148,8 @@ fn topic_gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
 }
 
-/// Opens a feed of `set` at `start`. An offset in `start` is a log offset.
+/// Opens a subscription to the streams in `set`, beginning at `start`. An offset in `start` is a
+/// log offset.
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -198,8 +206,8 @@ pub(crate) fn open<'a>(
     })
 }
 
-/// Searches for the start of the last records, in steps, so that a long search shares the disk and
-/// can be cancelled.
+/// Finds the log offset at which the last N records of the subscribed streams begin. The search
+/// runs in steps, so that a long search shares the disk with other reads and can be cancelled.
 async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
     loop {
         let step = move |reads: &StreamReads| (search.step(&mut reads.entries()), search);
@@ -232,7 +240,7 @@ async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeR
 }
 
 impl SetFeed {
-    /// Fails if a stream has trimmed records that the subscriber has asked for.
+    /// Fails if any subscribed stream has already trimmed records that the subscriber asked for.
     async fn refuse_losses(&mut self) -> Result<(), Failure> {
         self.begin_read(None);
         self.end_read().await?;
@@ -242,7 +250,8 @@ impl SetFeed {
         Err(Failure::refused(ErrorCode::Trimmed, message).with("stream", stream.as_str()).with("first_offset", to))
     }
 
-    /// Counts the streams with unread records against the node's limit.
+    /// Charges this subscription's streams with unread records to the node's limit on such streams.
+    /// Fails if the limit is reached.
     fn charge(&mut self) -> Result<(), Failure> {
         let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
         self.charge = None;
@@ -254,7 +263,7 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Passes changed streams to the set's cursor, and advances `horizon`.
+    /// Updates `cursor` with the subscribed streams that have changed, and advances `horizon`.
     async fn refresh(&mut self) -> Result<(), Failure> {
         let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
         match changes {
@@ -300,7 +309,8 @@ impl SetFeed {
         };
         let streams = look(&self.context, find).await??;
         if matches!(self.members.set, StreamSet::Prefix(_)) {
-            // Changed streams that the lookup did not return were dropped since.
+            // Keep in `changed` only the streams that are missing from `streams`. Those streams
+            // have been dropped, so they are removed from the cursor.
             streams.iter().for_each(|joined| drop(changed.remove(&joined.stream.info.id)));
             self.cursor.remove(|id| changed.contains_key(&id));
             let next = self.cursor.next_offset();
@@ -312,8 +322,9 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Starts a read of about `max_bytes`. With `None`, it only locates each stream's next record.
-    /// The read runs inline if its entries are in memory, otherwise on the blocking pool.
+    /// Starts a read of about `max_bytes`. If `max_bytes` is `None`, the read only locates each
+    /// stream's next record. The read runs inline if its entries are in memory, otherwise on the
+    /// blocking pool.
     fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
         let (next, horizon) = (self.cursor.next_offset(), self.horizon);
         let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
@@ -332,7 +343,8 @@ impl SetFeed {
         None
     }
 
-    /// Waits for the read on the blocking pool, if there is one. Cancel safe.
+    /// Waits for the background read on the blocking pool to finish, if such a read is running.
+    /// Cancel safe.
     async fn end_read(&mut self) -> Result<(), Failure> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let read = reading.result().await;
@@ -345,7 +357,7 @@ impl SetFeed {
         self.charge()
     }
 
-    /// The next item that needs no read and no wait.
+    /// Returns the next item for the subscriber, if one is available without reading or waiting.
     fn ready(&mut self) -> Option<FeedItem> {
         if let Some(Loss { stream, to }) = self.cursor.take_loss() {
             self.trimmed = Some(stream);
@@ -360,8 +372,8 @@ impl SetFeed {
         if next_offset < self.until {
             return None;
         }
-        // Report the position before `Done`, because the log's last records may belong to other
-        // streams.
+        // Send a progress item with the final log offset before sending `Done`, because the log's
+        // last records may belong to streams outside this subscription.
         let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
     }

@@ -1,5 +1,5 @@
-//! Validates records of streams with the type `application/json`: each must be one JSON value, over
-//! every protocol.
+//! Validates records of streams with the type `application/json`: each record must be one JSON
+//! value, whichever protocol appends it.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
-/// types are immutable and ids are not reused.
+/// content types are immutable and stream ids are not reused.
 #[derive(Debug)]
 pub(crate) struct StreamTypes {
     holds_json: Mutex<HashMap<u64, bool>>,
@@ -32,7 +32,7 @@ impl Default for StreamTypes {
 }
 
 impl StreamTypes {
-    /// Checks the records of an append against the type of their stream.
+    /// Checks the records of an append against their stream's content type.
     ///
     /// # Errors
     /// A record is not one JSON value, or the type cannot be determined now.
@@ -122,7 +122,7 @@ pub(crate) const INLINE_BYTES: usize = 64 << 10;
 /// Maximum number of large appends that are validated as JSON at once. Low, because the work is
 /// CPU-bound.
 const CHECKS_MAX: usize = 2;
-/// Length of the quotation from an invalid record in the error message.
+/// Maximum number of bytes of an invalid record that the error message quotes.
 const QUOTED_BYTES: usize = 40;
 
 #[cfg(test)]

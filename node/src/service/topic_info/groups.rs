@@ -1,7 +1,8 @@
-//! Describes the groups of topics: their members, and their lag in all partitions.
+//! Describes the consumer groups of topics: their members, and their lag in all partitions.
 //!
-//! Everything comes from the replicated state, so every node answers. Kafka's members are those
-//! that the coordinator has stored: it stores each generation and each removal, but not a join.
+//! Everything comes from the replicated state, so any node can answer. For a Kafka group, the
+//! members are those that the group coordinator has stored. The coordinator stores each new
+//! generation and each removal of a member, but not each join.
 //!
 //! A request takes three steps, of which only the second needs much of the protocol thread:
 //! [`Members::load`] decodes the members, [`Tally`] collects the cursors, and [`describe`] reads
@@ -31,7 +32,8 @@ use crate::service::work::allows;
 use crate::service::work::info::{timestamp_at, unfinished};
 
 /// Maximum number of log reads per request for finding the age of lagging records, divided equally
-/// among the groups. A list over all topics may make as many reads again for first offsets.
+/// among the groups. A listing of all topics may make the same number of reads again, to find the
+/// partitions' first offsets.
 const READS_MAX: usize = 256;
 /// Maximum number of unfinished records listed in a group's details, divided equally among its
 /// partitions.
@@ -62,7 +64,7 @@ impl Execute for DescribeGroups {
     }
 }
 
-/// A page of the groups with the largest lag, as this node knows them.
+/// Returns one page of the consumer groups with the largest lag, from this node's local state.
 pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> Result<Vec<GroupInfo>, Failure> {
     let members = Members::load(context, caller, None).await?;
     let scope = caller.and_then(|caller| caller.scope.clone());
@@ -75,7 +77,8 @@ pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> R
 /// The members of Kafka's groups that a caller may see, by the name of the group.
 struct Members {
     groups: BTreeMap<String, Vec<Consumers>>,
-    /// Whether the caller is restricted, and therefore sees only its own members.
+    /// Whether the caller has restricted rights, and therefore sees only the group members that are
+    /// its own clients.
     are_own: bool,
 }
 
@@ -90,8 +93,8 @@ impl Members {
         for (name, stored) in look(context, copy).await? {
             let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
             teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
-            // When a single partition other than 0 is described, keep only the member assigned to
-            // it.
+            // If the request describes a single partition other than partition 0, keep only the
+            // group members that are assigned to that partition.
             if let Some((_, partition @ 1..)) = split {
                 teams.retain_mut(|team| {
                     team.topic = topic.map(str::to_owned);
@@ -105,9 +108,9 @@ impl Members {
         Ok(Members { groups, are_own: own.is_some() })
     }
 
-    /// The (topic, group) pairs that exist through a subscription, even without a cursor. Teams of
-    /// other restricted callers are omitted, because they can subscribe to topics that they may not
-    /// read.
+    /// The (topic, group) pairs in which a group's members subscribe to the topic, even if the
+    /// group has no cursor there. Members that belong to other restricted callers are ignored,
+    /// because such a caller can subscribe to a topic that it may not read.
     fn subscriptions(&self) -> impl Iterator<Item = (&str, &str)> {
         self.groups.iter().flat_map(|(name, teams)| {
             let trusted = teams.iter().filter(|team| self.are_own || team.restricted.is_none());
@@ -126,20 +129,21 @@ enum Names {
     After(String),
 }
 
-/// A group's cursors in one topic, each with its partition.
+/// The cursors of one consumer group in one topic, each with its partition number.
 #[derive(Default)]
 struct Tally<'a>(Vec<(u32, &'a WorkQueue)>);
 
-/// A group as found in the replicated state, before its lag is computed.
+/// A consumer group as found in the replicated state, before its lag is computed.
 struct Found {
     info: GroupInfo,
     streams: Arc<[Arc<Stream>]>,
-    /// The partitions that have a cursor.
+    /// The consumer group's position in each partition in which it has a cursor, by partition
+    /// number.
     cursors: HashMap<u32, GroupPartition>,
 }
 
-/// The groups of one topic, sorted by name. Returns up to one more than a page, to show whether
-/// more follow.
+/// The consumer groups of one topic, sorted by name. Returns at most one group more than fits in a
+/// page; the extra group shows that more follow.
 fn of_topic(
     replica: &Replica,
     scope: Option<&Scope>,
@@ -180,7 +184,8 @@ fn of_topic(
     Ok(found.collect())
 }
 
-/// The groups with the largest lag, as far as that is known without reading the log.
+/// The consumer groups with the largest lag over all topics. The lag is estimated without reading
+/// the log.
 fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) -> Vec<Found> {
     let is_allowed = |first: &Stream, name| scope.is_none_or(|scope| allows(scope, &first.info.name, name));
     let mut tallies = BTreeMap::<(u64, &str), Tally<'_>>::new();
@@ -273,9 +278,10 @@ impl Tally<'_> {
     }
 }
 
-/// Computes the groups' lag. A partition without a cursor lags by all of its records. The log is
-/// searched for the first readable record of at most `seeks_max` such partitions; for the rest, the
-/// lag may include records that a log trim has removed.
+/// Computes the lag of each consumer group. In a partition where a group has no cursor, all records
+/// count as lag. For at most `seeks_max` such partitions, the log is searched for the first
+/// readable record. For the other partitions, the lag may include records that a log trim has
+/// removed.
 async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) -> Vec<GroupInfo> {
     let reads = (READS_MAX / found.len().max(1)).max(1);
     let (mut groups, mut firsts, mut timestamps) = (Vec::new(), HashMap::new(), HashMap::new());
@@ -293,7 +299,8 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
             info.lag += position.lag;
             partitions.push(GroupPartition { partition, next_offset, ..position });
         }
-        // The cursors that have not moved for longest are the likeliest to have the oldest record.
+        // The cursors that have been idle the longest are the most likely to point at the oldest
+        // unread record.
         let mut lagging: Vec<_> = partitions.iter().filter(|it| it.lag > 0).collect();
         lagging.sort_by_key(|it| Reverse(it.still_ms.unwrap_or(u64::MAX)));
         for position in lagging.into_iter().take(reads) {
@@ -305,7 +312,8 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
             };
             timestamps.insert(oldest, timestamp);
             let age_ms = timestamp.map(|timestamp| now_ms().saturating_sub(timestamp));
-            // If the record is trimmed or unreadable, use the time since the cursor last moved.
+            // If the oldest unread record is trimmed or unreadable, use the time since the cursor
+            // last moved as the record's age.
             let age_ms = age_ms.or(position.still_ms).unwrap_or(0);
             info.lag_ms = info.lag_ms.max(age_ms);
             info.stalled_ms = info.stalled_ms.max(age_ms.min(position.still_ms.unwrap_or(u64::MAX)));

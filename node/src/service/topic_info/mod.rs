@@ -1,4 +1,5 @@
-//! Describes whole topics: their partitions here, their consumers in [`groups`].
+//! Describes whole topics: this module covers their partitions, and their consumer groups are in
+//! [`groups`].
 
 mod groups;
 
@@ -21,15 +22,17 @@ use crate::context::NodeContext;
 use crate::handle::NodeHandle;
 use crate::refused::Refused;
 
-/// The number of topics or groups in a page of a list, and in the metrics.
+/// Maximum number of topics or consumer groups in one page of a listing. The same limit applies to
+/// the metrics.
 const PAGE: usize = 256;
 
 fn may_read(scope: Option<&Scope>, stream: &Stream) -> bool {
     scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, Access::Read))
 }
 
-/// Partition 0 of the topic that `stream` belongs to, and the stream's number in that topic. To a
-/// caller who may not read the topic, a partition is a topic of its own.
+/// Returns partition 0 of the topic that `stream` belongs to, and the partition number of `stream`.
+/// If the caller may not read that topic, `stream` is treated as a separate topic with one
+/// partition.
 fn topic_of<'a>(replica: &'a Replica, scope: Option<&Scope>, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
     let (name, partition) = split_partition(&stream.info.name);
     let is_topic = |first: &&Arc<Stream>| !first.info.is_dropped && partition < first.partitions();
@@ -43,7 +46,7 @@ fn partitions_of(replica: &Replica, scope: Option<&Scope>, first: &Stream) -> Ve
     all.take_while(|stream| may_read(scope, stream)).cloned().collect()
 }
 
-/// The partitions of the topic `name`; there is at least one.
+/// The partitions of the topic `name`; the result is never empty.
 fn partitions_named(replica: &Replica, scope: Option<&Scope>, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
     let partitions = replica.streams().named(name).map(|first| partitions_of(replica, scope, first));
     partitions
@@ -51,8 +54,8 @@ fn partitions_named(replica: &Replica, scope: Option<&Scope>, name: &str) -> Res
         .ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
 }
 
-/// The first offset that can be read. If the log is unreadable there, the partition's own trims
-/// give a lower bound: one damaged partition must not hide the others.
+/// The first readable offset of a partition. If the log cannot be read there, returns a lower bound
+/// from the partition's own trims, so that one damaged partition does not fail the whole request.
 async fn first_readable(context: &NodeContext, stream: &Arc<Stream>) -> u64 {
     first_offset(context, Arc::clone(stream)).await.unwrap_or_else(|_| stream.first_offset())
 }
@@ -114,12 +117,13 @@ fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: 
             kept_bytes: sum(Stream::kept_bytes),
         }
     });
-    // Limit the page by its number of partitions, which determines the protocol thread's work.
+    // Limit the page by the total number of partitions of its topics, because that number
+    // determines the work on the protocol thread.
     page_of(topics, PARTITIONS_MAX as usize, |topic| topic.partitions as usize)
 }
 
 impl NodeHandle {
-    /// A page of the topics that keep the most bytes, as this node knows them.
+    /// Returns one page of the topics that retain the most bytes, from this node's local state.
     pub fn largest_topics(&self) -> BoxFuture<'_, Result<Vec<TopicInfo>, Failure>> {
         Box::pin(async move {
             let (mut largest, mut after) = (Vec::new(), String::new());
@@ -137,7 +141,7 @@ impl NodeHandle {
         })
     }
 
-    /// A page of the groups with the largest lag, as this node knows them.
+    /// Returns one page of the consumer groups with the largest lag, from this node's local state.
     pub fn lagging_groups(&self) -> BoxFuture<'_, Result<Vec<GroupInfo>, Failure>> {
         Box::pin(groups::lagging(&self.context, None))
     }

@@ -1,10 +1,11 @@
 //! Moves dead letters, the records that a work queue has given up on, to the stream
 //! `STREAM/failed`.
 //!
-//! The leader appends each dead letter there, and then acknowledges it in the queue. It appends as
-//! an idempotent producer, with the letter's serial number as the epoch. An append that is repeated
-//! after a crash is therefore refused, and each dead letter is stored exactly once. If another
-//! writer has fenced that producer, the leader continues under another producer id.
+//! The leader appends each dead letter to that stream, and then acknowledges the record in the work
+//! queue. The leader appends as an idempotent producer, with the letter's serial number as the
+//! epoch. An append that is repeated after a crash is therefore refused, and each dead letter is
+//! stored exactly once. If another writer has fenced that producer, the leader continues under
+//! another producer id.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -36,7 +37,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is
 /// JSON, and must fit the limit on metadata even if every byte is escaped.
 const META_BYTES_MAX: usize = 8 << 10;
-/// Upper bound of a dead letter's [`StreamHead`], which has two names.
+/// Upper bound on the encoded size of a dead letter's [`StreamHead`], which contains two names.
 const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters.
 const PRODUCER_IDS: usize = 4;
@@ -99,13 +100,15 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
         }
         last = Some(number);
     }
-    // Even if one dead letter cannot be stored, acknowledge those stored before it.
+    // Even if one dead letter could not be stored, acknowledge the dead letters that were stored
+    // before the failure.
     let Some(last) = last else { return stored.map(|()| None) };
     let offset = change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
     stored.map(|()| Some(offset))
 }
 
-/// The metadata and the payload of the dead letter for `records` records from `offset` on.
+/// Builds the metadata and the payload of one dead letter. The dead letter stands for `records`
+/// failed records, starting at `offset`.
 async fn letter(
     context: &NodeContext,
     (stream, cursor): (&Arc<Stream>, &str),
@@ -128,8 +131,9 @@ async fn letter(
     Ok((with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload))
 }
 
-/// Adds the key and the headers of the metadata `own` to a dead letter's JSON. If that takes more
-/// than `room` bytes, leaves out the headers and then the key, and sets `cut`.
+/// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
+/// metadata. If the result exceeds `room` bytes, the headers and then the key are left out, and the
+/// JSON field `cut` is set.
 fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
     #[derive(Serialize)]
     struct Joined<'a> {
@@ -152,7 +156,8 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
     }
 }
 
-/// Creates the stream for the dead letters of `source`, unless it exists. Returns its id and name.
+/// Creates the stream for the dead letters of `source`, unless that stream exists. Returns the
+/// dead-letter stream's id and name.
 async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, String), Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
@@ -184,13 +189,14 @@ async fn append_once(
         let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
         let epoch = match append(context, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
             Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
-            // The producer's last append is this dead letter, so it is already stored.
+            // The last append of the dead-letter producer was this dead letter, so the letter is
+            // already stored.
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
             appended => return appended,
         };
         // Dead letters are stored in order. This letter is therefore stored if the producer's epoch
-        // is the number of a later letter, or if a concurrent move has finished it. Any other epoch
-        // belongs to another writer.
+        // is the number of a later letter, or if a concurrent task has already moved this letter.
+        // Any other epoch belongs to another writer.
         let key = key.clone();
         let is_stored = move |replica: &Replica| {
             let unfinished = || replica.stream_cursors().get(&key).into_iter().flat_map(|it| it.unfinished.values());

@@ -58,8 +58,9 @@ impl Execute for DescribeCursors {
     }
 }
 
-/// Lists the cursors that sort after `after`, a stream name and a cursor name. `only` limits the
-/// list to one stream. Returns up to `PAGE + 1`, so that the caller can tell whether more follow.
+/// Lists the cursors that sort after `after`, which is a pair of stream name and cursor name.
+/// `only` limits the list to one stream. Returns up to `PAGE + 1` cursors, so that the caller can
+/// tell whether more follow.
 fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(String, String)) -> Found {
     let current = replica.streams().named(only.unwrap_or(&after.0));
     let later = streams_of(replica, (scope, Access::Read), "", &after.0).take_while(|_| only.is_none());
@@ -71,7 +72,7 @@ fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(S
     allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
 }
 
-/// A page of the cursors with the largest lag, as this node knows them.
+/// Returns one page of the cursors with the largest lag, from this node's local state.
 pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
     let find = move |replica: &Replica| -> Found {
         let all = replica
@@ -109,7 +110,7 @@ pub(super) fn describe(
     (Arc::clone(stream), info)
 }
 
-/// The worker of each record whose lease is running.
+/// The names of the workers that hold an unexpired lease, one item for each leased record.
 pub(super) fn holders(queue: &WorkQueue) -> impl Iterator<Item = &str> {
     let now_ms = now_ms();
     queue.unfinished.values().filter(move |it| it.state == State::Held && it.until_ms > now_ms).map(|it| &*it.holder)
@@ -133,14 +134,14 @@ pub(crate) fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
     }
 }
 
-/// When a record was appended; `None` if it is trimmed or unreadable.
+/// When a record was appended; `None` if the record is trimmed or unreadable.
 pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: u64) -> Option<u64> {
     Some(read(context, (stream, None), vec![(offset, 0)], 0).await.ok()?.found.pop()?.timestamp)
 }
 
 /// Fills in the age of each cursor's oldest unacknowledged record.
 pub(super) async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
-    // Cursors that are at the same record share one read.
+    // Cursors that point at the same record share one read of that record's timestamp.
     let (mut infos, mut timestamps) = (Vec::new(), HashMap::new());
     for (stream, mut info) in found {
         if info.offset < stream.info.next_offset {

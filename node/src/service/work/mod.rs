@@ -39,8 +39,8 @@ use crate::refused::Refused;
 const TAKE_BYTES_MAX: usize = 1900 << 10;
 /// How long a worker's request for records waits if the queue is empty.
 const TAKE_WAIT: Duration = Duration::from_secs(1);
-/// How often a waiting worker's request polls for records that are due for redelivery. New appends
-/// wake it at once.
+/// How often a waiting worker's request polls for records that are due for redelivery. A new append
+/// wakes the request immediately.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
 /// workers get later records, which may be readable.
@@ -67,7 +67,8 @@ pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &Cursor
     caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))
 }
 
-/// The stream with this name. Asks the leader only if this node does not know it.
+/// Looks up the stream with this name. Asks the leader only if the stream is missing from this
+/// node's local state.
 pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Stream>, Failure> {
     let owned = name.to_owned();
     let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
@@ -148,8 +149,8 @@ impl Execute for ManageCursor {
     }
 }
 
-/// Gives up on the records at `offsets` and moves them to `STREAM/failed`. Returns the cursor's new
-/// offset.
+/// Makes a work queue give up on the records at `offsets` and moves them to `STREAM/failed`.
+/// Returns the cursor's new offset.
 async fn skip(
     context: &NodeContext,
     caller: &Caller,
@@ -162,8 +163,8 @@ async fn skip(
         let key = key.clone();
         look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
     };
-    // The first offset that cannot be skipped. Records not yet given out can be skipped only as an
-    // unbroken run from the cursor's next offset.
+    // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
+    // can be skipped only if they are consecutive and start at the cursor's next offset.
     let reach = next
         .map_or(u64::MAX, |next| offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end));
     if let Some(early) = offsets.last().filter(|last| **last >= reach) {
@@ -192,7 +193,8 @@ impl Execute for FinishWork {
     }
 }
 
-/// Moves the dead letters of an ordered queue at once, if they hold up its next record.
+/// Moves an ordered work queue's failed records to the dead-letter stream immediately, if they
+/// block the delivery of the queue's next record.
 fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
         let owned = key.clone();
@@ -213,7 +215,8 @@ impl Execute for TakeWork {
     }
 }
 
-/// Takes records of one stream, and waits for them if the request says so.
+/// Leases records from the work queue of one stream. If no record is available and the request
+/// allows waiting, waits for records.
 fn take_from_stream<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -229,16 +232,17 @@ fn take_from_stream<'a>(
         }
         let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
         if taken.records.is_empty() {
-            // The records may look available for a long time, for example while the table is full
-            // or this node's clock is ahead. The worker must not retry in a busy loop.
+            // Pause so that the worker does not retry in a busy loop. Records may look available
+            // for a long time although none can be leased, for example while the replicated table
+            // is full or this node's clock is ahead.
             tokio::time::sleep(EMPTY_PAUSE).await;
         }
         Ok(taken)
     })
 }
 
-/// Prefixes the worker's name with the caller's, so that no other caller can replay the worker's
-/// take requests.
+/// Prefixes the worker's name with the caller's name, so that no other caller can replay the
+/// worker's take requests.
 fn of_caller(terms: Terms, caller: &Caller) -> Terms {
     let worker =
         if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
@@ -267,8 +271,8 @@ pub(super) async fn wait(
     Ok(false)
 }
 
-/// Whether the work queue gives out no new records until some are finished, as far as this node
-/// knows.
+/// Whether the work queue has reached its limit of unfinished records, and so delivers no new
+/// records. The answer comes from this node's local state.
 pub(super) async fn is_full(context: &NodeContext, key: CursorKey) -> Result<bool, Failure> {
     look(context, move |replica| {
         replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it))
@@ -302,14 +306,14 @@ async fn take(
         if !taken.records.is_empty() {
             return Ok(taken);
         }
-        // No leased record was usable. A trim of the whole log may have removed them unknown to the
-        // queue, so retry from the stream's real first offset.
+        // None of the leased records could be delivered. A trim of the whole log may have removed
+        // them without updating the work queue, so retry from the stream's real first offset.
         first = first_offset(context, current(context, stream.info.id).await?).await?;
     }
 }
 
-/// Reads the records that a take has leased, and releases them if that fails. The result has no
-/// records if none of them can ever be delivered.
+/// Reads the records that were just leased to a worker, and releases the lease if the read fails.
+/// The result is empty if none of the leased records can ever be delivered.
 fn deliver<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -322,8 +326,9 @@ fn deliver<'a>(
             let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
             CursorCommand::new(stream.info.id, name.to_owned(), report)
         };
-        // A worker retries an abandoned take under the same number, and so may already have the
-        // records.
+        // If this request is cancelled, release the records only if the request has no take number.
+        // A worker retries a numbered request under the same number, and so may already have
+        // received the records.
         let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
         let loaded = load(context, caller, (stream, name), (hold, taken)).await;
         abandoned.release = None;
@@ -331,8 +336,8 @@ fn deliver<'a>(
             Ok(records) => return Ok(Taken { hold, records, is_drained: false }),
             Err(failure) => failure,
         };
-        // Delay the redelivery only if the queue has other work. Otherwise takes would report an
-        // empty queue.
+        // Delay the redelivery only if the work queue has other records to deliver. Otherwise
+        // workers would be told that the queue is empty.
         let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
         let has_more =
             move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
@@ -346,7 +351,8 @@ fn deliver<'a>(
     })
 }
 
-/// Releases the records of a take whose request is cancelled while they are being read.
+/// A guard that releases leased records if the worker's request is cancelled while the records are
+/// being read.
 struct Undelivered<'a> {
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -366,8 +372,8 @@ async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure>
     look(context, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
 }
 
-/// Reads the records `taken` under the lease `hold`. Releases records that do not fit into the
-/// reply, and gives up on records that can never be delivered.
+/// Reads the records `taken`, which are leased under the lease id `hold`. Releases records that do
+/// not fit into the reply, and gives up on records that can never be delivered.
 async fn load(
     context: &NodeContext,
     caller: &Caller,

@@ -13,7 +13,7 @@ use crate::context::work_positions::lock;
 use crate::disk_calls::with_permit;
 use crate::service::streams::feed::unread;
 
-/// The result of [`read`]. Each requested offset is in one of the lists.
+/// The result of [`read`]. Each requested offset is in one of this struct's lists.
 #[derive(Default)]
 pub(super) struct Records {
     pub(super) found: Vec<WorkRecord>,
@@ -27,9 +27,9 @@ pub(super) fn size(record: &WorkRecord) -> usize {
     record.meta.len() + record.payload.len() + 40
 }
 
-/// Reads committed records of `stream`. `wanted` has their offsets, ascending, each with the
-/// attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
-/// `queue` names the cursor whose position is used and kept.
+/// Reads committed records of `stream`. `wanted` lists the offsets in ascending order, each with
+/// the attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
+/// `queue` names the work queue whose cached read position is used and updated.
 pub(super) async fn read(
     context: &NodeContext,
     (stream, queue): (Arc<Stream>, Option<&str>),
@@ -38,8 +38,8 @@ pub(super) async fn read(
 ) -> Result<Records, Failure> {
     let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
     let position = queue.map(|name| context.work_positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
-    // Most takes find their records in the log entry cached by the previous take, and need no
-    // blocking read.
+    // Most requests for work find their records in the log entry that the previous request has
+    // cached, and need no blocking read.
     let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
     let is_in_memory = in_memory.is_some();
     let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));

@@ -31,14 +31,15 @@ use crate::service::Admitted;
 use crate::service::execute::{Change, Execute, Target};
 use crate::service::streams::feed::first_offset;
 
-/// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`, given
-/// that it does in partition 0. The right to `T` includes the streams `T/1` and `T/failed`, but not
-/// partitions of those streams.
+/// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`. The
+/// cursor must already be permitted in partition 0. A right to the name `T` also covers the streams
+/// `T/1` and `T/failed`, but does not cover partitions of those two streams.
 pub(super) fn partitions_max(scope: Option<&Scope>, topic: &str, name: &str) -> u32 {
     if scope.is_none_or(|scope| scope.allows(topic, scope.access_for_cursor(name))) { u32::MAX } else { 1 }
 }
 
-/// A cursor of a topic that the caller may use.
+/// A named cursor over all partitions of a topic. The caller's right to use the cursor has been
+/// checked.
 pub(super) struct TopicCursor<'a> {
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -71,7 +72,7 @@ impl<'a> TopicCursor<'a> {
         Ok(self.submit(change, Order::Any).await?.typed()?)
     }
 
-    /// Leases records of the partition whose turn it is, and reads them from the log.
+    /// Leases records from the topic's next partition in turn, and reads the records from the log.
     fn take<'b>(&'b self, terms: &'b Terms, order: Order) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
         Box::pin(async move {
             let (TopicCursor { context, caller, key, .. }, mut trimmed) = (self, None);
@@ -105,8 +106,8 @@ impl<'a> TopicCursor<'a> {
             let mut first = Arc::clone(&line).lock_owned().await;
             if first.passes == 0 {
                 let records = usize::try_from(self.available(&mut first).await?).unwrap_or(usize::MAX);
-                // Count the waiting workers: all references to the line, except the map's and the
-                // guard's.
+                // Count the waiting workers. Each holds one reference to `line`; the map of lines
+                // and the lock guard hold the other two references.
                 first.passes = records.min(Arc::strong_count(&line).saturating_sub(2));
             }
             first.passes = first.passes.saturating_sub(1);
@@ -115,7 +116,8 @@ impl<'a> TopicCursor<'a> {
         timeout_at(until, wait).await.ok().transpose()
     }
 
-    /// Waits for records in any partition, and returns their number.
+    /// Waits until any partition has records for workers, and returns the number of available
+    /// records.
     async fn available(&self, line: &mut Line) -> Result<u64, Failure> {
         loop {
             line.followed.iter_mut().for_each(|partition| partition.stream.mark_unchanged());
@@ -130,7 +132,8 @@ impl<'a> TopicCursor<'a> {
             line.followed.extend(added);
             match records {
                 Some(0) => {}
-                // A deleted cursor ends the wait too, so that the next take gets the error.
+                // A deleted cursor ends the wait too, so that the worker's next request gets the
+                // error.
                 records => return Ok(records.unwrap_or(1)),
             }
             let changes = line.followed.iter_mut().map(|partition| partition.stream.changed().boxed());
@@ -140,8 +143,9 @@ impl<'a> TopicCursor<'a> {
     }
 }
 
-/// A worker's turn to take records, at the end of its wait. Keep it until the take has returned;
-/// otherwise the topic's other waiting workers would compete for the same records.
+/// A worker's permission to lease records from a topic, granted when its wait ends. Keep this guard
+/// until the lease request has returned. Otherwise the topic's other waiting workers would compete
+/// for the same records.
 #[derive(Debug, Default)]
 pub struct WorkTurn {
     _line: Option<OwnedMutexGuard<Line>>,
@@ -169,7 +173,8 @@ impl Execute for TakeOrdered {
     }
 }
 
-/// Takes records of any partition, and waits for them if the request says so.
+/// Leases records from any partition of a topic's work queue. If no record is available and the
+/// request allows waiting, waits for records.
 fn take_from_topic<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -185,7 +190,8 @@ fn take_from_topic<'a>(
         let Some(_turn) = cursor.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
         let reply = cursor.take(&terms, order).await?;
         if reply.taken.records.is_empty() {
-            // As for a single stream, records may look available for a long time.
+            // Pause so that the worker does not retry in a busy loop. Records may look available
+            // for a long time although none can be leased.
             tokio::time::sleep(EMPTY_PAUSE).await;
         }
         Ok(reply)
@@ -207,7 +213,8 @@ impl Execute for CreateTopicCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
         let cursor = TopicCursor::open(context, caller, &self.cursor).await?;
-        // Most workers join an existing queue, and need no search for the start in each partition.
+        // Try to join the work queue first. Most workers join an existing queue, which avoids
+        // searching each partition for the start offset.
         let Offsets { by_partition, is_new } = match cursor.change(TopicChange::Join).await {
             Err(Refused::Rejected(Rejection::Failed(failure))) if failure.code == ErrorCode::NotFound => {
                 cursor.change(TopicChange::Create(cursor.resolve(self.start).await?)).await?
@@ -248,7 +255,8 @@ impl Execute for ManageTopicCursor {
 }
 
 impl Admitted {
-    /// Like [`Admitted::wait_for_work`], for all partitions of a topic. `None` at the deadline.
+    /// Like [`Admitted::wait_for_work`], for all partitions of a topic. Returns `None` if the
+    /// deadline passes.
     pub fn wait_for_topic<'a>(
         &'a self,
         cursor: &'a CursorName,
@@ -257,9 +265,9 @@ impl Admitted {
         Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
     }
 
-    /// Finds the partition of a topic that a worker's report on `offsets` under the lease `hold`
-    /// refers to. If the lease has no records left, returns a partition that has redelivered one of
-    /// these offsets, if any. Linearizable.
+    /// Finds the partition that a worker's report refers to. The report names `offsets` and the
+    /// lease id `hold`. If that lease has no records left, returns a partition that has redelivered
+    /// one of these offsets, if any. The read is linearizable.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,

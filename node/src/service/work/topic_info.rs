@@ -44,7 +44,8 @@ impl Execute for DescribeTopicCursor {
     }
 }
 
-/// The name of the next cursor after `name` in the topic `id` that `scope` permits.
+/// The first cursor name after `name` in the topic `id`, skipping the cursors that `scope` does not
+/// permit.
 fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
     let partitions = partitions_of(replica.streams(), id);
     let topic = partitions.first()?;
@@ -59,7 +60,8 @@ fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Optio
 }
 
 /// Describes a topic's cursor from the replicated state alone: a summary with up to `listed`
-/// unfinished records, and its state in each partition. `None` if no partition has the cursor.
+/// unfinished records, and the cursor's state in each partition. Returns `None` if no partition has
+/// the cursor.
 fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
     let partitions = partitions_of(replica.streams(), id);
     let queues = replica.stream_cursors().in_each(&partitions, &name);
@@ -89,14 +91,16 @@ fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(T
     Some((info, found))
 }
 
-/// Fills in the lag. A partition without the cursor lags by all of its records.
+/// Fills in the lag of a topic's cursor. In a partition where the cursor does not exist, all
+/// records count as lag.
 async fn with_lag(
     context: &NodeContext,
     mut info: TopicCursorInfo,
     mut found: Found,
 ) -> Result<TopicCursorInfo, Failure> {
     for ((stream, cursor), _) in found.iter_mut().zip(&info.partitions).filter(|(_, row)| row.offset.is_none()) {
-        // One unreadable partition must not hide the others.
+        // Ignore a read error here, so that one unreadable partition does not fail the whole
+        // request.
         cursor.offset = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
         cursor.lag = stream.info.next_offset.saturating_sub(cursor.offset);
     }

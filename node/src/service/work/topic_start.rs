@@ -43,7 +43,8 @@ fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
     partitions.iter().map(|stream| stream.info.next_offset).collect()
 }
 
-/// Bisects the log for the offset from which the partitions have `count` records.
+/// Uses binary search to find the log offset at which the last `count` records of the partitions
+/// begin.
 async fn last(context: &NodeContext, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
     let (mut low, mut high) = (0, context.view.borrow().next_offset);
     let (mut at_low, mut at_high) = (resolve(context, partitions, StreamStart::Beginning).await?, ends(partitions));

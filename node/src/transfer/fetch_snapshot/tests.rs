@@ -170,8 +170,8 @@ impl House {
         let (giver, until) = (Arc::new(giver), std::time::Instant::now() + Duration::from_secs(30));
         let server = loop {
             match Server::start_with_bulk(config.clone(), self.tls(node), NoService, giver.clone()).await {
-                // A child that another test has forked keeps the previous server's socket until
-                // `exec`.
+                // Retry the bind. A child process that another test has forked keeps the previous
+                // server's socket open until the child calls `exec`.
                 Err(graven_net::server::StartError::Bind { .. }) if std::time::Instant::now() < until => {
                     tokio::task::yield_now().await
                 }
@@ -337,8 +337,8 @@ async fn a_state_of_a_machine_is_the_newest_at_or_above_an_offset() {
     server.close().await;
 }
 
-/// A partial download is resumed even if another node has a newer snapshot. The newer one is
-/// fetched only once no node has the old one.
+/// A partial download is resumed even if another node has a newer snapshot. The newer snapshot is
+/// fetched only when no node has the older snapshot any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_state_that_was_begun_is_gone_on_with_while_anybody_has_it() {
     let house = House::new();
@@ -369,7 +369,8 @@ async fn a_state_that_was_begun_is_gone_on_with_while_anybody_has_it() {
     two.close().await;
 }
 
-/// The first two nodes offer snapshots but cannot read them, so the third node's is fetched.
+/// The first two nodes offer snapshots but cannot read them, so the third node's snapshot is
+/// fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_cannot_read_their_states_keep_nobody_from_getting_another() {
     let house = House::new();
@@ -435,8 +436,8 @@ async fn a_rate_and_the_room_of_the_log_are_kept() {
     assert_eq!(std::fs::read_dir(house.disk(SELF).path()).unwrap().count(), 0);
     let start = std::time::Instant::now();
     house.fetcher(6 * MIB).fetch(SnapshotWanted::Id(77), &peers, ANY).await.unwrap();
-    // 12 MiB at 6 MiB/s take two seconds, less the last read, which no pause follows. Only a lower
-    // bound is checked, because a busy machine may be slower.
+    // Downloading 12 MiB at 6 MiB/s takes slightly under two seconds, because no pause follows the
+    // last read. Only a lower bound is checked, because a busy machine may be slower.
     assert!(start.elapsed() > Duration::from_secs(1), "{:?}", start.elapsed());
     house.check(&info);
     server.close().await;
