@@ -26,7 +26,7 @@ use super::tokens::{Resource, digest_of};
 pub(crate) enum Origin {
     /// The request has no `Origin` header, or comes from a page that this node's HTTP port served.
     Own,
-    /// A page that `http.origins` names.
+    /// The request comes from a web page whose origin is listed in `http.origins`.
     Listed(HeaderValue),
     /// A page that is neither served by this node nor listed in `http.origins`; its requests are
     /// refused.

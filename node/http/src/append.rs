@@ -1,7 +1,7 @@
 //! `POST /v1/log`: appends the records of one body atomically, to the log or to a [`Target`].
 //!
-//! An append whose outcome is unknown is retried only with an `Idempotency-Key`, by which the
-//! leader detects duplicates.
+//! An append whose outcome is unknown is retried only if the request has an `Idempotency-Key`,
+//! which lets the leader detect duplicates.
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
@@ -119,8 +119,8 @@ impl<'a> LogAppend<'a> {
         spec
     }
 
-    /// Encodes the records of `body`, in one builder for each of `partitions`. Records without a
-    /// key go to the partition `keyless`. With `is_json`, blank lines are skipped.
+    /// Encodes the records of `body` into one append builder per partition. Records without a key
+    /// go to the partition `keyless`. With `is_json`, blank lines are skipped.
     pub(crate) fn records(
         &self,
         body: &[u8],
@@ -149,7 +149,8 @@ pub(crate) fn offsets(ack: &Ack) -> Response<Body> {
     json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last))
 }
 
-/// Reads `?receipt=true`. Fails before the append if the cluster cannot issue receipts.
+/// Parses the query parameter `receipt=true`. Fails before the append if the cluster cannot issue
+/// receipts.
 pub(crate) fn wants_receipt(by: &Admitted, query: &mut Query) -> Result<bool, HttpError> {
     match query.take("receipt").as_deref() {
         None | Some("false") => Ok(false),
@@ -168,7 +169,8 @@ pub(crate) fn check_receipt_size(group: &Group) -> Result<(), Failure> {
     }
 }
 
-/// The answer to an append with its receipt, which also has the fields of the usual answer.
+/// The response to an append that asked for a receipt. It contains the receipt and all fields of
+/// the normal response.
 pub(crate) async fn receipt(by: &Admitted, stream: Option<&str>, ack: &Ack) -> Result<Response<Body>, HttpError> {
     let issue = IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records };
     let receipt = by.run(&issue).await.map_err(|failure| {
@@ -204,17 +206,18 @@ pub(crate) fn set_idempotency_key(
     body: &[u8],
     is_lines: bool,
 ) {
-    // A stream's id is prefixed with `u64::MAX`, so that its hash input differs from that of any
-    // append without a stream, which begins with the length of the caller's name.
+    // For an append to a stream, the hash input begins with `u64::MAX` and the stream's id. Without
+    // a stream, the input begins with the length of the caller's name, so the two kinds of input
+    // cannot collide.
     let stream = stream.map_or(Vec::new(), |id| [u64::MAX.to_le_bytes(), id.to_le_bytes()].concat());
     let digest = digest(&[&stream, &caller.name.len().to_le_bytes(), caller.name.as_bytes(), key]);
     spec.session = Some(digest | KEY_BIT);
-    // Zero means that there is no sequence number.
+    // Use at least 1, because the sequence number 0 means "no sequence number".
     spec.sequence = Some(digest_of_records(body, is_lines).max(1));
 }
 
-/// The first 8 bytes of a SHA-256. With a weaker hash, a caller could construct a key that collides
-/// with another caller's.
+/// Hashes `parts` with SHA-256 and returns the first 8 bytes. With a weaker hash, a caller could
+/// construct an idempotency key that collides with another caller's key.
 pub(crate) fn digest(parts: &[&[u8]]) -> u64 {
     let mut context = Context::new(&SHA256);
     for part in parts {
@@ -235,13 +238,15 @@ pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> R
     by.append(group, again).await.map_err(not_stored)
 }
 
-/// The error for a failed write that may have an idempotency key.
+/// Converts a failed write to an HTTP error. If the table of idempotency keys is full, the error
+/// tells the caller when to retry.
 pub(crate) fn not_stored(failure: Failure) -> HttpError {
     let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
     if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
 }
 
-/// `Retry-After` when the table of idempotency keys is full. Some keys expire in this time.
+/// The value of the `Retry-After` header, in seconds, when the table of idempotency keys is full.
+/// Some keys will have expired after this time.
 const KEYS_WAIT_SECONDS: u32 = 30;
 
 /// Size limit for a request body that holds several records.
@@ -249,7 +254,7 @@ pub(crate) const REQUEST_LIMIT: BodyLimit = BodyLimit { bytes: MAX_GROUP_BYTES, 
 const RECORD_LIMIT_OF: &str =
     "a record may have (max_record_bytes); with Content-Type application/x-ndjson each line is a record";
 
-/// Splits a body into lines. Only LF ends a line, and the last line may lack it.
+/// Splits a body into lines. Only LF ends a line, and the last line may lack the LF.
 fn lines(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     let whole = body.strip_suffix(b"\n").unwrap_or(body);
     let mut rest = (!body.is_empty()).then_some(whole);
@@ -276,7 +281,7 @@ pub(crate) fn group<'a>(
     if builder.count() == 0 { Err(no_records()) } else { Ok(builder.finish(spec)) }
 }
 
-/// Adds record `at` of a request to `builder`, if it is within the limits.
+/// Adds the request's record number `at` to `builder`. Fails if the record exceeds the size limits.
 fn push(builder: &mut GroupBuilder, at: usize, (meta, payload): (&[u8], &[u8]), limit: usize) -> Result<(), Failure> {
     let size = limited_bytes(meta.len(), payload.len());
     if size > limit {

@@ -1,4 +1,5 @@
-//! `POST /v1/log` with `stream` or `topic`: finds the partitions, and appends atomically to each.
+//! `POST /v1/log` with `stream` or `topic`: looks up the target partitions, and makes one atomic
+//! append per partition.
 
 use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
@@ -34,7 +35,8 @@ enum Kind {
 
 /// The streams among which a request's records are divided.
 struct Streams {
-    /// Partition number and stream id: of all partitions for a topic, otherwise of one.
+    /// Pairs of partition number and stream id. A topic has one pair for each partition; any other
+    /// target has a single pair.
     ids: Vec<(u32, u64)>,
     is_json: bool,
 }
@@ -46,8 +48,8 @@ struct Part {
 }
 
 impl Target {
-    /// Removes and parses the parameters `stream`, `topic` and `partition`. `None` for an append
-    /// outside of streams.
+    /// Removes and parses the parameters `stream`, `topic` and `partition`. Returns `None` for a
+    /// plain append to the log, which names no stream or topic.
     pub(crate) fn of(query: &mut Query) -> Result<Option<Target>, HttpError> {
         let number = |text: &str| text.parse().map_err(|_| format!("{text:?} is not the number of a partition"));
         let (name, kind) = match (query.take("stream"), query.take("topic"), query.parsed("partition", number)?) {
@@ -79,8 +81,9 @@ impl Target {
         request: &LogAppend<'_>,
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
-        // Look the stream up in this node's possibly stale state first, to save a round trip. Not
-        // for scheduled records: they are sent by name, so the leader would not notice a stale id.
+        // Look the stream up in this node's possibly stale state first, to save a round trip. Skip
+        // this shortcut for scheduled records: they name their stream instead of giving its id, so
+        // the leader would not notice a stale id.
         if self.kind == Kind::Stream
             && request.when.is_none()
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
@@ -98,7 +101,8 @@ impl Target {
         self.append_to(by, &streams, request, body).await
     }
 
-    /// Looks up the streams, linearizably, so that partitions which were added are used at once.
+    /// Looks up the target's streams with a linearizable read, so that newly added partitions are
+    /// used immediately.
     async fn find(&self, by: &Admitted) -> Result<Option<Streams>, Failure> {
         let Some(found) = by.run(&FindPartitions { topic: self.name.clone(), skip: 0 }).await? else { return Ok(None) };
         let ids = match self.kind {
@@ -119,7 +123,8 @@ impl Target {
         }
         request.records(body, false, (1, 0))?;
         let (name, attributes) = (self.name.clone(), StreamAttributes::default());
-        // Reported as refused, even if the stream may have been created: no records were sent.
+        // Report a failure here as refused, even if the stream may have been created, because no
+        // records were sent.
         let created = by.request(&Request::CreateStream { name, attributes, is_closed: false, source: None }).await;
         match created.map_err(|failure| Failure { outcome: Outcome::Refused, ..failure })? {
             Answer::StreamOpened { .. } => {
@@ -207,7 +212,7 @@ impl Target {
 
 /// Derives an idempotency key for each part of an append to a topic. The key depends on the part's
 /// index, not on its partition. A retry after the topic has grown divides the records differently,
-/// so it is refused as a reused key instead of being stored twice.
+/// so the retry is refused as a reused key instead of being stored twice.
 fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
     let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
     let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));
@@ -224,7 +229,8 @@ fn describe(stored: &[(u32, Ack)]) -> String {
     }
 }
 
-/// The offsets in each partition. If there is only one, its fields are also at the top level.
+/// The response to an append to a topic, with the records' offsets in each partition. If only one
+/// partition received records, that partition's fields are repeated at the top level of the JSON.
 fn topic_answer(stored: &[(u32, Ack)]) -> Response<Body> {
     let range = |(partition, ack): &(u32, Ack)| json!({"partition": partition, "first": ack.first, "last": ack.last});
     let mut answer = if let [only] = stored { range(only) } else { json!({}) };

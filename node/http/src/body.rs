@@ -1,8 +1,8 @@
 //! Request and response bodies.
 //!
-//! Request bodies share a memory budget while they are received. Each must arrive at a minimum
-//! rate, because an incomplete body occupies its memory. Gzip bodies are decompressed here, so that
-//! no route stores compressed data.
+//! Request bodies share a memory budget while they are received. Each body must arrive at a minimum
+//! rate, because an incomplete body keeps its memory reserved. Gzip bodies are decompressed here,
+//! so that no route stores compressed data.
 
 use std::fmt::Display;
 use std::io::Read as _;
@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::errors::HttpError;
 
-/// A response body. An error in it breaks the connection, so that the caller notices the
-/// truncation.
+/// A response body. An error while sending the body aborts the connection, so that the caller
+/// notices the truncation.
 pub(crate) type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
 /// The reason why a response body is truncated.
@@ -52,7 +52,7 @@ pub(crate) fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
-/// The media type of responses with a JSON value in each line.
+/// The media type of responses with one JSON value per line.
 pub(crate) const LINES: &str = "application/x-ndjson";
 
 /// Drains the rest of a request body, up to [`DRAINED_BYTES_MAX`]. Many clients send the whole body
@@ -90,11 +90,12 @@ impl BodyLimit {
     }
 }
 
-/// Memory budget of all bodies that are being received or appended.
+/// The memory budget shared by all request bodies that are being received or appended.
 #[derive(Debug)]
 pub(crate) struct BodyBudget(Budget);
 
-/// A fully received request body. Its memory counts against the node's limit until it is dropped.
+/// A fully received request body. Its memory counts against the node's limit until this value is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
@@ -108,15 +109,15 @@ struct Room<'a> {
 }
 
 impl BodyBudget {
-    /// Gives each caller three quarters of `bytes`, but at least room for the largest body twice:
-    /// once compressed and once decompressed.
+    /// Creates a budget of `bytes`. A single caller may use three quarters of the budget, but
+    /// always enough to hold the largest body twice: once compressed and once decompressed.
     pub(crate) fn new(bytes: usize) -> BodyBudget {
         let least = 2 * graven_frame::MAX_GROUP_BYTES;
         BodyBudget(Budget::with_share(bytes.max(least), (bytes / 4 * 3).max(least)))
     }
 
-    /// Receives and decompresses a body of at most `limit` bytes. After an error, the unread rest
-    /// stays in `incoming`.
+    /// Receives and decompresses a body of at most `limit` bytes. After an error, the unread part
+    /// of the body stays in `incoming`.
     ///
     /// # Errors
     /// The body is too large, too slow or in an unsupported encoding, or the budget is used up.
@@ -173,7 +174,7 @@ impl BodyBudget {
                 return Err(limit.exceeded());
             }
             self.reserve(room, received).await?;
-            // Most bodies come in one piece, which need not be copied.
+            // Most request bodies arrive in a single chunk, which can be used without copying.
             if first.is_empty() && more.is_empty() {
                 first = data;
             } else {
@@ -245,11 +246,12 @@ fn is_gzip(parts: &Parts) -> Result<bool, HttpError> {
     }
 }
 
-/// Bytes decompressed before the task yields.
+/// Number of bytes of a request body that are decompressed before the task yields to other tasks.
 const DECOMPRESSED_AT_ONCE: usize = 64 << 10;
 /// Memory for request bodies is reserved in units of this size.
 const UNIT_BYTES: usize = 4 << 10;
 /// A request fails if its body stalls for this long, or if it waits this long for memory.
 const STALL_MAX: Duration = Duration::from_secs(10);
-/// Minimum upload rate after the first [`STALL_MAX`]: 512 kbit/s.
+/// Minimum upload rate of a request body (512 kbit/s). It is enforced after a grace period of
+/// [`STALL_MAX`].
 const BYTES_PER_SECOND_MIN: usize = 64 << 10;

@@ -41,7 +41,8 @@ pub(crate) struct Peer {
     /// health checks and metrics.
     pub(crate) is_beyond_limit: bool,
     unfinished: Unfinished,
-    /// The audit log's origin for requests that carry no token.
+    /// The request origin that is written to the audit log for this connection's requests without
+    /// an access token.
     origin: Option<Origin>,
 }
 
@@ -61,13 +62,14 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            // Also resolves, with an error, if the `HttpServer` that holds the sender was dropped.
+            // This wait also ends, with an error, if the `HttpServer` that holds the sender was
+            // dropped.
             _ = stop.wait_for(|stop| *stop) => break,
         };
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(cause) => {
-                // Usually the process has reached its limit of open files.
+                // Accepting usually fails because the process has reached its limit of open files.
                 debug!("cannot accept an HTTP connection: {cause}");
                 tokio::time::sleep(ACCEPT_RETRY).await;
                 continue;
@@ -123,8 +125,8 @@ impl Acceptor {
         peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
         let leaf = chain.and_then(|chain| chain.first()).cloned();
         peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
-        // Wait for the node to start, and use its TLS identity: unlike the port's initial one, it
-        // is reloaded.
+        // Wait for the node to start, and use the node's TLS identity. That identity picks up
+        // renewed certificates, unlike the identity that the HTTP port loaded at its own start.
         let lapse = async {
             let tls = port.node.wait().await.tls();
             lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
@@ -221,16 +223,16 @@ fn origin_of(port: &HttpPort, peer: &Peer, headers: &HeaderMap) -> Option<Origin
 }
 
 /// Wraps `body` so that the flag `unfinished` is set until all of the body has been handed to the
-/// connection. While it is set, closing the connection resets it, which tells an HTTP/1.0 client
-/// that the body is truncated.
+/// connection. While the flag is set, the connection is closed with a TCP reset, which tells an
+/// HTTP/1.0 client that the body is truncated.
 fn ends_with_connection(body: Body, unfinished: Unfinished) -> Body {
     unfinished.store(true, Ordering::Release);
     let finish = futures_util::stream::once(async move { unfinished.store(false, Ordering::Release) });
     StreamBody::new(BodyStream::new(body).chain(finish.filter_map(async |()| None))).boxed_unsync()
 }
 
-/// Counts the requests begun and ended on a connection, to detect when it is idle. The idle check
-/// polls the counters, so that a request costs no wake-up.
+/// Counts the requests begun and ended on a connection, to detect when the connection is idle. The
+/// idle check polls the counters, so that a request costs no wake-up.
 #[derive(Default)]
 struct Requests {
     begun: AtomicUsize,
@@ -250,7 +252,7 @@ impl Requests {
     }
 }
 
-/// Counts a request as active until it is dropped.
+/// A guard that counts one request as active until the guard is dropped.
 struct ActiveRequest(Arc<Requests>);
 
 impl ActiveRequest {
@@ -273,9 +275,10 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a connection, and time limit for receiving the headers of a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long requests in flight may take after the port was stopped.
+/// How long requests in flight may continue after the HTTP port begins to shut down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
-/// Size of an HTTP connection's read buffer and of its write buffer. A request's headers must fit.
+/// Size of an HTTP connection's read buffer and of its write buffer. A request's headers must fit
+/// into the read buffer.
 const BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES: u32 = 16 << 10;
 const HTTP2_STREAMS: u32 = 128;

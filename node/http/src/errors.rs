@@ -34,7 +34,8 @@ impl From<Failure> for HttpError {
         };
         let error = HttpError { status, code: failure.code.as_str(), failure, headers: Vec::new() };
         if status == StatusCode::UNAUTHORIZED {
-            // `Basic` makes browsers prompt for a password, which is the token.
+            // The `Basic` scheme makes browsers prompt for a password. The user enters the access
+            // token as the password.
             return error.with(WWW_AUTHENTICATE, "Bearer").with(WWW_AUTHENTICATE, "Basic realm=\"graven\"");
         }
         error
@@ -62,7 +63,8 @@ impl HttpError {
         HttpError { status: StatusCode::NOT_FOUND, code: "not_found", ..error }
     }
 
-    /// `If-Match` or `If-None-Match` failed. Revision 0 means that the key does not exist.
+    /// The error for a failed `If-Match` or `If-None-Match` precondition. Revision 0 means that the
+    /// key does not exist.
     pub(crate) fn precondition(key: &str, revision: u64) -> HttpError {
         let state = if revision == 0 { "does not exist".to_owned() } else { format!("is at revision {revision}") };
         let message = format!("the key {key:?} {state}, so the precondition of the request failed");
@@ -75,13 +77,13 @@ impl HttpError {
         HttpError { status: StatusCode::NOT_FOUND, code: "not_found", ..error }
     }
 
-    /// The path exists, but does not support the method.
+    /// The error for a path that exists, but does not support the request's method.
     pub(crate) fn method(allowed: &'static str) -> HttpError {
         let error = HttpError::usage(format!("this path supports only {allowed}"));
         HttpError { status: StatusCode::METHOD_NOT_ALLOWED, ..error }.with(ALLOW, allowed)
     }
 
-    /// A limit is reached. The caller may retry after `seconds`.
+    /// The error for a request that exceeds a limit. The caller may retry after `seconds`.
     pub(crate) fn too_many(message: impl Into<String>, seconds: u32) -> HttpError {
         let error = HttpError::from(Failure::refused(ErrorCode::Unavailable, message));
         let seconds = HeaderValue::from(seconds);
@@ -112,8 +114,8 @@ impl HttpError {
         if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
     }
 
-    /// Marks the error as following a partial success. `stored` describes the part that was
-    /// acknowledged.
+    /// Marks this error as having occurred after part of the request succeeded. `stored` describes
+    /// the part that was acknowledged.
     pub(crate) fn after(mut self, stored: &str) -> HttpError {
         self.failure.outcome = Outcome::Unknown;
         self.failure.message = format!("{}; {stored}", self.failure.message);

@@ -1,4 +1,4 @@
-//! Server-sent events: the parts that all routes with events share.
+//! Server-sent events: the code shared by all routes that send events.
 //!
 //! The client is the browser's `EventSource` or works like it (HTML standard, 9.2). It reconnects
 //! when a response with status 200 ends or the connection is lost, and sends the last event id that
@@ -34,15 +34,15 @@ const UNBUFFERED: (HeaderName, HeaderValue) =
 /// The response also stays open this long, to slow down clients that ignore the hint.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A server-sent event with only an id, which gives the client a point to resume from. The id is
-/// `next - 1`, or -1 if `next` is 0.
+/// A server-sent event with only an id, from which the client can resume after a reconnect. The id
+/// is `next - 1`, or -1 if `next` is 0.
 pub(crate) fn position(next: u64) -> Bytes {
     Position { next, stream: 0 }.event().into()
 }
 
 /// The id of the last event that a reconnecting client has received. Browsers send it as the header
 /// `Last-Event-ID`, polyfills of `EventSource` as the parameter `lastEventId`. The header takes
-/// precedence, because a browser repeats its first URL.
+/// precedence, because a browser reconnects with its original URL.
 pub(crate) fn last_id(parts: &Parts, query: &mut Query) -> Option<String> {
     let header = parts.headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
     [header, query.take(LAST_ID)].into_iter().flatten().find(|id| !id.is_empty())
@@ -87,8 +87,8 @@ pub(crate) fn unbuffered(response: &mut Response<Body>) {
 }
 
 /// Ends a response body early when the future `revoked` resolves, that is, when the caller's token
-/// is revoked. An event stream ends normally. Any other body ends with an error, so that it does
-/// not look complete.
+/// is revoked. An event stream ends normally. Any other body ends with an error, so that the body
+/// does not look complete.
 pub(crate) fn cut_off(response: Response<Body>, revoked: impl Future<Output = ()> + Send + 'static) -> Response<Body> {
     let ends_cleanly = has_events(&response);
     response.map(|body| {
@@ -126,8 +126,8 @@ mod tests {
         response
     }
 
-    /// Whether the body ends without an error when the caller's token is revoked after the first
-    /// frame.
+    /// Whether a response body of this content type ends without an error, if the caller's token is
+    /// revoked after the first frame was sent.
     async fn looks_complete(content_type: &'static str) -> bool {
         let (revoke, revoked) = tokio::sync::oneshot::channel::<()>();
         let mut body = cut_off(endless(content_type), async { drop(revoked.await) }).into_body();

@@ -119,7 +119,7 @@ pub(crate) async fn answer(
 
 const VALUE_LIMIT: BodyLimit = BodyLimit { bytes: VALUE_BYTES_MAX, of: "a value may have" };
 
-/// Changes a key if its revision meets the preconditions of the request.
+/// Changes a key if the key's current revision meets the preconditions of the request.
 async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -> Result<u64, HttpError> {
     if conditions.is_empty() {
         return Ok(by.change_key(&write).await?);
@@ -133,7 +133,8 @@ async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -
         if write.expected.is_some_and(|expected| expected != revision) {
             return Err(client_error(Rejection::KeyConflict { revision }).into());
         }
-        // Compare-and-swap: the leader refuses the change if the key has another revision by now.
+        // Compare-and-swap: the leader refuses the change if the key's revision has changed since
+        // it was read.
         let write = KeyWrite { expected: Some(revision), ..write.clone() };
         match by.change_key(&write).await {
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("revision").is_some() => {}
@@ -172,8 +173,8 @@ fn tag_value(revision: u64) -> HeaderValue {
     HeaderValue::try_from(entity_tag(revision)).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-/// Lists the keys with a prefix. A watch that starts at the revision in the response header misses
-/// no later change.
+/// Lists the keys with a prefix. The response header gives a revision, and a watch that starts at
+/// this revision sees every later change.
 async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<Body>, HttpError> {
     let (Selection { prefix, after, count }, preview) = (query.selection()?, query.preview()?);
     query.finish()?;
@@ -233,7 +234,7 @@ impl Watch {
             if self.live.is_stopped() {
                 return None;
             }
-            // A long poll: without changes it returns an empty page after a second.
+            // This call is a long poll. If no key changes, it returns an empty page after a second.
             let page = self.by.keys(&self.range).await.ok()?;
             self.range = page.next?;
             let silence = self.sent.elapsed();
@@ -259,7 +260,8 @@ impl Watch {
 /// worth).
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An event without data, from which `EventSource` stores only the id.
+/// A server-sent event without data. It only updates the last event id in the client's
+/// `EventSource`.
 fn position(revision: u64) -> Bytes {
     format!("id: {revision}\n\n").into()
 }

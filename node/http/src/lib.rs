@@ -73,7 +73,8 @@ use self::live::LiveEvents;
 use self::routes::RequestCounts;
 use self::tokens::TokenCache;
 
-/// A running HTTP port. Dropping it starts the shutdown, and does not wait for it.
+/// A running HTTP port. Dropping this value starts the port's shutdown, without waiting for the
+/// shutdown to finish.
 #[derive(Debug)]
 pub struct HttpServer {
     port: Arc<HttpPort>,
@@ -84,9 +85,9 @@ pub struct HttpServer {
 #[derive(Debug)]
 struct HttpPort {
     config: HttpSection,
-    /// `None` for a port without TLS (`http.plain`).
+    /// The port's TLS identity; `None` for a port without TLS (`http.plain`).
     tls: Option<TlsIdentity>,
-    /// Set when the node has started.
+    /// The handle of the node. It is empty until the node has started.
     node: SetOnce<NodeHandle>,
     bodies: BodyBudget,
     live: Arc<LiveEvents>,
@@ -97,8 +98,8 @@ struct HttpPort {
     started: SystemTime,
 }
 
-/// Start time of the process. Stored once, because the clock may be adjusted later and the port may
-/// be opened several times.
+/// Start time of the process. It is stored only once, because the clock may be adjusted later and
+/// the HTTP port may be opened several times.
 static STARTED: OnceLock<SystemTime> = OnceLock::new();
 
 impl HttpServer {
@@ -142,7 +143,7 @@ impl HttpServer {
         self.stop.send_replace(true);
         let Some(thread) = self.thread.take() else { return };
         let joined = task::spawn_blocking(move || thread.join());
-        // If this times out, the HTTP thread is left to end by itself.
+        // If this wait times out, the HTTP thread is left to end by itself.
         let _ = tokio::time::timeout(CLOSE_MAX, joined).await;
     }
 }
@@ -154,7 +155,7 @@ impl Drop for HttpServer {
 }
 
 impl HttpPort {
-    /// The running node, or an error while it starts.
+    /// Returns the running node, or an error if the node is still starting.
     fn node(&self) -> Result<&NodeHandle, HttpError> {
         self.node.get().ok_or_else(HttpError::starting)
     }

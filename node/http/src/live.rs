@@ -1,8 +1,9 @@
 //! Fan-out of new records to all HTTP clients that follow the log live ("followers" in this
 //! module).
 //!
-//! One task reads new records and encodes them as server-sent events, once for all followers. A
-//! follower that starts further back or reads slowly catches up by reading the log itself.
+//! One task reads new records and encodes them as server-sent events, and all followers share the
+//! encoded events. A follower that starts further back or reads slowly catches up by reading the
+//! log itself.
 //!
 //! If the node is partitioned or lags behind the cluster, it ends these responses after a while, so
 //! that the clients reconnect to another node.
@@ -29,8 +30,9 @@ use super::read::{READ_BYTES, each_record, event, trimmed_event};
 /// Capacity of the buffer of recently encoded events, which serves slightly lagging HTTP clients
 /// without a read of the log.
 const RING_BYTES_MAX: usize = 4 << 20;
-/// After each batch of events, the fan-out task pauses this long for every connected client. A
-/// write to one client takes about 8 us, so fan-out uses about a quarter of the HTTP thread's time.
+/// After sending each batch of events, the fan-out task pauses for this duration multiplied by the
+/// number of connected clients. A write to one client takes about 8 us, so fan-out uses about a
+/// quarter of the HTTP thread's time.
 const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(30);
 /// How often an idle event stream sends an SSE comment, so that both sides notice a dead
 /// connection.
@@ -100,15 +102,15 @@ impl LiveEvents {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The fan-out task: reads new records and encodes them once for all subscribed HTTP clients.
-    /// Ends when the last client has left.
+    /// The fan-out task: reads new records and encodes them once, and all subscribed HTTP clients
+    /// share the result. The task ends when the last client has left.
     async fn run(self: Arc<LiveEvents>, node: NodeHandle, mut next: u64) {
         let mut feed = node.log_feed(next, None);
         while !self.is_stopped() {
             if self.followers() == 0 {
                 // Checks the client count again under the lock. A new client increments the count
-                // before it locks the ring, so it either keeps this task running or starts a new
-                // one.
+                // before it locks the event buffer, so the new client either keeps this task
+                // running or starts a new one.
                 let mut ring = self.ring();
                 if self.followers() == 0 {
                     *ring = Ring::default();
@@ -190,7 +192,7 @@ pub(crate) struct Follower {
     /// buffer.
     catch_up: Option<NodeFeed>,
     has_begun: bool,
-    /// Whether an event id was sent, from which the caller can resume.
+    /// Whether this client has been sent an event id, from which it can resume after a reconnect.
     has_id: bool,
     tells_gaps: bool,
 }
@@ -212,8 +214,8 @@ impl Follower {
         Follower { live, node, changed, next, catch_up: None, has_begun: false, has_id: false, tells_gaps: true }
     }
 
-    /// Sets whether the client is told of records that streams have trimmed in the middle of the
-    /// log.
+    /// Sets whether the client gets events about gaps in the log. Such gaps appear where streams
+    /// have trimmed their records.
     pub(crate) fn telling_gaps(mut self, tells_gaps: bool) -> Follower {
         self.tells_gaps = tells_gaps;
         self

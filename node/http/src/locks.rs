@@ -1,7 +1,7 @@
 //! Locks, leader elections and the sessions that hold them.
 //!
 //! `POST /v1/locks/NAME` begins a session and acquires the lock with it. This node renews the
-//! session while the request waits. After the response the caller must renew it, with `PUT
+//! session while the request waits. After the response the caller must renew the session, with `PUT
 //! /v1/sessions/ID`.
 
 use std::time::Duration;
@@ -129,8 +129,8 @@ struct UnsentSession {
 }
 
 impl UnsentSession {
-    /// Ends the session and waits for the leader to confirm it, which also withdraws the session's
-    /// pending lock requests. If that fails, `drop` tries once more.
+    /// Ends the session and waits for the leader to confirm. Ending the session also withdraws its
+    /// pending lock requests. If the request fails, `drop` tries once more.
     async fn end(mut self) {
         let Some(lease) = self.lease else { return };
         if self.by.request(&Request::EndLease { lease }).await.is_ok() {
@@ -170,8 +170,8 @@ async fn take(
             other => return Err(Failure::unexpected(&other).into()),
         };
         while fence.is_none() && Instant::now() < until {
-            // Waits for the lock at most a quarter of the session's TTL at a time, so that the
-            // session is renewed before it expires.
+            // Wait for the lock in slices of at most a quarter of the session's TTL, so that the
+            // session can be renewed before it expires.
             let pause = (ttl / 4).min(until.saturating_duration_since(Instant::now()));
             if let Ok(answered) = timeout(pause, by.request(&claim)).await
                 && let Answer::LockClaimed { fence: Some(granted) } = answered?
@@ -225,8 +225,8 @@ async fn list(by: &Admitted, kind: LockKind, selection: Selection) -> Result<Res
     }
 }
 
-/// A name that sorts shortly before all names with this prefix. A listing that starts after it
-/// skips the earlier locks.
+/// A name that sorts shortly before all names with this prefix. A listing that starts after this
+/// name skips the locks that sort before the prefix.
 fn just_before(prefix: &str) -> String {
     let mut name = prefix.to_owned();
     if let Some(previous) = name.pop().and_then(|last| char::from_u32(u32::from(last).checked_sub(1)?)) {

@@ -36,7 +36,8 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
     });
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
-    // Only the leader reports cursors, groups and topics, so that each has one time series.
+    // Only the leader reports cursors, groups and topics, so that the cluster exports only one time
+    // series for each of them.
     let (cursors, groups, topics) = if node.view().borrow().role == Role::Leader {
         tokio::join!(in_time(node.lagging_cursors()), in_time(node.lagging_groups()), in_time(node.largest_topics()))
     } else {
@@ -66,15 +67,15 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
 /// How long `/metrics` waits for the disk's free space before it leaves that metric out.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Waits for a list with a timeout. Returns no items on timeout, so that the other metrics are
-/// still served.
+/// Awaits a list of cursors, groups or topics, with a timeout. Returns no items on timeout, so that
+/// the other metrics are still served.
 async fn in_time<T>(list: BoxFuture<'_, Result<Vec<T>, Failure>>) -> Vec<T> {
     tokio::time::timeout(DISK_TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 struct NodeMetrics {
     node: NodeHandle,
-    /// `None` if the disk did not answer in time.
+    /// The disk's size and free space; `None` if the disk did not answer in time.
     disk: Option<DiskSpace>,
     followers: usize,
     requests: Vec<(&'static str, u64)>,
@@ -115,7 +116,7 @@ impl Collector for NodeMetrics {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
                 NodeValue::Durations(durations) => out.durations(stat.name, stat.help, &durations)?,
-                // Metrics are only numbers and durations.
+                // Skip text and flag values: only numbers and durations are exported as metrics.
                 NodeValue::Text(_) | NodeValue::Flag(_) => {}
             }
         }
@@ -236,7 +237,7 @@ impl NodeMetrics {
     }
 }
 
-/// The label for a peer's name, as in etcd.
+/// The name of the metric label that holds a peer's name. etcd uses the same label.
 const PEER_LABEL: &str = "To";
 
 #[derive(Debug)]
@@ -352,16 +353,16 @@ impl Out<'_> {
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Escapes the value of a label, which the encoder does not do.
+/// Escapes the value of a metric label, because the Prometheus encoder does not escape it.
 fn escaped(name: &str) -> String {
     name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 type Exemplars = std::collections::HashMap<usize, Exemplar<NoLabelSet, f64>>;
 
-/// Converts a latency histogram to coarser buckets for Prometheus, with powers of two from 16
-/// microseconds to 17 seconds as bounds. The conversion is exact, because no source bucket spans
-/// such a bound.
+/// Converts a latency histogram to coarser buckets for Prometheus. The bucket bounds are the powers
+/// of two from 16 microseconds to 17 seconds. The conversion is exact, because no source bucket
+/// spans such a bound.
 fn buckets(durations: &LatencyHistogram) -> Vec<(f64, u64)> {
     let mut counts = durations.counts.iter().peekable();
     let bounds = (4..=24).map(|power| 1_u64 << power);

@@ -1,8 +1,8 @@
-//! `GET /v1/openapi.json`: the description of all routes.
+//! `GET /v1/openapi.json`: the OpenAPI description of all routes.
 //!
-//! Its sources, `openapi.json` and `openapi.components.json`, have two abbreviations. The string
-//! `#KIND/NAME` is a reference to a component. `errors` in an operation lists the statuses that the
-//! operation can return besides [`COMMON_ERRORS`].
+//! The source files, `openapi.json` and `openapi.components.json`, use two abbreviations. The
+//! string `#KIND/NAME` is a reference to a component. `errors` in an operation lists the statuses
+//! that the operation can return besides [`COMMON_ERRORS`].
 
 use std::sync::LazyLock;
 

@@ -1,8 +1,8 @@
 //! Positions in a stream, as HTTP clients store them.
 //!
 //! A dropped stream's name can be used again, and its offsets then restart. So a position includes
-//! the stream's id, and is refused for any other stream. A position without an id, as earlier
-//! versions gave out, is valid in every stream.
+//! the stream's id, and is refused for any other stream. A position without an id, which earlier
+//! versions of graven returned, is valid in every stream.
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::{Admitted, NodeHandle};
@@ -12,8 +12,8 @@ use hyper::header::HeaderValue;
 
 use super::errors::HttpError;
 
-/// The lowest feature level at which positions include the stream's id. Earlier nodes refuse such a
-/// position, and a client may resume at any node.
+/// The lowest feature level at which positions include the stream's id. Nodes with older software
+/// refuse such a position, and a client may resume at any node.
 const STREAM_POSITIONS_LEVEL: u32 = 9;
 
 /// The offset of a reader's next record, and the stream that the offset belongs to.
@@ -25,7 +25,8 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// The position to give out for the offset `next` of the stream with the id `stream`.
+    /// Creates the position to send to a client, for offset `next` in the stream with the id
+    /// `stream`.
     pub(crate) fn new(node: &NodeHandle, stream: u64, next: u64) -> Position {
         let names_stream = node.members().borrow().feature_level >= STREAM_POSITIONS_LEVEL;
         Position { next, stream: if names_stream { stream } else { 0 } }
@@ -51,22 +52,23 @@ impl Position {
         Some(Position { next: number(next)?, stream: number(stream)? })
     }
 
-    /// A server-sent event of `/v1/log` without data. Its id is the offset before `next`, or -1,
-    /// followed by `@STREAM` if the position has a stream id.
+    /// Formats this position as a server-sent event without data, for `/v1/log`. The event id is
+    /// the offset before `next`, or -1 if there is none. `@STREAM` is appended if the position has
+    /// a stream id.
     pub(crate) fn event(self) -> String {
         let stream = if self.stream == 0 { String::new() } else { format!("@{}", self.stream) };
         format!("id: {}{stream}\n\n", i128::from(self.next) - 1)
     }
 
-    /// The position after the event of `/v1/log` with this id.
+    /// Parses the id of a `/v1/log` event, and returns the position after that event.
     pub(crate) fn after_event(id: &str) -> Option<Position> {
         let (last, stream) = id.split_once('@').unwrap_or((id, "0"));
         let next = if last == "-1" { 0 } else { last.parse::<u64>().ok()?.checked_add(1)? };
         Some(Position { next, stream: stream.parse().ok()? })
     }
 
-    /// Fails unless the position belongs to the stream `info`, or lies in records that the two
-    /// streams share through a fork.
+    /// Fails unless this position is valid in the stream `info`. A position from another stream is
+    /// valid only within the records that both streams share through a fork.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
         if self.stream == 0
             || self.stream == info.id

@@ -60,7 +60,8 @@ impl Query {
         Some(self.0.remove(at).1)
     }
 
-    /// Removes a parameter and parses its value. The error of `parse` becomes part of the message.
+    /// Removes a parameter and parses its value. An error from `parse` becomes part of the HTTP
+    /// error message.
     pub(crate) fn parsed<T>(
         &mut self,
         name: &str,
@@ -74,7 +75,8 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
-    /// Removes and parses the parameter `preview`. Without it, nothing is shortened.
+    /// Removes and parses the parameter `preview`. If the parameter is missing, records and values
+    /// are not shortened.
     pub(crate) fn preview(&mut self) -> Result<Preview, HttpError> {
         Ok(self.size("preview")?.map_or(Preview::WHOLE, Preview))
     }
@@ -89,8 +91,8 @@ impl Query {
         Ok(self.number(name)?.map(|number| usize::try_from(number).unwrap_or(usize::MAX)))
     }
 
-    /// Refuses the request if any parameter was not consumed. Silently ignoring one would let the
-    /// client believe that it took effect.
+    /// Refuses the request if any parameter was not consumed. If a parameter were silently ignored,
+    /// the client would believe that the parameter took effect.
     pub(crate) fn finish(self) -> Result<(), HttpError> {
         match self.0.first() {
             None => Ok(()),

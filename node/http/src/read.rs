@@ -41,7 +41,7 @@ struct Range {
     count: Option<u64>,
     preview: Preview,
     is_live: bool,
-    /// The position of a reconnecting client, from which `from` is taken.
+    /// The position that a reconnecting client has sent. If it is set, `from` is derived from it.
     resumed: Option<Position>,
     source: Source,
 }
@@ -112,7 +112,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
     let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;
     if range.is_live && is_done {
-        // A browser reconnects after a 200, but not after a 204.
+        // Answer 204 to stop the browser's `EventSource`, which reconnects after a 200 but not
+        // after a 204.
         return Ok(empty(StatusCode::NO_CONTENT));
     }
     let may_have_gaps = matches!(&feed, ClientFeed::Stream(feed) if feed.may_have_gaps());
@@ -125,7 +126,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     } else if !range.is_live {
         (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, (Format::Lines(range.preview), selection)))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
-        // Use the shared fan-out only without a preview, because its events contain whole records.
+        // Use the shared event buffer only if the client asked for no preview, because the shared
+        // events contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
@@ -138,8 +140,9 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     Ok(response)
 }
 
-/// Checks that the offset in a record id does not hold a different record now, in a stream or in
-/// the whole log. A trimmed record passes, because the reader already has it.
+/// Checks that the offset in the record id `id` still holds the same record. The offset refers to
+/// `stream` if that is set, and otherwise to the whole log. The check succeeds for a trimmed
+/// record, because the client has already read it.
 async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
     let offset = id.offset;
     let request =
@@ -200,7 +203,7 @@ async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64
         From::Last(count) => Ok(next.saturating_sub(count).max(first)),
         From::Time(ms) => node.offset_at(ms).await,
         // A trimmed offset is an error, except for a reconnecting browser, which would give up
-        // after an error. It gets an event about the trimmed range instead.
+        // after an error. The browser gets an event about the trimmed range instead.
         From::Offset(offset) if offset < first && range.resumed.is_none() => {
             let message = format!("offset {offset} was trimmed; the first record is at {first}");
             Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first))
@@ -220,12 +223,13 @@ fn check_not_beyond(offset: u64, next: u64) -> Result<(), Failure> {
 
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// Exclusive end offset.
+    /// The offset before which the read ends.
     until: Option<u64>,
     /// The read ends before the first record with this timestamp or a later one.
     until_ms: Option<u64>,
     left: u64,
-    /// Whether the reader is told of records that streams have trimmed in the middle of the log.
+    /// Whether the response reports gaps in the log. Such gaps appear where streams have trimmed
+    /// their records.
     tells_gaps: bool,
 }
 
@@ -234,8 +238,8 @@ impl Limits {
         self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
     }
 
-    /// Returns whether a record is within the read's limits, and if so counts it. The first record
-    /// outside the limits ends the read.
+    /// Returns whether a record is within the read's limits, and if so, counts the record against
+    /// the limits. The first record outside the limits ends the read.
     fn take(&mut self, offset: u64, timestamp_ms: u64) -> bool {
         let is_within = self.left > 0
             && self.until.is_none_or(|until| offset < until)
@@ -275,7 +279,7 @@ impl Format {
     }
 }
 
-/// A borrowed record, with the fields that responses show.
+/// A borrowed view of a record, with the fields that HTTP responses contain.
 pub(crate) struct RecordRef<'a> {
     pub(crate) offset: u64,
     timestamp: u64,
@@ -335,7 +339,7 @@ fn trimmed(from: u64, to: u64) -> String {
     serde_json::json!({"trimmed": {"from": from, "to": to}}).to_string()
 }
 
-/// A response body that reads records while it is sent.
+/// A response body that reads its records lazily, while the response is being sent.
 struct RangeBody {
     node: NodeHandle,
     feed: ClientFeed,
@@ -397,8 +401,9 @@ impl RangeBody {
                     if let Err(cause) = written {
                         return Some(Err(cause));
                     }
-                    // Yield explicitly: previews of large records never fill the socket's buffer,
-                    // so the read would starve other requests.
+                    // Yield to other tasks explicitly. Shortened previews of large records never
+                    // fill the socket's buffer, so without a yield this read would starve other
+                    // requests.
                     if format.preview() != Preview::WHOLE {
                         tokio::task::yield_now().await;
                     }
@@ -430,11 +435,13 @@ impl RangeBody {
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                 FeedItem::Done => return None,
                 FeedItem::End(failure) if failure.code == ErrorCode::Closed => return None,
-                // The error truncates the body, so that it does not look complete.
+                // Abort the response body with an error, so that the client does not mistake it for
+                // a complete response.
                 FeedItem::End(failure) => return Some(Err(BodyError(failure.message))),
             }
         }
-        // The id of a record's event is a bare offset. This event adds the stream's id to it.
+        // The event of a record has only an offset as its id. Send one more event whose id also
+        // contains the stream's id.
         if self.position.stream != 0 {
             out.extend_from_slice(self.position.event().as_bytes());
         }

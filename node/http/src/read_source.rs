@@ -11,7 +11,7 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::streams::existing;
 
-/// The records that a read asks for.
+/// The selection of records that a read asks for: the whole log, or certain streams.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     Log,
@@ -21,10 +21,11 @@ pub(crate) enum Source {
     Prefix(String),
 }
 
-/// A [`Source`] after its lookup in the cluster's state. Without `stream` and `set`, it is the
-/// whole log.
+/// A [`Source`] after its lookup in the cluster's state. If `stream` and `set` are both `None`, the
+/// source is the whole log.
 pub(crate) struct Found {
-    /// The only stream that is read. Offsets then count its records, not the log's.
+    /// The stream, if the request reads a single stream. Offsets are then stream offsets instead of
+    /// log offsets.
     pub(crate) stream: Option<StreamInfo>,
     pub(crate) set: Option<StreamSet>,
     /// The offset after everything that was acknowledged before the request.
@@ -59,7 +60,7 @@ impl Source {
         }
     }
 
-    /// Checks the caller's rights, and looks the source up linearizably.
+    /// Checks the caller's rights, and looks up the requested streams with a linearizable read.
     pub(crate) async fn find(&self, by: &Admitted) -> Result<Found, HttpError> {
         let one = |stream: StreamInfo| Found { next: stream.next_offset, stream: Some(stream), set: None };
         let set = match self {

@@ -1,7 +1,7 @@
 //! Request headers that change what a request does, and the routes that support them.
 //!
-//! A route refuses all such headers that it does not support. If it ignored a precondition, for
-//! example, it would make a change that the caller ruled out.
+//! A route refuses all such headers that it does not support. If a route ignored a precondition,
+//! for example, the route would make a change that the caller ruled out.
 
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
@@ -43,8 +43,8 @@ const OF_READS: [&str; 3] = ["if-match", "x-http-method", "x-http-method-overrid
 /// Headers that may occur several times.
 const LISTS: [&str; 2] = ["if-match", "if-none-match"];
 
-/// Which of the headers that change a request's meaning ([`OF_WRITES`], [`OF_READS`]) a route
-/// supports. Routes not listed here support none.
+/// Returns the headers from [`OF_WRITES`] and [`OF_READS`] that a route supports. A route that is
+/// not listed in this function supports none of them.
 fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
     if matches!(path, "/v1/log" | "/v1/transactions") && *method == Method::POST {
         return &["idempotency-key"];
@@ -74,7 +74,8 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
         };
     }
     match LockPath::of(path) {
-        // Renewing or ending a session is idempotent anyway.
+        // `idempotency-key` is accepted but unused, because renewing or ending a session is
+        // idempotent anyway.
         Some(LockPath::Session(id)) if !id.is_empty() => &["idempotency-key"],
         _ => &[],
     }
@@ -149,8 +150,8 @@ pub(crate) fn charset(content_type: &str) -> Option<String> {
     })
 }
 
-/// Refuses bodies that could not be decoded later without their `Content-Type`, which is not
-/// stored: multipart bodies, and NDJSON that is not UTF-8.
+/// Refuses multipart bodies, and NDJSON that is not UTF-8. Such bodies could not be decoded later,
+/// because their `Content-Type` is not stored.
 pub(crate) fn check_storable(parts: &Parts) -> Result<(), HttpError> {
     let media_type = media_type(parts);
     let message = if media_type.starts_with("multipart/") {
@@ -196,7 +197,8 @@ impl Preconditions {
         self.matches.as_ref().is_none_or(|tags| revision > 0 && tags.iter().any(|tag| tag == "*" || *tag == own))
     }
 
-    /// Whether `If-None-Match` allows the request. The comparison is weak.
+    /// Whether `If-None-Match` allows the request. Entity tags are compared with HTTP's weak
+    /// comparison.
     pub(crate) fn none_match(&self, revision: u64) -> bool {
         let own = entity_tag(revision);
         let is_own = |tag: &String| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag) == own;

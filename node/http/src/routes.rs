@@ -37,8 +37,8 @@ pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<I
         };
         answered.map_or_else(|error| events::refusal(&parts, error), |response| until_revoked(port, &parts, response))
     };
-    // With `Expect: 100-continue` the caller sends the body only after a go-ahead, so there is
-    // nothing to drain.
+    // With `Expect: 100-continue` the caller sends the body only after the server's `100 Continue`,
+    // so there is no body to drain.
     if let Some(unread) = body.filter(|_| !parts.headers.contains_key(header::EXPECT)) {
         drain(unread).await;
     }
@@ -64,8 +64,9 @@ fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) 
     }
     let port = Arc::clone(port);
     let (mut tell, revoked) = oneshot::channel::<()>();
-    // Watches for revocation in its own task, because a response body is not polled while its
-    // client does not read. A token cache refresh stalled there would block all other requests.
+    // Watch for the token's revocation in a separate task. A response body is not polled while its
+    // client does not read, so a token cache refresh inside the body could stall and block all
+    // other requests.
     task::spawn(async move {
         tokio::select! {
             () = port.tokens.revoked(&node, &token) => {}
@@ -75,7 +76,7 @@ fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) 
     events::cut_off(response, async { drop(revoked.await) })
 }
 
-/// Number of requests by status class. 3xx count as 2xx.
+/// Number of requests by status class. Responses with a 3xx status are counted as 2xx.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts([AtomicU64; CLASSES.len()]);
 
@@ -97,7 +98,7 @@ impl RequestCounts {
 }
 
 /// Default security and caching headers of every response. They stop browsers from running stored
-/// data as a script, and other sites from reading it.
+/// data as a script, and stop other sites from reading the data.
 const DEFAULT_HEADERS: [(HeaderName, &str); 5] = [
     (header::CONTENT_SECURITY_POLICY, "sandbox"),
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
@@ -196,7 +197,7 @@ const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, id
                                stream-keep-bytes, stream-seq, stream-ttl";
 
 /// The response to a CORS preflight. [`answer`] adds `Access-Control-Allow-Origin` for listed
-/// origins only; without it the browser blocks the request.
+/// origins only; without that header, the browser blocks the request.
 fn preflight() -> Response<Body> {
     let mut response = empty(StatusCode::NO_CONTENT);
     let headers = response.headers_mut();

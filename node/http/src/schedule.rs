@@ -17,8 +17,9 @@ use super::query::Query;
 /// The time at which an append is due.
 pub(crate) struct When {
     due: Due,
-    /// The parameter's original text. It identifies a retry, because a relative time such as
-    /// `at=@-1m` resolves differently each time.
+    /// The original text of the `at` or `in` parameter. Retries are recognised by this text instead
+    /// of by the due time, because a relative time such as `at=@-1m` resolves differently each
+    /// time.
     text: String,
 }
 
@@ -33,7 +34,7 @@ impl When {
         }
     }
 
-    /// Schedules the records of `body` for the stream `name`, which has this id.
+    /// Schedules the records of `body` for the stream with the given `name` and `id`.
     pub(crate) async fn schedule(
         &self,
         by: &Admitted,
@@ -45,8 +46,8 @@ impl When {
         let spec = request.spec(by, Some(id), body);
         let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
             let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
-            // The leading zero byte cannot occur in a header, so this idempotency key never
-            // collides with a transaction's.
+            // Start the idempotency key with a zero byte, which cannot occur in an HTTP header. The
+            // key then never collides with the idempotency key of a transaction.
             Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
         });
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };

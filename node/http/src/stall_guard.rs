@@ -1,6 +1,7 @@
 //! A write timeout for connections.
 //!
-//! Without it, a peer that stops reading would hold its connection and the buffered data for ever.
+//! Without this timeout, a peer that stops reading would hold its connection and the buffered data
+//! for ever.
 //!
 //! This module also makes truncation visible to HTTP/1.0 clients, such as nginx with its default
 //! settings. In HTTP/1.0 a body without `Content-Length` ends with the connection, so a normal
@@ -18,16 +19,16 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long the peer may read nothing while data waits for it.
+/// How long a write may be blocked because the HTTP client reads nothing.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Set while an HTTP/1.0 response without `Content-Length` is being sent. Closing the connection
-/// normally at that time would make the truncated body look complete.
+/// A flag that is set while an HTTP/1.0 response without `Content-Length` is being sent. Closing
+/// the connection normally at that time would make the truncated body look complete.
 pub(crate) type Unfinished = Arc<AtomicBool>;
 
 /// A socket whose close can be turned into a TCP reset.
 pub(crate) trait Reset {
-    /// With `is_reset`, closing the socket sends a TCP reset, so that the peer sees an error
+    /// If `is_reset` is true, closing the socket sends a TCP reset, so that the peer sees an error
     /// instead of a normal end. This also applies if the process is killed.
     fn reset_on_close(&self, is_reset: bool);
 }
@@ -57,8 +58,8 @@ impl<S: Reset> StallGuard<S> {
         StallGuard { stream, unfinished, is_reset: false, limit: STALL_MAX, stalled: None }
     }
 
-    /// Makes the socket reset on close exactly while the flag `unfinished` is set. Called before
-    /// each write and before a shutdown.
+    /// Makes closing the socket send a TCP reset if and only if the flag `unfinished` is set. This
+    /// method is called before each write and before a shutdown.
     fn mark_unfinished(&mut self) {
         let is_unfinished = self.unfinished.load(Ordering::Acquire);
         if self.is_reset != is_unfinished {
@@ -75,7 +76,7 @@ impl<S: Reset> StallGuard<S> {
         }
         let timer = self.stalled.get_or_insert_with(|| Box::pin(sleep(self.limit)));
         ready!(timer.as_mut().poll(cx));
-        // Leaves an expired timer, so that the next pending write fails at once.
+        // Leave the timer expired, so that the next blocked write also fails immediately.
         timer.as_mut().reset(Instant::now());
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reads nothing")))
     }

@@ -1,5 +1,6 @@
 //! `/v1/status`: the output of `graven status --json`, collected by this node, and the caller's
-//! rights. `/`: a page that shows them, and the data that the caller may read.
+//! rights. `/`: a web page that shows this status and these rights, and also the data that the
+//! caller may read.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -25,7 +26,8 @@ const FRESH: Duration = Duration::from_millis(250);
 struct Answered<'a> {
     /// The node that collected the status.
     node: &'a str,
-    /// Why that node finds no leader, if it knows a cause.
+    /// Why the node that collected the status finds no leader; `None` if it knows no specific
+    /// cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     excluded: Option<String>,
     #[serde(flatten)]
@@ -48,7 +50,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
 }
 
 /// The status page: a single document, whose `Content-Security-Policy` allows no other script or
-/// style, and no assignment of text as HTML.
+/// style, and forbids inserting strings into the page as HTML.
 pub(crate) fn page() -> Response<Body> {
     static PAGE: OnceLock<(String, HeaderValue)> = OnceLock::new();
     let (page, policy) = PAGE.get_or_init(|| {

@@ -3,7 +3,8 @@
 //! The messages of a text stream are sent as text. An event must be valid UTF-8, but a message may
 //! end in the middle of a character, or not be UTF-8 at all. Therefore:
 //!
-//! - a message that ends in mid-character is held back and sent together with the following ones;
+//! - a message that ends in mid-character is held back and sent together with the following
+//!   messages;
 //! - invalid or permanently incomplete text is sent in base64, like binary streams. A response
 //!   cannot change its encoding, so a plain text response ends before such a message. The client
 //!   reconnects and gets base64.
@@ -26,8 +27,8 @@ use super::live::{COMMENT, KEEP_ALIVE, LiveEvents};
 use super::read::READ_BYTES;
 use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
 
-/// An event stream is ended after this long and the client reconnects. Bounded responses can be
-/// shared by HTTP caches.
+/// An event stream is ended after this long and the client reconnects. The limit lets HTTP caches
+/// share the responses between clients.
 const DURATION_MAX: Duration = Duration::from_secs(60);
 /// How long text that ends in the middle of a UTF-8 character is held back, waiting for the
 /// remaining bytes.
@@ -54,8 +55,8 @@ pub(crate) struct Events {
     since: Instant,
     /// The offset after the last message that was sent.
     next: u64,
-    /// Whether the last message that was sent ends with a CR. An LF after it belongs to the same
-    /// line break.
+    /// Whether the last message that was sent ends with a CR. An LF at the start of the next
+    /// message then belongs to the same line break.
     after_cr: bool,
     cursor: Option<u64>,
     /// The stream position that the client was last told in an SSE `control` event.
@@ -91,7 +92,8 @@ impl Text {
 
 /// Whether `text` ends in the middle of a UTF-8 character.
 pub(crate) fn is_split(text: &[u8]) -> bool {
-    // A character has up to four bytes, so an incomplete one begins in the last three.
+    // A UTF-8 character has up to four bytes, so an incomplete character must begin in the last
+    // three bytes.
     let start = text.len().saturating_sub(3);
     (start..text.len()).any(|at| Text::of(&text[at..]) == Text::Split && text[at] >= 0xc0)
 }
@@ -281,7 +283,7 @@ fn data_event(encoding: Encoding, messages: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(b"event: data\n");
     for line in text.replace("\r\n", "\n").split(['\n', '\r']) {
         // SSE clients strip one space after `data:`, so a line that starts with a space needs an
-        // extra one.
+        // extra space.
         out.extend_from_slice(if line.starts_with(' ') { b"data: " } else { b"data:" });
         out.extend_from_slice(line.as_bytes());
         out.push(b'\n');

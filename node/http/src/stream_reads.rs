@@ -1,7 +1,8 @@
 //! `GET` and `HEAD /v1/stream/NAME`: reads of a stream.
 //!
-//! `?offset=` is the start: -1 stands for the first message that is not trimmed, `now` for the end.
-//! `?live=long-poll` waits for new messages, `?live=sse` follows them: [`super::stream_events`].
+//! `?offset=` gives the start of the read: -1 stands for the first message that is not trimmed,
+//! `now` for the end. `?live=long-poll` waits for new messages, `?live=sse` follows them:
+//! [`super::stream_events`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +39,8 @@ const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
 const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
 const ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding");
 
-/// Tells that the offsets of a response may have gaps, because its stream is compacted.
+/// A response header that indicates that the offsets in the response may have gaps, because the
+/// stream is compacted.
 pub(crate) const COMPACTED: HeaderName = HeaderName::from_static("graven-compacted");
 
 /// How long a long poll waits for new messages.
@@ -122,7 +124,7 @@ struct ReadParameters {
     live: Live,
     /// Whether `start` comes from a `Last-Event-ID`.
     resumes: bool,
-    /// The `Stream-Cursor` of the caller's previous response.
+    /// The value of the `Stream-Cursor` header in the previous response to this client.
     cursor: Option<u64>,
 }
 
@@ -163,7 +165,7 @@ impl ReadParameters {
     }
 }
 
-/// The time to live of a stream, or of the topic that it is a partition of.
+/// The time to live of a stream. For a partition, this is the time to live of its topic.
 async fn time_to_live(by: &Admitted, info: &StreamInfo) -> Option<u32> {
     match split_partition(&info.name) {
         (topic, number @ 1..) if info.attributes.ttl_seconds.is_none() => {
@@ -219,8 +221,8 @@ pub(crate) async fn answer(
         };
         attempts -= 1;
         match answered {
-            // Retries: the stream's first message was trimmed between looking up its offset and
-            // reading it.
+            // Retry, because the stream's first message was trimmed between the lookup of its
+            // offset and the read.
             Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}
             Ok(mut response) if reader.may_have_gaps.load(Ordering::Relaxed) => {
                 response.headers_mut().insert(COMPACTED, HeaderValue::from_static("true"));
@@ -261,7 +263,7 @@ pub(crate) struct Reader {
     ttl: Option<u32>,
     /// When the stream was last used, as far as this reader knows, in milliseconds since 1970.
     used_ms: u64,
-    /// Set when a feed of a compacted stream is opened.
+    /// This flag is set when the reader opens a compacted stream, whose offsets may have gaps.
     may_have_gaps: Arc<AtomicBool>,
 }
 
@@ -277,7 +279,7 @@ impl Reader {
         let now = now_ms();
         if now.saturating_sub(self.used_ms) >= u64::from(ttl) * 100 {
             self.used_ms = now;
-            // Best effort: a failure is made up for by a later `touch`, well before the stream
+            // Best effort: if this request fails, a later `touch` repeats it well before the stream
             // expires.
             let _ = self.by.request(&Request::TouchStream { id: self.id }).await;
         }
@@ -350,13 +352,13 @@ impl Reader {
         Ok(response)
     }
 
-    /// Reads from `from` to the end without a size limit, because clients that read a stream once
-    /// expect all of it in the first response.
+    /// Reads from `from` to the stream's end without a size limit, because clients that read a
+    /// stream once expect all of it in the first response.
     async fn read(&self, info: &StreamInfo, from: u64) -> Result<Body, HttpError> {
         let feed = self.open(from, Some(info.next_offset)).await?;
         let mut rest = Rest { feed, messages: Messages::new(Kind::of(info), from), until: info.next_offset };
-        // Reads the first piece before the response begins, so that a failure can still become an
-        // HTTP error status.
+        // Reads the first chunk of messages before the response begins, so that a failure can still
+        // become an HTTP error status.
         let first = rest.next().await?;
         if rest.is_read() {
             return Ok(full(first));
@@ -397,8 +399,8 @@ impl Reader {
                     messages.add(frames).map_err(|cause| HttpError::usage(cause.0))?;
                 }
                 Ok(FeedItem::End(failure)) if failure.code == ErrorCode::Closed => has_closed = true,
-                // Returns the messages read so far instead of the error, which the client's next
-                // request will get.
+                // Return the messages read so far instead of the error. The client's next request
+                // will get the error.
                 Ok(FeedItem::Trimmed { .. } | FeedItem::End(_)) if messages.next > from => break,
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
@@ -443,8 +445,9 @@ impl Rest {
         while self.messages.bytes.is_empty() && !self.is_read() {
             match self.feed.next(READ_BYTES).await {
                 FeedItem::Frames(mut frames) => {
-                    // The response's headers name `until` as the next offset, so the client will
-                    // ask for later messages again.
+                    // Drop the frames at or after `until`. The response's headers already name
+                    // `until` as the next offset, so the client will ask for those messages in its
+                    // next request.
                     frames.retain(|frame| frame.header().base_offset < self.until);
                     let damaged = |cause: BodyError| Failure::refused(ErrorCode::Damaged, cause.0);
                     self.messages.add(frames).map_err(damaged)?;
@@ -470,8 +473,8 @@ pub(crate) fn trimmed(to: u64) -> Failure {
 }
 
 /// The value of the `Stream-Cursor` header, which clients put into their next poll's URL so that
-/// HTTP caches do not repeat a response. It is the number of the current 20-second interval, but
-/// always greater than the client's previous cursor `known`.
+/// HTTP caches do not repeat a response. The value is the number of the current 20-second interval,
+/// raised if necessary to be greater than the client's previous cursor `known`.
 pub(crate) fn next_cursor(known: Option<u64>) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let interval = now.as_secs().saturating_sub(CURSOR_EPOCH) / 20;

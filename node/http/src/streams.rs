@@ -3,9 +3,9 @@
 //! `PUT` creates a stream, `POST` appends to it or closes it, `DELETE` drops it. `GET` and `HEAD`
 //! are in [`super::stream_reads`].
 //!
-//! Each message is a record: the body of a `POST`, or in a stream of type `application/json` each
+//! Each message is a record: the body of a `POST`, or, in a stream of type `application/json`, each
 //! element of the array in the body. The leader checks the producer headers, so it detects a
-//! repeated append whichever node received it.
+//! repeated append no matter which node received the request.
 
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
@@ -75,8 +75,8 @@ pub(crate) async fn answer(
     let name = path_name(name)?;
     let mut query = Query::of(parts)?;
     if matches!(parts.method, Method::GET | Method::HEAD) {
-        // Refuses the parameters of `/v1/log`, a likely mistake. Other unknown parameters are
-        // ignored, because caches may add some.
+        // Refuse query parameters that belong to `/v1/log`, because they are probably a mistake.
+        // Other unknown parameters are ignored, because HTTP caches may add parameters.
         if let Some(of_log) =
             ["from", "after", "until", "count", "preview"].into_iter().find(|name| query.take(name).is_some())
         {
@@ -106,8 +106,8 @@ pub(crate) async fn answer(
             let id = request.existing().await?.id;
             match by.request(&Request::DropStream { id }).await {
                 Ok(answer) => changed(&answer)?,
-                // The stream existed a moment ago, so an earlier attempt of this request may have
-                // dropped it and lost the answer. Counts as success.
+                // Treat `NotFound` as success. The stream existed a moment ago, so an earlier
+                // attempt of this request may have dropped the stream without receiving the answer.
                 Err(failure) if failure.code == ErrorCode::NotFound => {}
                 Err(failure) => return Err(failure.into()),
             }
@@ -163,16 +163,17 @@ pub(crate) async fn info(by: &Admitted, parts: &Parts, name: &str) -> Result<Res
 struct DetailedStream<'a> {
     #[serde(flatten)]
     stream: JsonStream<'a>,
-    /// Distinguishes the stream from earlier ones with the same name.
+    /// The stream's id, which distinguishes it from earlier streams with the same name.
     id: u64,
-    /// Size of the stream's records, counting only the stream's own trims. A trim of the whole log
-    /// does not lower it.
+    /// Total size of the stream's records that the stream itself has not trimmed. A trim of the
+    /// whole log does not lower this size.
     kept_bytes: u64,
     #[serde(flatten)]
     retention: JsonRetention,
 }
 
-/// Adds the retention to streams that the caller may read. Omits those that no longer exist.
+/// Adds each stream's retention, for the streams that the caller may read. Omits streams that no
+/// longer exist.
 async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<Vec<DetailedStream<'a>>, Failure> {
     let ids: Vec<u64> = streams.iter().map(|info| info.id).collect();
     let detailed = streams.iter().zip(by.node.retentions(ids).await?).filter_map(|(info, found)| {
@@ -227,8 +228,8 @@ impl StreamRequest<'_> {
         let (id, is_new) = self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes).await?;
         let begins = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
-        // The initial messages are appended to a new stream, and also to one that is still empty:
-        // an earlier attempt may have created it and then failed.
+        // Append the request's initial messages if the stream is new, and also if it exists but is
+        // still empty. An earlier attempt may have created the stream and then failed.
         let is_begun = is_new || info.next_offset == begins && !info.is_closed;
         let is_alike = is_same_type(&info.attributes.content_type, &attributes.content_type)
             && (info.attributes.ttl_seconds, info.attributes.expires_ms)
@@ -261,7 +262,8 @@ impl StreamRequest<'_> {
         Ok(response)
     }
 
-    /// Creates the stream unless it exists. Returns its id, and whether it is new.
+    /// Creates the stream unless it exists. Returns the stream's id, and whether this call created
+    /// the stream.
     async fn open(
         &self,
         attributes: StreamAttributes,
@@ -282,7 +284,7 @@ impl StreamRequest<'_> {
         }
     }
 
-    /// The retention that the headers ask for.
+    /// Parses the stream retention from the request's headers.
     fn retention(&self) -> Result<StreamChanges, HttpError> {
         let wrong = |header: &'static str| move |why| HttpError::usage(format!("{header}: {why}"));
         let keep = self.header(&KEEP).map(parse_keep).transpose().map_err(wrong("Stream-Keep"))?;
@@ -290,8 +292,8 @@ impl StreamRequest<'_> {
         Ok(StreamChanges { keep, keep_bytes: bytes.map(|bytes| bytes.0), ttl_seconds: None })
     }
 
-    /// Resolves the fork headers to the parent stream and the position in it; `None` if the request
-    /// is not a fork. Fills in unset `attributes` from the parent.
+    /// Resolves the fork headers to the parent stream and the offset at which the fork branches
+    /// off; `None` if the request is not a fork. Fills in unset `attributes` from the parent.
     async fn source(&self, attributes: &mut StreamAttributes) -> Result<Option<StreamSource>, HttpError> {
         let further = self.header(&FORK_SUB_OFFSET);
         let Some(path) = self.header(&FORKED_FROM) else {
@@ -338,8 +340,8 @@ impl StreamRequest<'_> {
         Ok(Some(self.by.node.fork_point(parent.id, offset, (further, is_json)).await?))
     }
 
-    /// Whether the existing stream `info` was forked from the requested `source`, or neither is a
-    /// fork.
+    /// Whether the existing stream `info` was forked from the requested `source`. Also true if
+    /// `source` is `None` and the stream is not a fork.
     fn is_fork_of(&self, info: &StreamInfo, source: Option<StreamSource>) -> bool {
         match (info.source, source) {
             (None, None) => true,
@@ -404,8 +406,8 @@ impl StreamRequest<'_> {
         let closes = self.closes();
         let is_close_only = closes && received.bytes.is_empty();
         self.check_conditions(producer.is_some(), is_close_only)?;
-        // An append with an idempotency key goes to the leader even if the stream is closed: it may
-        // be a retry of an append that succeeded.
+        // An append with an idempotency key goes to the leader even if the stream is closed: the
+        // append may be a retry of an append that succeeded.
         let key = idempotency_key(self.parts)?;
         let is_closed = info.is_closed && (key.is_none() || received.bytes.is_empty());
         if is_closed && producer.is_none() && !is_close_only {
@@ -413,7 +415,7 @@ impl StreamRequest<'_> {
         }
         if is_closed || is_close_only {
             // Sends only a close request, because there is nothing to append or the stream is
-            // already closed. The leader detects a retry of the request that closed it.
+            // already closed. The leader detects a retry of the request that closed the stream.
             let close = Request::CloseStream { id: info.id, producer: producer.clone() };
             return match self.by.request(&close).await {
                 Ok(answer) => {
@@ -534,7 +536,8 @@ impl StreamRequest<'_> {
         is_closed: bool,
         is_new: bool,
     ) -> Result<Response<Body>, HttpError> {
-        // Only with producer headers can a new append be told from a repeated one.
+        // A new append can be distinguished from a repeated append only if the request has producer
+        // headers.
         let is_new = is_new && producer.is_some();
         let mut response = empty(if is_new { StatusCode::OK } else { StatusCode::NO_CONTENT });
         let headers = response.headers_mut();
@@ -593,7 +596,7 @@ fn closed() -> Failure {
     Failure::refused(ErrorCode::Closed, "the stream is closed, and takes no more records")
 }
 
-/// Looks up a stream. It is an error if there is none, or if it was dropped.
+/// Looks up a stream. Fails if the stream does not exist or was dropped.
 pub(crate) async fn existing(by: &Admitted, name: &str) -> Result<StreamInfo, HttpError> {
     let info = by.stream(name).await?.ok_or_else(|| missing(name))?;
     if info.is_dropped {
@@ -620,7 +623,7 @@ pub(crate) fn describe(node: &NodeHandle, info: &StreamInfo, headers: &mut Heade
     }
 }
 
-/// Whether two media types are equal. Of their parameters only `charset` counts.
+/// Whether two media types are equal. All parameters except `charset` are ignored.
 fn is_same_type(one: &str, other: &str) -> bool {
     let is_same_charset = charset(one) == charset(other) || is_utf8(one) && is_utf8(other);
     essence(one).eq_ignore_ascii_case(essence(other)) && is_same_charset

@@ -14,7 +14,8 @@ pub(crate) fn digest_of(header: &HeaderValue) -> Result<Digest, Failure> {
     Ok(token_digest(&token))
 }
 
-/// Extracts a `Bearer` token, or the password of `Basic`, for which browsers prompt.
+/// Extracts the access token from an `Authorization` header. The token is either a `Bearer` token,
+/// or the password of the `Basic` scheme, for which browsers prompt.
 fn token_of(header: &HeaderValue) -> Option<String> {
     let (scheme, rest) = header.to_str().ok()?.trim().split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

@@ -31,7 +31,8 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 }
 
-/// Adds the partitions and the first page of the groups to the description of the stream `topic`.
+/// Adds the topic's partitions and the first page of its consumer groups to `stream`, the JSON
+/// description of the stream named `topic`.
 pub(crate) async fn add_whole(by: &Admitted, topic: &str, stream: &mut Value) -> Result<(), Failure> {
     let partitions = by.run(&DescribePartitions(topic.to_owned())).await?;
     let (groups, more) = by.run(&DescribeGroups::List { topic: topic.to_owned(), after: String::new() }).await?;

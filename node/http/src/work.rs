@@ -28,12 +28,12 @@ use super::query::Query;
 use super::work_target::{Extent, Target, streams_of};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
-/// Response header with the value `full`, if a take is empty because the queue has too many
-/// unfinished records.
+/// A response header that has the value `full` if a worker gets no records because the work queue
+/// has too many unfinished records.
 const QUEUE: HeaderName = HeaderName::from_static("graven-queue");
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The pause after a take found nothing although this node saw records, for example because another
-/// worker was faster, or because this node's clock is ahead.
+/// The pause after a worker's request got no records although this node saw available records. That
+/// happens if another worker was faster, or if this node's clock is ahead.
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError> {
@@ -131,7 +131,8 @@ pub(crate) async fn cursor(
     }
 }
 
-/// `POST /v1/work/NAME` takes records; `POST /v1/work/NAME/ACTION` reports on them.
+/// `POST /v1/work/NAME` leases records to a worker. `POST /v1/work/NAME/ACTION` reports the result
+/// of processing leased records.
 pub(crate) async fn answer(
     port: &HttpPort,
     by: &Admitted,

@@ -21,8 +21,9 @@ pub(crate) enum Extent {
     Topic,
 }
 
-/// Removes `stream`, `topic` and `partition` from the query. Returns the name of the stream, which
-/// for a whole topic is the topic's; `None` without these parameters.
+/// Removes `stream`, `topic` and `partition` from the query. Returns the stream's name, or the
+/// topic's name if the request covers a whole topic. Returns `None` if the query has none of these
+/// parameters.
 pub(crate) async fn streams_of(by: &Admitted, query: &mut Query) -> Result<Option<(String, Extent)>, HttpError> {
     let partition = query.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))?;
     match (query.take("stream"), query.take("topic"), partition) {
@@ -62,7 +63,7 @@ impl Target {
         }
     }
 
-    /// Takes records without waiting.
+    /// Leases records from the work queue, without waiting if none are available.
     pub(crate) async fn take(
         &self,
         by: &Admitted,
@@ -80,7 +81,7 @@ impl Target {
         Ok(TakenFromTopic { partition, taken, is_full: false })
     }
 
-    /// Waits until there are records to take. Returns `None` at the deadline `until`.
+    /// Waits until the work queue has records available. Returns `None` at the deadline `until`.
     pub(crate) async fn wait(&self, by: &Admitted, until: Instant) -> Result<Option<WorkTurn>, Failure> {
         if self.extent == Extent::Topic {
             return by.wait_for_topic(&self.cursor, until).await;
