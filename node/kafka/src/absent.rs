@@ -1,5 +1,5 @@
-//! Requests for features that graven lacks. They are answered as by a Kafka cluster that does not
-//! use the feature, because admin consoles show an unsupported request as a failure.
+//! Requests for features that graven lacks. The Kafka port answers them like a Kafka cluster in
+//! which the feature is unused, because admin consoles show an unsupported request as a failure.
 
 use super::errors::Code;
 use super::wire::{Decoded, Reader, Writer};
@@ -16,12 +16,12 @@ pub(crate) fn acls(to: &mut Writer) {
     to.throttle_since(0).error(&Err::<(), _>(disabled)).len(0);
 }
 
-/// `DescribeClientQuotas`.
+/// Answers Kafka's `DescribeClientQuotas` request.
 pub(crate) fn quotas(to: &mut Writer) {
     to.throttle_since(0).error(&Ok(())).len(0);
 }
 
-/// `DescribeUserScramCredentials`.
+/// Answers Kafka's `DescribeUserScramCredentials` request.
 pub(crate) fn scram_users(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (users, missing) = (from.array(Reader::string)?, Code::ResourceNotFound.because("graven has no SCRAM users"));
     let missing = Err::<(), _>(missing);

@@ -1,11 +1,11 @@
-//! The requests that the port understands, with their versions.
+//! The requests that the Kafka port understands, with their versions.
 
 use std::ops::RangeInclusive;
 
 use super::errors::Code;
 use super::wire::{Decoded, Malformed, Reader, Writer};
 
-/// A kind of request, with its key in the protocol.
+/// A kind of Kafka request. Each variant's value is its API key in Kafka's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
 pub(crate) enum Api {
@@ -51,15 +51,16 @@ pub(crate) enum Api {
 }
 
 impl Api {
-    /// Whether the request may access the members of consumer groups. Other requests run at once,
-    /// on any thread.
+    /// Whether the request may access the members of consumer groups. Such requests are serialised
+    /// with each other, while all other requests run concurrently on any thread.
     pub(crate) fn may_use_groups(self) -> bool {
         !matches!(self, Api::Produce | Api::Fetch | Api::ListOffsets | Api::Metadata | Api::Versions)
             && !matches!(self, Api::DescribeLogDirs | Api::DescribeProducers)
     }
 }
 
-/// A kind of request, its served versions, and the first version with the flexible encoding.
+/// A kind of Kafka request, the range of its versions that this port serves, and its first version
+/// that uses the flexible encoding.
 type Served = (Api, RangeInclusive<i16>, i16);
 
 const NEVER: i16 = i16::MAX;
@@ -107,7 +108,7 @@ const VERSIONS: &[Served] = &[
     (Api::ListTransactions, 0..=1, 0),
 ];
 
-/// A request whose header is decoded, and the beginning of its response.
+/// A Kafka request whose header has been decoded, together with the writer of its response.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
     pub(crate) api: Api,
@@ -127,8 +128,8 @@ impl Request<'_> {
         let &(api, _, flexible_since) = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
         let (client_id, mut to) = (from.nullable_string()?.unwrap_or_default(), Writer::new(version, correlation_id));
         from.version = version;
-        // The header of the response to `ApiVersions` is never flexible, and its request is not
-        // read.
+        // `ApiVersions` is an exception: its response header never uses the flexible encoding, and
+        // its request body is not read.
         if version >= flexible_since && api != Api::Versions {
             from.begin_flexible()?;
             to.begin_flexible().no_tags();
@@ -141,8 +142,8 @@ impl Request<'_> {
 /// and asks again.
 pub(crate) fn versions(to: &mut Writer) {
     fn range<'a>(to: &'a mut Writer, (api, versions, _): &Served) -> &'a mut Writer {
-        // librdkafka compresses only if Produce is listed from version 0. Kafka lists version 0 for
-        // the same reason.
+        // Advertise Produce from version 0, because librdkafka compresses batches only if that
+        // version is listed. Kafka advertises version 0 for the same reason.
         to.i16(*api as i16).i16(if *api == Api::Produce { 0 } else { *versions.start() }).i16(*versions.end())
     }
     match to.version {

@@ -1,7 +1,7 @@
 //! Converts between record batches of Kafka's format 2 and graven's records.
 //!
-//! One Kafka record is one graven record: the value is its payload, and the rest is its metadata, a
-//! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones.
+//! One Kafka record is one graven record: the Kafka value becomes the payload, and all other fields
+//! become the metadata, a [`RecordMeta`]. Batches are not stored, so a fetch builds new batches.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -26,7 +26,8 @@ pub(crate) const HEADER_BYTES: usize = 61;
 pub(crate) const INFLATED_BYTES_MAX: usize = MAX_RECORD_BYTES;
 /// Size of an empty record in a batch.
 pub(crate) const RECORD_BYTES_MIN: usize = 7;
-/// A stored record is at most this much larger than it was in its batch.
+/// Maximum number of bytes by which a stored record is larger than the same record in a Kafka
+/// batch.
 const RECORD_GROWTH_BYTES_MAX: usize = 16;
 /// A batch's length field counts the bytes from this position on.
 const LENGTH_END: usize = 12;
@@ -40,7 +41,8 @@ const APPEND_TIME_BIT: i16 = 0b1000;
 const TRANSACTION_BIT: i16 = 0b1_0000;
 /// Attribute bit of control batches, the markers that Kafka's brokers write after a transaction.
 const CONTROL_BIT: i16 = 0b10_0000;
-/// Name of the record header that carries metadata which is not in Kafka's format.
+/// Name of the Kafka record header that carries a graven record's metadata, if that metadata is not
+/// in Kafka's format.
 const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
@@ -95,8 +97,8 @@ impl<'a> Batch<'a> {
         Ok(Ok(Batch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
     }
 
-    /// Upper bound of the memory for the result of [`Batch::into_append`]; `None` if the batch is
-    /// compressed.
+    /// Upper bound on the memory that the result of [`Batch::into_append`] needs; `None` if the
+    /// batch is compressed.
     pub(crate) fn append_bytes(&self) -> Option<usize> {
         let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
         (self.codec == 0).then(|| (1 + growth) * self.records.len())
@@ -141,7 +143,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Removes record `number` of a batch from the start of `from`. Returns its metadata and value.
+/// Decodes the next record of a batch from `from`, and advances `from` past it. `number` is the
+/// record's index in the batch. Returns the record's metadata and value.
 fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Option<(RecordMeta<'a>, &'a [u8])> {
     let (_attributes, mut record) = take_bytes(from)??.split_first()?;
     let timestamp_ms = base_timestamp.wrapping_add(take_varint(&mut record)?);
@@ -152,22 +155,23 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
 }
 
 /// Builds Kafka batches from a stream's records in offset order. Usually builds one batch. With
-/// [`Clock::Append`] a batch has a single timestamp, so each append time starts a new one.
+/// [`Clock::Append`] a batch has a single timestamp, so each new append time starts a new batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
     clock: Clock,
-    /// For each batch, room for its header and then its records.
+    /// The output buffer. For each batch, it holds space reserved for the header, followed by the
+    /// batch's records.
     out: Vec<u8>,
     headers: Vec<Header>,
     /// The length of `out` when the headers were last written.
     sealed: usize,
-    /// Scratch space for the fields of a record before its value.
+    /// Scratch buffer for the fields that precede a record's value.
     front: Vec<u8>,
 }
 
 #[derive(Debug)]
 struct Header {
-    /// Position in [`BatchBuilder::out`].
+    /// The byte position of this batch's header in [`BatchBuilder::out`].
     at: usize,
     count: i32,
     /// The offset of the batch's first record, and the delta to its last offset. Compacted records
@@ -187,8 +191,8 @@ impl BatchBuilder {
         self.out.len()
     }
 
-    /// The size of the batch header that adding this record would need; 0 if it fits the current
-    /// batch.
+    /// The extra bytes for a new batch header, if adding this record would start a new batch.
+    /// Returns 0 if the record fits into the current batch.
     pub(crate) fn header_bytes(&self, offset: u64, appended_ms: u64) -> usize {
         let fits = |last: &Header| {
             let has_the_time = self.clock == Clock::Producer || last.max_timestamp == appended_ms.cast_signed();
@@ -289,7 +293,7 @@ impl Header {
         let (len, mut header) = (batch.len(), &mut batch[..HEADER_BYTES]);
         header.put_u64(self.base_offset);
         header.put_u32((len - LENGTH_END) as u32);
-        // No leader epoch, then room for the checksum.
+        // Write -1 for the leader epoch, then leave space for the checksum.
         header.put_i32(-1);
         header.put_i8(MAGIC);
         header.put_u32(0);
@@ -297,7 +301,7 @@ impl Header {
         header.put_i32(self.last_delta);
         header.put_i64(self.base_timestamp);
         header.put_i64(self.max_timestamp);
-        // No producer, epoch or sequence number.
+        // Write -1 for the producer id, the producer epoch and the sequence number.
         header.put_bytes(0xFF, 14);
         header.put_i32(self.count);
         let crc = crc32c::crc32c(&batch[CRC_END..]);
@@ -306,7 +310,8 @@ impl Header {
 }
 
 /// Fuzzing entry point: decodes arbitrary bytes as a batch, after correcting its length and
-/// checksum. Asserts that the records of a valid batch survive a fetch and another produce.
+/// checksum. Asserts that the records of a valid batch stay the same after being fetched and
+/// produced again.
 pub fn fuzz(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     if bytes.len() >= CRC_END {
@@ -321,7 +326,7 @@ pub fn fuzz(bytes: &[u8]) {
     assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
 }
 
-/// Metadata and payload of the records that a produced batch stores.
+/// The metadata and payload of each record that would be stored if a producer sent `batch`.
 fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
     let stream = StreamInfo {
         name: "topic".to_owned(),

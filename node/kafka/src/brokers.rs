@@ -1,8 +1,9 @@
 //! The broker list for Kafka's clients, and the check whether this node is fit to serve them.
 //!
-//! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
-//! leader for three seconds, closes its connections. Until it has caught up, new connections last a
-//! few seconds, and their metadata names only the other nodes.
+//! Kafka clients prefer an already open connection, even for asking which broker is the leader. So
+//! a node that lags, or has had no leader for three seconds, closes its connections. Until the node
+//! has caught up, it keeps new connections for only a few seconds, and its metadata responses name
+//! only the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,18 +24,18 @@ const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node that has not answered for this long is left out of the list of brokers. librdkafka drops
 /// its requests to an omitted broker, which can delay a new consumer by five minutes.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// How long a request waits for a leader.
+/// How long a Kafka request waits for the cluster to have a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Brokers {
-    /// The result of asking each node for its address, by node id.
+    /// The result of asking each node for its Kafka address, by node id.
     heard: Mutex<BTreeMap<u64, Heard>>,
     /// When all nodes were last asked for their addresses.
     asked: watch::Sender<Option<Instant>>,
     wanted: Notify,
     is_unfit: watch::Sender<bool>,
-    /// Each open connection holds a clone.
+    /// Counts the open Kafka connections: each connection holds a clone of this `Arc`.
     connections: Arc<()>,
 }
 
@@ -45,13 +46,14 @@ pub(crate) struct Broker {
     pub(crate) port: u16,
 }
 
-/// The results of asking one node for its address.
+/// The results of asking one node for its Kafka address.
 #[derive(Debug, Default)]
 struct Heard {
-    /// `None` if the node has never answered, or has no Kafka port.
+    /// The node's broker address; `None` if the node has never answered, or has no Kafka port.
     broker: Option<Broker>,
     answered: Option<Instant>,
-    /// When the first request since the last answer failed.
+    /// When the node stopped answering: the time of the first failed address request after its last
+    /// answer.
     silent_since: Option<Instant>,
 }
 
@@ -64,7 +66,8 @@ impl Heard {
         self.silent_since.get_or_insert(now);
     }
 
-    /// Handles a pause in the address requests: the pause must not count as the node's silence.
+    /// Resets the silence timer when this node pauses its polling for addresses, so that the pause
+    /// does not count as silence of the other node.
     fn on_pause(&mut self, now: Instant) {
         if !self.is_down(now) {
             self.silent_since = None;
@@ -82,7 +85,8 @@ pub(crate) struct Cluster {
     pub(crate) brokers: Vec<Broker>,
     /// The Raft leader, unless it is unknown or has no Kafka port.
     pub(crate) leader: Option<Broker>,
-    /// The broker that clients should produce to and fetch from: the leader, or else this node.
+    /// The broker that clients should produce to and fetch from: the leader if it is available,
+    /// otherwise this node.
     pub(crate) serving: Option<i32>,
     pub(crate) voters: Vec<i32>,
 }
@@ -92,8 +96,8 @@ impl Brokers {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a connection until the returned guard is dropped. The nodes are polled only while
-    /// there are connections.
+    /// Registers a connection until the returned guard is dropped. The other nodes are polled for
+    /// their addresses only while there are connections.
     pub(crate) fn connection(&self) -> Arc<()> {
         let counted = Arc::clone(&self.connections);
         self.wanted.notify_one();
@@ -145,8 +149,8 @@ impl Brokers {
         }
     }
 
-    /// Metadata that redirects a client: all brokers except this one. If no leader is known, it
-    /// names the broker that answered most recently as the leader.
+    /// Builds cluster metadata that redirects a client by listing all brokers except this node. If
+    /// no leader is known, the metadata names the broker that answered most recently as the leader.
     fn others(&self, node: &NodeHandle) -> Cluster {
         let leader_id = node.view().borrow().leader.map(|id| id.0 as i32);
         let (members, heard) = (node.members().borrow(), self.heard());
@@ -163,7 +167,7 @@ pub(crate) fn voters(members: &Members) -> Vec<i32> {
     members.present().filter(|member| member.role != MemberRole::Learner).map(|member| member.id as i32).collect()
 }
 
-/// Waits a moment if this node knows no leader.
+/// If this node knows no leader, waits briefly for one to be elected.
 pub(crate) async fn await_leader(node: &NodeHandle) {
     if node.view().borrow().leader.is_none() {
         let _ = timeout(LEADER_WAIT, node.view().clone().wait_for(|view| view.leader.is_some())).await;

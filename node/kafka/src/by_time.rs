@@ -1,4 +1,4 @@
-//! Offsets by the timestamps of records, for `ListOffsets`.
+//! Looks up offsets by record timestamp, for `ListOffsets`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ const STEP_BYTES: usize = 4 << 20;
 /// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The timestamp and the offset of the record that `query` asks for; both -1 if there is none.
+/// The timestamp and the offset of the record that `query` asks for; both are -1 if there is no
+/// such record.
 pub(crate) async fn find(
     reads: &StreamReads,
     partition: &Partition,
@@ -24,7 +25,7 @@ pub(crate) async fn find(
 ) -> Result<(i64, i64), Code> {
     let (clock, mut begun) = (clock(partition.topic.settings()), None);
     loop {
-        // Check the deadline before the first step too, because a request may repeat a partition
+        // Check the deadline before the first read too, because a request may repeat a partition
         // many times.
         if Instant::now() >= deadline {
             return Err(Code::RequestTimedOut);

@@ -1,5 +1,5 @@
-//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`. A group's offset in a partition is the cursor
-//! of the group's name in that partition's stream.
+//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`. A consumer group's offset in a partition is
+//! stored as a cursor in that partition's stream. The cursor has the group's name.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -13,11 +13,12 @@ use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
 
-/// Topics with the id of each partition's stream, or the reason why the request skips it.
+/// The topics and partitions of a request. Each partition has either its stream's id, or the error
+/// code for which it is skipped.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;
 
-/// Finds the streams of the partitions in a request. Skipped if the whole request has already
-/// `failed`.
+/// Looks up the stream of each partition in a request. If `failed` is set, nothing is looked up and
+/// every partition gets that error code.
 async fn resolve<'a, T>(
     session: &Session,
     group: &str,
@@ -64,8 +65,8 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Decodes the offsets of a commit request. They carry a leader epoch from API version `version`
-/// on.
+/// Decodes the offsets of a commit request. In API version `version` and later, each offset also
+/// carries a leader epoch.
 pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<ByTopic<'a, Committed>> {
     from.topics(|from| {
         let (offset, _leader_epoch) = (from.i64()?, from.since(version, Reader::i32)?);
@@ -78,8 +79,9 @@ pub(crate) fn accepted(topics: &Resolved<'_, Committed>) -> Vec<(u64, Committed)
     found(topics).cloned().collect()
 }
 
-/// Checks each offset of a commit in the group `name`, and the commit as a whole. `check_member`
-/// gets the caller's group and the present time; its verdict holds until the next `await`.
+/// Validates a commit of offsets for the group `name`: each offset, and the commit as a whole. The
+/// closure `check_member` is called with the caller's group and the current time. Its result stays
+/// valid only until the next `await`.
 pub(crate) async fn check_offsets<'a>(
     session: &Session,
     name: &str,
@@ -93,11 +95,13 @@ pub(crate) async fn check_offsets<'a>(
         })
     };
     let mut topics = resolve(session, name, topics, check().err()).await;
-    // Check the member again: its generation may have ended during the lookups.
+    // Check the group member again, because its generation may have ended while the partitions were
+    // looked up.
     let rivals = check();
     for (topic, partitions) in &mut topics {
         let refused = match rivals.as_ref().map_or(Ok(()), |rivals| rivals.check(topic)) {
-            // The error that any non-member gets for a commit to a group that has members.
+            // Report `UNKNOWN_MEMBER_ID`, the error that any non-member gets when it commits to a
+            // group that has members.
             Err(Code::GroupAuthorizationFailed) if session.service.caller.scope.is_none() => {
                 Some(Code::UnknownMemberId)
             }
@@ -115,7 +119,7 @@ pub(crate) async fn check_offsets<'a>(
 }
 
 /// The topics and partitions in which a group has committed offsets, limited to those that the
-/// caller may see. The flag is true if none was left out.
+/// caller may see. The returned flag is true if the caller may see all of them.
 pub(crate) async fn partitions_of(
     session: &Session,
     group: &str,
@@ -155,7 +159,7 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     Ok(())
 }
 
-/// Whether a client accepts an offset that an open transaction may replace.
+/// Whether a client accepts a committed offset that an open transaction may still replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stability {
     Any,
@@ -166,8 +170,8 @@ fn read_stability(from: &mut Reader<'_>) -> Decoded<Stability> {
     Ok(if from.since(7, Reader::bool)? == Some(true) { Stability::Required } else { Stability::Any })
 }
 
-/// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error
-/// code.
+/// Writes one group's committed offsets and the group's error code to the response. Covers the
+/// `asked` partitions, or all partitions if `asked` is `None`.
 async fn write_offsets(
     session: &Session,
     (name, asked): (&str, Option<ByTopic<'_, ()>>),
@@ -220,7 +224,8 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Deletes the group's offsets in the `asked` partitions, except in topics that members consume.
+/// Deletes the group's offsets in the `asked` partitions, except in topics that the group's members
+/// are consuming.
 pub(crate) async fn forget<'a>(
     session: &Session,
     name: &str,

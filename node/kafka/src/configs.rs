@@ -20,8 +20,8 @@ use super::wire::{Decoded, Reader, Writer};
 /// Kafka's codes for resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// Maximum number of brokers that one request describes. Any name counts as a broker, so many short
-/// names would cause a huge response.
+/// Maximum number of brokers that one `DescribeConfigs` request describes. Any resource name is
+/// accepted as a broker, so without a limit many short names would cause a huge response.
 const BROKERS_MAX: usize = 256;
 /// Kafka's codes for the source of a setting's value.
 const SET_FOR_TOPIC: i8 = 1;
@@ -32,8 +32,8 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The settings that are set for a topic. The retention settings come from the topic's stream,
-/// because other protocols may have changed them.
+/// The settings that were set explicitly for a topic. The retention settings come from the topic's
+/// stream, because clients of other protocols may have changed them.
 fn settings_of(topic: &Stream) -> Settings {
     let (mut settings, retention) = (topic.settings().clone(), topic.retention());
     let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
@@ -132,7 +132,7 @@ type Edit<'a> = (&'a str, i8, Option<&'a str>);
 /// The type and the name of a resource, and the changes of its settings.
 type Resource<'a> = (i8, &'a str, Vec<Edit<'a>>);
 
-/// What becomes of the settings that a request does not name.
+/// What happens to the settings that a request does not mention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Unnamed {
     Kept,
@@ -204,13 +204,15 @@ fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The edits that turn the settings `stored` into `wanted`. A value that the client sends back
-/// unchanged causes no edit, which preserves `until-read` and the retention of single partitions.
+/// Computes the edits that turn the settings `stored` into `wanted`. A value that the client sends
+/// back unchanged causes no edit. This preserves `until-read`, and any retention set on individual
+/// partitions.
 fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a>>) -> Vec<Edit<'a>> {
     let is_unwanted = |name: &&String| wanted.iter().all(|(wanted, ..)| wanted != name);
     let deleted: Vec<Edit<'a>> = stored.keys().filter(is_unwanted).map(|name| (name.as_str(), DELETE, None)).collect();
-    // A stream with only a size limit reports an unlimited `retention.ms`. Keep that edit, so that
-    // the age stays unlimited if the size limit is removed.
+    // A stream with only a size limit reports an unlimited `retention.ms`. Keep the client's edit
+    // of `retention.ms` even if the value is unchanged, so that the age stays unlimited if the size
+    // limit is removed.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
     wanted.retain(|(name, _, value)| stored.get(*name).map(String::as_str) != *value || is_implied(name));
     wanted.extend(deleted);
@@ -234,14 +236,15 @@ fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits)
         };
         settings.insert(name.to_owned(), after);
     }
-    // Earlier versions stored any setting, even an invalid one. Check only the edited settings.
+    // Earlier versions of graven stored any setting, even an invalid one. Check only the edited
+    // settings.
     limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
     if clock(&settings) != clock(stored) {
         let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");
         return Err(Code::InvalidConfig.because(why));
     }
-    // A retention that Kafka's settings cannot express, such as `until-read`, stays unless it is
-    // edited.
+    // A retention that Kafka's settings cannot express, such as `until-read`, is kept unless the
+    // request edits the retention.
     let StreamRetention { keep, keep_bytes } = retention_of(&settings)?;
     let policy = |settings: &Settings| settings.get(POLICY).map_or("delete", String::as_str).to_owned();
     let is_edited = |setting| policy(&settings) != policy(stored) || edits.iter().any(|(name, ..)| *name == setting);

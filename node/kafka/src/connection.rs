@@ -1,7 +1,7 @@
 //! Accepts connections, and answers their requests in order.
 //!
-//! Produce requests are pipelined, so that a client's batches share a sync. Any other request waits
-//! for the earlier ones, and the next request waits for it, as in Kafka.
+//! Produce requests are pipelined, so that a client's batches share a sync. Any other request runs
+//! alone, as in Kafka: it waits for all earlier requests, and all later requests wait for it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -51,12 +51,13 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     let mut is_level_told = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
-            // Usually the process has reached its limit of open files.
+            // Accepting usually fails because the process has reached its limit of open files.
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // Makes closing the socket send a TCP reset, also if the process is killed. franz-go
-        // retries after a reset, but gives up after an orderly close before the first response.
+        // Makes closing the socket send a TCP reset, also if the process is killed. The franz-go
+        // client retries after a reset, but gives up after an orderly close before the first
+        // response.
         let _ = stream.set_zero_linger();
         if port.node.members().borrow().feature_level < KAFKA_LEVEL {
             if !std::mem::replace(&mut is_level_told, true) {
@@ -85,7 +86,8 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             let is_busy =
                 |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::ResourceBusy);
             if !is_unfit && !ended.as_ref().is_err_and(is_busy) {
-                // An orderly close delivers the last responses.
+                // Turn the TCP reset off again, because only an orderly close delivers the last
+                // responses to the client.
                 let _ = rustix::net::sockopt::set_socket_linger(&stream, None);
             }
             if let Err(cause) = ended {
@@ -95,8 +97,8 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     }
 }
 
-/// Logs why a connection ended. The client is not told about a limit or a bad request, so these are
-/// warnings.
+/// Logs why a connection ended. A reached limit or a malformed request is logged as a warning,
+/// because the client gets no error message in those cases.
 fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
     let mut warned = port.warned.lock().unwrap_or_else(PoisonError::into_inner);
     let is_refused = matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::Unsupported);
@@ -111,8 +113,8 @@ fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Serves one connection. `stranger`, its slot among the unauthenticated connections, is released
-/// after the login.
+/// Serves one connection. `stranger` is the connection's slot in the limit on unauthenticated
+/// connections. The slot is released after the login.
 async fn serve(
     port: &Arc<KafkaPort>,
     (stream, address, accepted): (&mut TcpStream, SocketAddr, Accepted),
@@ -137,14 +139,14 @@ async fn serve(
             }
         };
         let mut link = Link { socket, buffer: BytesMut::new() };
-        // Most clients begin with `ApiVersions`, and try another node after a reset. kafkajs skips
-        // that request when it reconnects, and keeps asking the same node until it is told of
-        // another.
+        // Most clients begin with `ApiVersions`, and try another node if the connection is then
+        // reset. kafkajs skips that request when it reconnects, and keeps asking the same node
+        // until a metadata response names another node.
         if is_unfit && link.next_api().await? == Api::Versions as i16 {
             return Err(io::Error::other("this node lags or has no leader"));
         }
         let mut login = Login::new(port, certificate);
-        // A client with a certificate may connect long before it asks anything.
+        // A client with a certificate may connect long before it sends its first request.
         if login.is_known() {
             return Ok((link, login));
         }
@@ -208,7 +210,8 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// The length of the next request, which stays in the buffer. Cancel safe.
+    /// Returns the length of the next request, without removing the request from the buffer. Cancel
+    /// safe.
     async fn next_len(&mut self) -> io::Result<usize> {
         self.fill(4).await?;
         let len = (&self.buffer[..]).get_u32() as usize;
@@ -219,7 +222,7 @@ impl Link<'_> {
         Ok(len)
     }
 
-    /// The API key of the next request, which stays in the buffer.
+    /// Returns the API key of the next request, without removing the request from the buffer.
     async fn next_api(&mut self) -> io::Result<i16> {
         self.fill(6).await?;
         Ok((&self.buffer[4..]).get_i16())
@@ -251,7 +254,7 @@ impl Connection<'_> {
                 Err(ended) => ended,
             };
             // Finish the pending produce requests: a client may half-close its socket and still
-            // read, and one with `acks=0` disconnects without waiting.
+            // read, and a client with `acks=0` disconnects without waiting.
             while !produced.is_empty() {
                 self.respond(&mut produced).await?;
             }
@@ -281,7 +284,8 @@ impl Connection<'_> {
             self.respond(produced).await?;
         }
         let port = request.api.may_use_groups().then(|| Arc::clone(&self.session.port));
-        // Boxed, so that an idle connection does not carry the state of the largest handler.
+        // Box this future, so that an idle connection does not hold memory for the state of the
+        // largest request handler.
         let answer = Box::pin(self.answer(&mut request));
         let waiting = match port {
             Some(port) => port.coordinator.serially(answer).await?,
@@ -289,15 +293,16 @@ impl Connection<'_> {
         };
         let mut to = request.to;
         if let Some(waiting) = waiting {
-            // Release the request's memory before waiting: other members of the group may need it
-            // for their own requests.
+            // Release the request's memory before waiting: other members of the group may need that
+            // memory for their own requests.
             drop((frame, charge));
             waiting.respond(&mut to).await;
         }
         self.link.write(&to.finish()).await
     }
 
-    /// Reads a request of `len` bytes. A large one is charged to the caller's budget first.
+    /// Reads a request of `len` bytes. A large request is first charged to the caller's memory
+    /// budget.
     async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<Charge>)> {
         let (Session { port, service, .. }, is_large) = (&self.session, len > BUFFER_BYTES);
         let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };
@@ -336,8 +341,8 @@ impl Connection<'_> {
         ended
     }
 
-    /// Handles a request and encodes its response. A request that must wait for other members of
-    /// its group is returned instead.
+    /// Handles a request and encodes its response. If the request must wait for other members of
+    /// its consumer group, returns the waiting request instead.
     async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> io::Result<Option<Waiting>> {
         let session = &self.session;
         match api {
@@ -391,7 +396,8 @@ impl From<Malformed> for io::Error {
 }
 
 /// Maximum size of a request. Equals Kafka's `socket.request.max.bytes`, because clients build
-/// requests up to that size. A request larger than the caller's memory quota takes the whole quota.
+/// requests up to that size. If a request is larger than its caller's share of the memory budget,
+/// it is charged that whole share.
 const REQUEST_BYTES_MAX: usize = 100 << 20;
 /// A request up to this size is not charged to the memory budget.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -400,12 +406,14 @@ const READ_BYTES: usize = 4 << 10;
 const PIPELINE_MAX: usize = 64;
 /// Time limit for the TLS handshake and SASL.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for receiving a request that has begun, and for sending a response.
+/// Time limit for receiving a request once its first bytes have arrived, and for sending a
+/// response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle timeout of a connection. Equals Kafka's `connections.max.idle.ms`, which clients expect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lifetime of a connection that was accepted while the node lagged or had no leader.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// Minimum time between two warnings about closed connections, whose clients reconnect in a loop.
+/// Minimum time between two warnings about closed connections. The limit is needed because the
+/// affected clients reconnect in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);

@@ -1,7 +1,8 @@
-//! The consumer groups that have members, on the Raft leader.
+//! The group coordinator. It runs on the Raft leader, and manages the consumer groups that have
+//! members.
 //!
 //! One task loads the groups from the replicated state at the start of a term, runs their timers,
-//! and writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`, at which
+//! and writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`. On that error,
 //! clients keep their member ids and look for the leader.
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,40 +24,41 @@ use super::session::{KafkaPort, Session};
 use super::teams::{Teams, is_visible};
 use crate::groups::{Group, Room, Written, member_id};
 
-/// Memory limit for the members of all groups, beyond which new members are refused. One caller may
-/// use three quarters of it.
+/// Memory limit for the members of all groups, beyond which new members are refused. A single
+/// caller may use three quarters of this limit.
 const BYTES_MAX: usize = 64 << 20;
 /// Memory limit for the members of one group, beyond which new members are refused.
 const GROUP_BYTES_MAX: usize = 16 << 20;
-/// Existing members may exceed the two memory limits by this factor, for their assignments and
-/// growing subscriptions.
+/// Existing group members may exceed the total and the per-group memory limit by this factor. This
+/// leaves room for their assignments and for growing subscriptions.
 const MEMBERS_FACTOR: usize = 2;
 const TICK: Duration = Duration::from_millis(100);
-/// Timer interval while there are no groups. The timer then only catches a missed leader change.
+/// Interval of the coordinator's timer while there are no consumer groups. The timer then serves
+/// only to detect a missed leader change.
 const IDLE_TICK: Duration = Duration::from_secs(1);
-/// Minimum time between two warnings about refused writes.
+/// Minimum time between two warnings that a consumer group could not be written to the log.
 const WARN_EVERY_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
     led: Mutex<Led>,
     changed: Notify,
-    /// See [`Coordinator::serially`].
+    /// The lock that serialises all work on consumer groups; see [`Coordinator::serially`].
     polling: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Led {
-    /// The term in which the groups were loaded.
+    /// The Raft term in which the consumer groups were loaded from the replicated state.
     term: Option<u64>,
     groups: HashMap<String, Teams>,
-    /// When a refused write was last logged.
+    /// When the coordinator last warned that a consumer group could not be written to the log.
     warned_ms: Option<u64>,
 }
 
 impl Coordinator {
-    /// Runs `work` as if all work on groups shared one thread. A check of the groups then holds
-    /// until the next `await`, however many threads the port has.
+    /// Runs `work` as if all work on consumer groups shared one thread. The result of checking a
+    /// group therefore stays valid until the next `await`, however many threads the Kafka port has.
     pub(crate) async fn serially<T>(&self, mut work: BoxFuture<'_, T>) -> T {
         poll_fn(|cx| {
             let _alone = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
@@ -76,7 +78,8 @@ impl Coordinator {
 }
 
 impl Session {
-    /// Runs `act` on the teams that use the group `name`, and passes it the current time.
+    /// Runs the closure `act` on all teams (isolated sets of callers) that use the group name
+    /// `name`. The closure also gets the current time.
     pub(crate) fn with_teams<T>(
         &self,
         name: &str,
@@ -98,7 +101,8 @@ impl Session {
         result
     }
 
-    /// Runs `act` on the caller's group, and passes it the current time. An unknown group is empty.
+    /// Runs the closure `act` on the caller's consumer group. The closure also gets the current
+    /// time. A group that does not exist is passed as an empty group.
     pub(crate) fn with_group<T>(
         &self,
         name: &str,
@@ -128,7 +132,8 @@ impl Session {
         member_id(prefix, led_term(node).unwrap_or(0), now_ms(node))
     }
 
-    /// The names, protocol types and states of the groups with members that the caller may see.
+    /// The name, protocol type and state of each consumer group that has members and is visible to
+    /// the caller.
     pub(crate) fn active_groups(&self) -> Result<BTreeMap<String, (String, &'static str)>, Code> {
         let led = self.port.coordinator.lead(&self.port.node)?;
         let active = |(name, teams): (&String, &Teams)| {
@@ -139,7 +144,7 @@ impl Session {
     }
 }
 
-/// The term in which this node leads; `None` if it does not.
+/// The term in which this node leads; `None` if this node is not the leader.
 pub(crate) fn led_term(node: &NodeHandle) -> Option<u64> {
     let view = node.view().borrow();
     (view.role == graven_raft::Role::Leader).then_some(view.term.0)
@@ -182,15 +187,16 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
     }
 }
 
-/// The groups that had members under the last leader; `None` if this node does not lead.
+/// Loads the consumer groups that had members under the previous leader. Returns `None` if this
+/// node is not the leader.
 async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Teams>> {
     term?;
     let resume = |(name, members): (String, Vec<u8>)| Some((name, Teams::resume(&members, now_ms(node))?));
     Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
-/// Writes the groups of all teams that share `name` to the log, as the owner of the group
-/// `changed`.
+/// Writes the groups of all teams that share the group name `name` to the log. The write is made in
+/// the name of the caller that owns the group `changed`.
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
     let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
     let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();

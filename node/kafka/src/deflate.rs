@@ -1,4 +1,4 @@
-//! Compresses the records of a fetched batch, as its topic's `compression.type` asks.
+//! Compresses the records of a fetched batch, according to the topic's `compression.type`.
 
 use std::cell::RefCell;
 use std::io::{self, Write as _};
@@ -7,7 +7,7 @@ use graven_protocol::topics::Settings;
 
 use super::inflate::{XERIAL_MAGIC, ZSTD};
 
-/// The size of snappy's blocks in Java's clients.
+/// The block size that Kafka's Java clients use for snappy compression.
 const XERIAL_BLOCK_BYTES: usize = 32 << 10;
 /// The first version of Fetch whose clients decode zstd.
 const ZSTD_FETCH_VERSION: i16 = 10;
@@ -22,7 +22,7 @@ pub(crate) fn codec_of(settings: &Settings) -> i16 {
     (1..).zip(["gzip", "snappy", "lz4", "zstd"]).find(|(_, known)| name == Some(known)).map_or(0, |(codec, _)| codec)
 }
 
-/// Returns `codec`, or no compression if a client of this Fetch version cannot decode it.
+/// Returns `codec`, or no compression if a client of this Fetch version cannot decode that codec.
 pub(crate) fn for_version(codec: i16, version: i16) -> i16 {
     if codec == ZSTD && version < ZSTD_FETCH_VERSION { 0 } else { codec }
 }
@@ -56,7 +56,7 @@ fn snappy(records: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
-    // Java's clients decode only independent blocks, which are the default.
+    // Java's clients decode only independent lz4 blocks, which are the default.
     let frame = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max64KB);
     let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
     encoder.write_all(records)?;

@@ -15,14 +15,16 @@ use graven_replica::staged::ProducerEpoch;
 
 use super::apis::Api;
 
-/// Maximum number of remembered requests. Beyond this limit all are forgotten, as after an
-/// election.
+/// Maximum number of producers' previous requests that are remembered. When the limit is exceeded,
+/// all of them are forgotten, as after an election.
 const PREVIOUS_MAX: usize = 65_536;
 
-/// When a connection was accepted.
+/// The point at which a connection was accepted, given as the Raft term and the connection's serial
+/// number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Accepted {
-    /// The term in which this node led; `None` if it did not.
+    /// The Raft term in which the connection was accepted; `None` if this node was not the leader
+    /// then.
     term: Option<u64>,
     /// Serial number of the connection on this port, from 1.
     number: u64,
@@ -33,12 +35,13 @@ pub(crate) struct EndOrder(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Number of the newest connection.
+    /// Serial number of the most recently accepted connection.
     newest: u64,
-    /// The connections up to this number are refused, because their requests were forgotten.
+    /// Requests on connections up to this serial number are refused, because the previous requests
+    /// of those connections were forgotten.
     forgotten: u64,
-    /// By producer and API key: the connection that carried the previous request, and the newest
-    /// connection at that time.
+    /// The previous request of each producer, by producer and API key. The value holds two serial
+    /// numbers: the connection that carried the request, and the newest connection at that time.
     previous: HashMap<(ProducerEpoch, i16), (u64, u64)>,
 }
 
@@ -55,8 +58,8 @@ impl EndOrder {
         Accepted { term, number: state.newest }
     }
 
-    /// Records a request that arrives while this node leads `term`. Fails if a later request may
-    /// have overtaken it.
+    /// Records a request that arrives while this node is the leader of `term`. Fails if a later
+    /// request of the same producer may have overtaken this request.
     ///
     /// # Errors
     /// The request may be outdated. Closing its connection makes a waiting client repeat it.

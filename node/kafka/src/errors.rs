@@ -1,6 +1,7 @@
 //! Kafka's error codes, and the mapping of the service's failures to them.
 //!
-//! Clients decide by the code alone whether they retry, look for another broker or give up.
+//! Clients use only the error code to decide whether they retry, look for another broker or give
+//! up.
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_replica::staged::Refusal;
@@ -97,8 +98,8 @@ impl From<Error> for Code {
 }
 
 impl Error {
-    /// Maps the failure of a read. Java's consumer retries all resulting codes except authorization
-    /// errors.
+    /// Maps a failed read to a Kafka error. Java's consumer retries on all resulting error codes,
+    /// except for authorization errors.
     pub(crate) fn of_read(failure: Failure) -> Error {
         let code = match failure.code {
             ErrorCode::NotFound => Code::UnknownTopicOrPartition,
@@ -110,8 +111,8 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// The error of an append. `replica/src/topics/producers.rs` lists the refusals of
-    /// batches.
+    /// Maps a failed append to a Kafka error. `replica/src/topics/producers.rs` lists the reasons
+    /// for which a batch is refused.
     pub(crate) fn of_append(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
@@ -128,7 +129,7 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// The error of a request that creates, changes or deletes a topic.
+    /// Maps the failure of a request that creates, changes or deletes a topic to a Kafka error.
     pub(crate) fn of_admin(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
@@ -166,7 +167,7 @@ impl Code {
         })
     }
 
-    /// The error of a request about a group.
+    /// Maps the failure of a consumer group request to a Kafka error code.
     pub(crate) fn of_group(failure: &Failure) -> Code {
         match failure.code {
             ErrorCode::Forbidden => Code::GroupAuthorizationFailed,

@@ -1,7 +1,7 @@
 //! `Fetch`. A connection keeps a reader for each partition, so that a consumer who continues where
-//! the last answer ended costs no search in the log. While a consumer catches up, the next answer
-//! is prepared on another thread. There are no fetch sessions: every answer has every partition of
-//! its request.
+//! the last answer ended needs no search in the log. While a consumer catches up, the next answer
+//! is prepared on another thread. There are no fetch sessions: every response lists all partitions
+//! of its request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,16 +21,18 @@ use super::settings::clock;
 use super::topic_ids::TopicId;
 use super::wire::{Decoded, Reader, Writer};
 
-/// Maximum size of the records of one answer, unless its first record is larger.
+/// Maximum total size of the records in one fetch response. Only a first record that is larger by
+/// itself may exceed this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// An answer may exceed [`ANSWER_BYTES_MAX`] by this much for each partition that the connection
-/// keeps open, because each partition of a request costs time in the client and in the node.
+/// A fetch response may exceed [`ANSWER_BYTES_MAX`] by this much for each partition that the
+/// connection keeps open, because each partition of a request costs time in the client and in the
+/// node.
 const PARTITION_BYTES: usize = 4 << 10;
-/// No read-ahead follows a smaller answer: the consumer is then probably near the end of its
-/// partitions, where reads are cheap.
+/// The node reads ahead only after a fetch response of at least this size. After a smaller
+/// response, the consumer is probably near the end of its partitions, where reads are cheap.
 const READ_AHEAD_BYTES_MIN: usize = 128 << 10;
 const WAIT_MS_MAX: i32 = 60_000;
-/// A reader that no fetch has used for this long is closed during a later fetch.
+/// A partition reader that no fetch has used for this long is closed during a later fetch.
 const UNUSED_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of topic ids whose names a connection caches.
 const NAMES_MAX: usize = 4096;
@@ -38,21 +40,21 @@ const NAMES_MAX: usize = 4096;
 /// The partitions that a connection fetches from.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// The readers of each topic, by partition. During a read-ahead, the last fetch's readers are
-    /// in `ahead` instead.
+    /// The open partition readers, by topic name and partition number. During a read-ahead, the
+    /// readers of the last fetch are in `ahead` instead.
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
     ahead: Option<Reading<Answer>>,
     reads: Option<StreamReads>,
-    /// When unused readers were last closed.
+    /// When unused partition readers were last closed.
     swept: Option<Instant>,
     /// The consumer's last offsets in partitions of deleted topics, kept in case a topic is
     /// recreated.
     deleted: HashMap<(String, i32), u64>,
-    /// The names of the topics that were fetched by id. Some may be deleted.
+    /// The names of the topics that were fetched by id. Some of these topics may have been deleted.
     names: HashMap<TopicId, Arc<str>>,
 }
 
-/// What a fetch asks of one topic.
+/// The part of a fetch request that concerns one topic.
 #[derive(Debug)]
 struct Topic<'a> {
     key: Key<'a>,
@@ -64,7 +66,7 @@ struct Topic<'a> {
 #[derive(Debug)]
 enum Key<'a> {
     Name(&'a str),
-    /// A topic given by id, with its name if that is known.
+    /// A topic that the request identifies by id, and the topic's name if it is known.
     Id(TopicId, Option<Arc<str>>),
 }
 
@@ -100,7 +102,7 @@ fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or(0)
 }
 
-/// What a fetch asks of one partition.
+/// The part of a fetch request that concerns one partition.
 #[derive(Debug, Clone, Copy)]
 struct Wanted {
     offset: u64,
@@ -139,7 +141,8 @@ impl Readers {
                 Key::Id(id, _) => id.write(to),
             };
             to.array(&topic.partitions, |to, (number, wanted)| {
-                // The readers are lost if the node stops during a read.
+                // A partition's reader is missing if the node stopped during a read. Such a
+                // partition gets this error.
                 let mut lost = Err(Code::NotLeaderOrFollower);
                 let reader = readers.next().unwrap_or(&mut lost);
                 if matches!(reader, Err(Code::UnknownTopicOrPartition | Code::UnknownTopicId)) {
@@ -193,8 +196,8 @@ impl Readers {
         }
     }
 
-    /// The reader of each partition in a request: the open one if it continues at the wanted
-    /// offset, or else a new one.
+    /// Returns a reader for each partition in a fetch request. An open reader is reused if it
+    /// continues at the requested offset; otherwise a new reader is opened.
     async fn readers(
         &mut self,
         (session, lookup): (&Session, &mut Lookup<'_>),
@@ -258,9 +261,9 @@ impl Readers {
         self.deleted.insert(key, offset);
     }
 
-    /// Reads ahead for a consumer that is catching up, while it processes the current answer. To
-    /// bound memory, this is skipped while other partitions already buffer a full answer's worth of
-    /// records.
+    /// Reads ahead for a consumer that is catching up, while the consumer processes the current
+    /// response. To bound memory, the read-ahead is skipped if other partitions already buffer a
+    /// full response's worth of records.
     fn read_ahead_or_keep(&mut self, reads: &StreamReads, mut answer: Answer) {
         let held = || self.open.values().flat_map(HashMap::values).map(|reader| reader.held_bytes()).sum::<usize>();
         match answer.reads_from().filter(|_| answer.bytes >= READ_AHEAD_BYTES_MIN && held() < answer.max_bytes) {
@@ -276,8 +279,8 @@ impl Readers {
         }
     }
 
-    /// Keeps the readers of an answer open for later fetches, up to the port's limit on open
-    /// partitions.
+    /// Keeps the partition readers of a fetch response open for later fetches, up to the port's
+    /// limit on open partitions.
     fn keep(&mut self, answer: Answer) {
         let mut readers = answer.readers.into_iter().flatten().filter(|reader| reader.kept.is_some()).peekable();
         while let Some(topic) = readers.peek().map(|reader| Arc::clone(&reader.key.0)) {
@@ -287,7 +290,8 @@ impl Readers {
     }
 
     fn maybe_sweep(&mut self, now: Instant) {
-        // Remove topics without readers. They would pile up, because a request may name any topic.
+        // Remove topics without readers. Such map entries would pile up, because a request may name
+        // any topic.
         if self.open.len() > 64 || self.swept.is_none_or(|at| now > at + UNUSED_MAX / 4) {
             self.swept = Some(now);
             self.open.retain(|_, readers| {
@@ -307,19 +311,20 @@ async fn find(
 ) -> Result<Partition, Error> {
     let mut partition = lookup.find(topic, number, Access::Read).await?;
     if !(partition.stream.first_offset()..=partition.stream.info.next_offset).contains(&offset) {
-        // The consumer will reset its offset. Look the topic up linearizably, in case it was
-        // recreated.
+        // The consumer is about to get an error that makes it reset its offset. First look up the
+        // topic with a linearizable read, in case the topic was recreated.
         partition = lookup.find_current(topic, number, Access::Read).await?;
     }
     session.service.caller.check_stream(&partition.stream.info.name, Access::Read).map_err(Error::of_read)?;
     Ok(partition)
 }
 
-/// Reads records until there are `min_bytes` of them, no more fit, a partition fails, or the time
-/// is over.
+/// Reads records for a fetch response. Stops when `min_bytes` are read, the response is full, a
+/// partition fails, or the wait time expires.
 async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
-    // Send a read-ahead answer without adding to it, so that the next read-ahead can start.
+    // If the response was prepared by a read-ahead, send it without adding records, so that the
+    // next read-ahead can start.
     if answer.bytes >= READ_AHEAD_BYTES_MIN.max(min_bytes) && answer.readers.iter().flatten().all(|it| it.is_open()) {
         return answer;
     }

@@ -1,9 +1,9 @@
-//! Fills the answer to a fetch with the records of its partitions, in the order of the log. An
-//! entry with appends to many partitions is then located once for all of them.
+//! Fills the answer to a fetch with the records of its partitions, in the order of the log. A log
+//! entry with appends to many partitions then has to be located only once.
 //!
 //! That order alone would let a partition with a long backlog starve the others. So partitions are
 //! served in rounds, which may span several fetches: a partition that has used its quota waits
-//! until all others have used theirs or have no more records.
+//! until all other partitions have used their quotas or have no more records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use super::batch::{BatchBuilder, Clock};
 use super::deflate::for_version;
 use super::errors::{Code, Error};
 
-/// Each partition's byte quota per round, unless the limit of the whole answer is lower.
+/// The bytes that each partition may contribute in one round of fair scheduling among partitions. A
+/// lower size limit of the whole fetch response takes precedence.
 const ROUND_BYTES: usize = 256 << 10;
 /// Upper bound of the bytes that Kafka's format adds to a record's payload and metadata.
 const RECORD_OVERHEAD_BYTES: usize = 48;
@@ -41,7 +42,8 @@ pub(crate) struct Answer {
 /// The result of [`Answer::fill`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Waiting would not help: a limit is reached, or a partition has failed.
+    /// The response can be sent now. Waiting would not add records, because a size limit is reached
+    /// or a partition has failed.
     Ready,
     /// All partitions have been read to their end.
     AtEnd,
@@ -56,7 +58,7 @@ enum Full {
 }
 
 impl Answer {
-    /// Begins an answer with the batches that were read ahead, as far as they fit.
+    /// Begins a fetch response. It starts with the batches that were read ahead, as many as fit.
     pub(crate) fn new(mut readers: Vec<Result<Box<PartitionReader>, Code>>, max_bytes: usize) -> Answer {
         let mut bytes = 0;
         for reader in readers.iter_mut().flatten() {
@@ -66,7 +68,7 @@ impl Answer {
         Answer { readers, bytes, max_bytes, needs_one: true }
     }
 
-    /// Reloads the state of the partitions' streams after a wait.
+    /// Reloads the state of the partitions' streams after waiting for new records.
     pub(crate) fn refresh(&mut self) {
         for slot in &mut self.readers {
             let Ok(reader) = slot else { continue };
@@ -84,14 +86,14 @@ impl Answer {
         self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
     }
 
-    /// Like [`Answer::fill`] for a request that has not arrived yet.
+    /// Like [`Answer::fill`], but as a read-ahead for a fetch request that has not arrived yet.
     pub(crate) fn fill_ahead(&mut self, reads: &StreamReads) {
         self.needs_one = false;
         self.fill(reads);
         self.readers.iter_mut().flatten().for_each(|reader| reader.batch.seal());
     }
 
-    /// Adds the available records that fit.
+    /// Adds as many of the available records to the fetch response as fit.
     pub(crate) fn fill(&mut self, reads: &StreamReads) -> Outcome {
         let (entries, mut outcome) = (&mut reads.entries(), Outcome::AtEnd);
         for slot in &mut self.readers {
@@ -118,7 +120,8 @@ impl Answer {
         Outcome::Ready
     }
 
-    /// Reads until the answer is full, or the round is over.
+    /// Reads records until the fetch response is full, or until the current round of per-partition
+    /// quotas ends.
     fn fill_round(&mut self, reads: &StreamReads, entries: &mut Entries<'_>, outcome: &mut Outcome) -> Full {
         let (mut merge, mut appends, share) =
             (Merge::default(), Vec::new(), ROUND_BYTES.min(self.max_bytes / 2).max(1));
@@ -155,8 +158,8 @@ impl Answer {
         Full::No
     }
 
-    /// Moves the records that partition `number` has read into its batch. Adds the partition to
-    /// `merge` if it has room for more.
+    /// Moves the records that were read for partition `number` into that partition's batch. Adds
+    /// the partition to `merge` if its batch has room for more records.
     fn serve(&mut self, number: usize, share: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
         let Ok(reader) = &mut self.readers[number] else { return Full::No };
         if reader.is_full || reader.round_bytes >= share {
@@ -168,8 +171,9 @@ impl Answer {
         reader.round_bytes += reader.batch.len() - before;
         match (&full, &reader.cursor) {
             (Full::No, Some(cursor)) if reader.round_bytes < share => merge.add(number, cursor, &reader.stream),
-            // A record above the partition's size limit can only be the first of an answer. Keep
-            // the round open for it, so that the other partitions use up their quotas.
+            // A record that exceeds the partition's size limit can be sent only as the first record
+            // of a response. Keep the current round open for that record, so that the other
+            // partitions use up their quotas.
             (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
             (Full::Partition, _) => (reader.is_full, *outcome) = (true, Outcome::Ready),
             _ => {}
@@ -193,8 +197,8 @@ pub(crate) struct PartitionReader {
     stream: Arc<Stream>,
     /// The stream cursor; opened lazily by the first read.
     cursor: Option<StreamCursor>,
-    /// The offset at which the consumer continues. Any records between it and the first record in
-    /// `batch` were compacted away.
+    /// The offset at which the consumer continues. Any records between this offset and the first
+    /// record in `batch` were compacted away.
     pub(crate) offset: u64,
     /// The offset after the last record in `batch`.
     next: u64,
@@ -202,16 +206,17 @@ pub(crate) struct PartitionReader {
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
     /// The first offsets of the log and of the partition when the cursor was opened. The
-    /// partition's depends on the log's.
+    /// partition's first offset depends on the log's first offset.
     first_offsets: (u64, u64),
     pub(crate) max_bytes: usize,
-    /// The topic's codec when the reader was opened.
+    /// The topic's compression codec at the time when this reader was opened.
     pub(crate) codec: i16,
-    /// The bytes sent for this partition in the current round.
+    /// The bytes sent for this partition in the current round of fair scheduling among partitions.
     round_bytes: usize,
-    /// Whether the current answer accepts no more records of this partition.
+    /// Whether the current fetch response accepts no more records of this partition.
     is_full: bool,
-    /// Whether `batch` is held for the next answer, because the current answer has no room for it.
+    /// Whether `batch` is held back for the next fetch response, because the current response has
+    /// no room for it.
     is_deferred: bool,
     /// Whether a read has failed after the records in `batch`.
     is_broken: bool,
@@ -219,8 +224,8 @@ pub(crate) struct PartitionReader {
     /// once as out of range.
     pub(crate) is_of_deleted_topic: bool,
     pub(crate) used: Instant,
-    /// This reader's slot among the port's open partitions; `None` if none was free, so that the
-    /// reader is closed after this fetch.
+    /// This reader's slot in the Kafka port's limit on open partitions. If no slot was free, this
+    /// is `None` and the reader is closed after the current fetch.
     pub(crate) kept: Option<Charge>,
 }
 
@@ -294,7 +299,8 @@ impl PartitionReader {
     }
 
     fn has_more(&self) -> bool {
-        // After a gap in the offsets, the cursor is ahead of `next`.
+        // Prefer the cursor's offset, because the cursor is ahead of `next` after a gap in the
+        // offsets.
         let read = self.cursor.as_ref().filter(|_| self.rest.is_empty()).map_or(self.next, StreamCursor::next_offset);
         read < self.stream.info.next_offset
     }
@@ -303,7 +309,7 @@ impl PartitionReader {
         self.cursor.as_ref().map_or(Some(0), |cursor| self.has_more().then(|| cursor.reads_from()))
     }
 
-    /// The partition's first offset and its end.
+    /// The partition's first offset and its end offset.
     pub(crate) fn bounds(&self) -> (i64, i64) {
         (self.stream.first_offset().max(self.first_offsets.1) as i64, self.stream.info.next_offset as i64)
     }
@@ -329,8 +335,8 @@ impl PartitionReader {
         Ok(())
     }
 
-    /// Moves records from `rest` into the batch, which may grow by `room`. With `needs_one`, the
-    /// first record may have any size.
+    /// Moves records from `rest` into the batch, adding at most `room` bytes. If `needs_one` is
+    /// true, the first record may have any size.
     fn convert(&mut self, room: usize, needs_one: bool) -> Full {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
@@ -349,7 +355,8 @@ impl PartitionReader {
         Full::No
     }
 
-    /// The records for this answer, as batches for this version of Fetch.
+    /// Takes the records for the current response, encoded as batches for this version of the Fetch
+    /// API.
     pub(crate) fn take_batch(&mut self, now: Instant, version: i16) -> Vec<u8> {
         self.used = now;
         if self.is_deferred {

@@ -3,11 +3,12 @@
 use super::apis::Request;
 use super::wire::{ByTopic, Decoded, Reader, Writer};
 
-/// One field of each kind that has a length.
+/// One sample field of each length-prefixed type: a string, bytes and an array.
 type Fields<'a> = (Option<&'a str>, &'a [u8], Vec<i32>);
 
 /// Decodes `bytes` as a request's header, followed by topics and partitions with fields of every
-/// kind. Asserts that the fields survive both encodings.
+/// kind. Asserts that the fields stay the same after a round trip through both the classic and the
+/// flexible encoding.
 pub fn fuzz(bytes: &[u8]) {
     let Ok(topics) = Request::parse(bytes).and_then(|mut request| read(&mut request.from)) else { return };
     for is_flexible in [false, true] {
@@ -34,12 +35,13 @@ mod tests {
     use super::*;
     use crate::wire::Malformed;
 
-    /// The header of Metadata 12, up to its tagged fields.
+    /// The request header of a Metadata request of version 12, without its tagged fields.
     const HEADER: &[u8] = b"\0\x03\0\x0c\0\0\0\x01\0\x01c";
-    /// A topic with one partition. The header and the partition have a tagged field.
+    /// A request body with one topic and one partition. The request header and the partition each
+    /// have a tagged field.
     const BODY: &[u8] = b"\x01\x85\x01\x02ab\x02\x02t\x02\0\0\0\x07\0\x03xy\x02\0\0\0\x09\x01\0\x01z\0\0";
 
-    /// Decodes what follows a header without tagged fields.
+    /// Decodes `body` as the bytes that follow a request header without tagged fields.
     fn decode<T>(body: &[u8], read: fn(&mut Reader<'_>) -> Decoded<T>) -> Decoded<T> {
         read(&mut Request::parse(&[HEADER, b"\0", body].concat())?.from)
     }

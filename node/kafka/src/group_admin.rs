@@ -13,7 +13,8 @@ use super::teams::is_visible;
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::Group;
 
-/// The type of every group, as opposed to those of Kafka's newer group protocols.
+/// The group type that is reported for every consumer group. graven does not implement Kafka's
+/// newer group protocols.
 const CLASSIC: &str = "classic";
 
 /// Answers `ListGroups`. Clients merge the lists of all brokers, so only the leader lists any
@@ -42,8 +43,8 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
     Ok(())
 }
 
-/// Decodes a list of names, a field that exists from API version `version` on. As in Kafka, the
-/// names are case-insensitive.
+/// Decodes a list of names. The field exists only in API version `version` and later. As in Kafka,
+/// the names are case-insensitive.
 fn read_filter(from: &mut Reader<'_>, version: i16) -> Decoded<HashSet<String>> {
     let names = from.since(version, |from| from.values(Reader::string))?.unwrap_or_default();
     Ok(names.into_iter().map(|name| name.trim().to_ascii_lowercase()).collect())
@@ -81,10 +82,11 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// Encodes the groups of one or more teams as a single group, with the state of the first.
+/// Encodes the same-named groups of one or more teams as a single consumer group. The reported
+/// state is that of the first group.
 fn write_groups(to: &mut Writer, groups: &[&Group]) {
-    // The protocol to report; empty during a rebalance, when protocol, metadata and assignments are
-    // outdated.
+    // The group's protocol name for a `DescribeGroups` response. It is empty during a rebalance,
+    // because the protocol, metadata and assignments are then outdated.
     fn protocol(group: &Group) -> &str {
         if group.is_stable() { &group.protocol } else { "" }
     }
@@ -106,7 +108,8 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Deletes a group. If other teams use its name, a restricted caller deletes only its own offsets.
+/// Deletes a consumer group. If other callers have a group with the same name, a restricted caller
+/// deletes only its own offsets.
 async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
     let (caller, (topics, may_see_all)) = (&session.service.caller, partitions_of(session, name).await?);
     let rivals = session.with_teams(name, |teams, _| {

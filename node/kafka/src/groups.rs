@@ -8,9 +8,9 @@
 //! | `Storing` | the generation is on its way into the log | it is committed |
 //! | `Stable` | members have their assignments | one joins, leaves or falls silent |
 //!
-//! Members get their assignments only after these are in the log, so the next Raft leader continues
-//! the generation. The answers to a leaving member and to a restarted one also wait for the log.
-//! Times are milliseconds of a monotonic clock.
+//! Members get their assignments only after the assignments are in the log, so the next Raft leader
+//! continues the generation. The answers to a leaving member and to a restarted static member also
+//! wait for the log. Times are milliseconds of a monotonic clock.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,19 +20,22 @@ use tokio::sync::oneshot;
 use super::errors::Code;
 use super::wire::Reader;
 
-/// How long the first rebalance of a group waits for further members; as in Kafka.
+/// How long the first rebalance of a group waits for further members. Kafka uses the same delay.
 const FIRST_DELAY_MS: u64 = 3000;
-/// Granularity with which a member's silence is persisted, while this Raft leader has not heard
-/// from the member.
+/// The time for which a group member has been silent is stored in the log in steps of this size.
+/// This applies until the current Raft leader has heard from the member.
 const SILENCE_STEP_MS: u64 = 2000;
-/// A new Raft leader waits at least this long for a member's heartbeat, because the persisted
-/// silence may be outdated.
+/// A new Raft leader waits at least this long for a member's heartbeat, because the member's stored
+/// time of silence may be outdated.
 const RESUMED_MS_MIN: u64 = 4000;
-/// Maximum number of members, including those that have an id and have not joined with it yet.
+/// Maximum number of members in a consumer group. This includes clients that were given a member id
+/// and have not joined with it yet.
 const MEMBERS_MAX: usize = 1024;
-/// Memory that is charged for a member or a group besides its strings and bytes.
+/// Fixed memory overhead that is charged for each member and each group, in addition to the size of
+/// its strings and byte fields.
 const OVERHEAD_BYTES: usize = 256;
-/// Retry delay for a group's write that was refused because the disk or the table was full.
+/// Delay before writing a group to the log again, after the write was refused because the disk or
+/// the replicated table of groups was full.
 const WRITE_AGAIN_MS: u64 = 5000;
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 const CONSUMER: &str = "consumer";
@@ -41,16 +44,16 @@ const CONSUMER: &str = "consumer";
 pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
 type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 
-/// A group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
+/// A consumer group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Group {
-    /// The caller that the first member authenticated as, and whether it is restricted to some
-    /// names.
+    /// The group's owner: the caller name of the first member, and whether that caller has
+    /// restricted rights.
     pub(crate) owner: (String, bool),
     generation: i32,
     pub(crate) protocol_type: String,
-    /// The protocol of this generation; for consumers, the name of an assignor. Empty during a
-    /// rebalance, which tells a new Raft leader to continue the rebalance.
+    /// The protocol of this generation; for consumers, the name of an assignor. It is empty during
+    /// a rebalance, and an empty value tells a new Raft leader to continue the rebalance.
     pub(crate) protocol: String,
     /// The members; the first is the group's leader.
     pub(crate) members: Vec<Member>,
@@ -66,32 +69,37 @@ pub(crate) struct Group {
 /// Progress of writing a group to the log.
 #[derive(Debug, Default)]
 struct Writes {
-    /// Counts the changes that must be stored.
+    /// A counter of the group's changes that must be written to the log.
     revision: u64,
-    /// The latest revision whose write has ended: either stored, or refused for lack of space.
+    /// The latest group revision whose write to the log has finished. The revision was either
+    /// stored, or refused for lack of space.
     ended: u64,
-    /// When to write again after a refusal.
+    /// When to retry writing the group to the log, after a write was refused.
     retry_at: Option<u64>,
-    /// Requests, each with the revision that it waits for.
+    /// Requests that wait until the group is written to the log, each with the group revision that
+    /// it waits for.
     waiting: Vec<(u64, Waiter<()>)>,
 }
 
-/// How a write of a group has ended.
+/// The result of writing a consumer group to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Written {
     Stored,
-    /// The disk or the table is full. Waiting requests are answered anyway, so that the consumers
-    /// keep running. The group rebalances if the leader changes before a later write succeeds.
+    /// The write was refused because the disk or the replicated table of groups is full. Waiting
+    /// requests are answered anyway, so that the consumers keep running. The group rebalances if
+    /// the Raft leader changes before a later write succeeds.
     Refused,
 }
 
-/// How much of a group is stored.
+/// How much of a consumer group's state is written to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
     Whole,
-    /// Without the members' metadata, which they send again in the next rebalance.
+    /// Stores the members and their assignments, but not their metadata. Members send their
+    /// metadata again in the next rebalance.
     Assignments,
-    /// Without metadata and assignments, so the next Raft leader rebalances.
+    /// Stores only the members, without metadata and assignments. The next Raft leader then starts
+    /// a rebalance.
     Members,
 }
 
@@ -124,18 +132,19 @@ enum State {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) id: String,
-    /// Set for a static member, which keeps its assignment across a restart.
+    /// The group instance id. Only a static member has one; such a member keeps its assignment
+    /// across a restart.
     pub(crate) instance: Option<String>,
     pub(crate) client_id: String,
     pub(crate) host: String,
     pub(crate) session_ms: u64,
     pub(crate) rebalance_ms: u64,
-    /// The protocols that the member supports, best first, each with its metadata.
+    /// The protocols that the member supports, in order of preference, each with its metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) assignment: Vec<u8>,
-    /// How long the member has been silent, summed over all Raft leaders since its last request and
-    /// rounded down. Without it, frequent leader changes would keep a dead member from ever timing
-    /// out.
+    /// How long the member has been silent since its last request, summed over all Raft leaders and
+    /// rounded down. Without this sum, frequent leader changes would keep a dead member from ever
+    /// timing out.
     pub(crate) silent_ms: u64,
     #[serde(skip)]
     pub(crate) session: MemberSession,
@@ -145,7 +154,7 @@ pub(crate) struct Member {
 pub(crate) struct MemberSession {
     heard: u64,
     /// How long the member was silent under earlier Raft leaders; `None` once this leader has heard
-    /// from it.
+    /// from the member.
     silent_before: Option<u64>,
     /// Whether the member is waiting for its first generation.
     is_new: bool,
@@ -168,15 +177,16 @@ pub(crate) struct Joined {
     pub(crate) protocol: String,
     pub(crate) leader: String,
     pub(crate) member: String,
-    /// Only for the group's leader: the id, instance id and metadata of every member.
+    /// The id, instance id and metadata of every member. This list is filled only in the response
+    /// to the group's leader.
     pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
-    /// Set for a restarted static group leader, which must skip the assignment: its previous member
-    /// id.
+    /// The previous member id of a static group leader that has restarted. If this is set, the
+    /// leader must skip computing the assignment.
     pub(crate) predecessor: Option<String>,
 }
 
-/// Creates a member id. Ids can be ordered by age: they contain the Raft term and the time within
-/// it.
+/// Creates a member id. Ids can be ordered by age: they contain the Raft term and the time of
+/// creation.
 pub(crate) fn member_id(prefix: &str, term: u64, now: u64) -> String {
     format!("{prefix}-{term:08x}{now:012x}.{:032x}", rand::random::<u128>())
 }
@@ -187,7 +197,7 @@ fn issued_at(id: &str) -> Option<&str> {
     Some(start.rsplit_once('-')?.1)
 }
 
-/// The topics in a member's metadata; `None` if it is not a consumer's subscription.
+/// The topics in a member's metadata; `None` if the metadata is not a consumer's subscription.
 pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Option<Vec<&'a str>> {
     let mut from = Reader::new(metadata);
     let _version = from.i16().ok().filter(|_| protocol_type == CONSUMER)?;
@@ -236,13 +246,13 @@ impl MemberSession {
 
 fn answer<T>(waiter: &mut Waiter<T>, result: Result<T, Code>) {
     if let Some(waiter) = waiter.take() {
-        // The client may have disconnected.
+        // The send fails if the client has disconnected, which is harmless.
         let _ = waiter.send(result);
     }
 }
 
-/// Registers a waiting request. If the member already has a waiting request, that request is told
-/// to rejoin.
+/// Registers a waiting request. If the member already has a waiting request, the older request is
+/// told to rejoin.
 fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
     answer(waiter, Err(Code::RebalanceInProgress));
     let (sender, receiver) = oneshot::channel();
@@ -280,7 +290,7 @@ impl Group {
         self
     }
 
-    /// Reserves the id of `member`, which will join with it.
+    /// Reserves the id of `member`, so that the client can join the group with that id later.
     pub(crate) fn promise(&mut self, member: Member, room: Room, now: u64) -> Result<(), Code> {
         self.check_newcomer(member.bytes(), room)?;
         self.promised.insert(member.id, now + member.session_ms);
@@ -342,8 +352,8 @@ impl Group {
         self.writes.revision += u64::from(is_restart);
         let member = &self.members[at];
         let needs_no_rebalance = match self.state {
-            // Rebalance: the group's leader needs all members' subscriptions, which may not have
-            // been stored.
+            // Start a rebalance, because the group's leader needs all members' subscriptions, and
+            // those may not have been stored in the log.
             State::Stable if is_restart && at == 0 && self.lacks_subscriptions() => false,
             State::Stable if is_restart => self.elect_protocol().is_some_and(|elected| elected == self.protocol),
             // The group's leader rejoins when it wants new assignments, for example for new
@@ -378,8 +388,8 @@ impl Group {
         }
     }
 
-    /// Handles `SyncGroup`. `assignments`, by member id, are ignored unless the group's leader
-    /// sends them.
+    /// Handles `SyncGroup`. `assignments` holds an assignment for each member id, and is ignored
+    /// unless the request comes from the group's leader.
     pub(crate) fn sync(
         &mut self,
         claim: Claim<'_>,
@@ -422,8 +432,8 @@ impl Group {
         if matches!(self.state, State::Joining { .. }) { Err(Code::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Checks the right to commit offsets. Members have it, and so does anyone while the group is
-    /// empty.
+    /// Checks whether the sender may commit offsets. Members of the group may commit, and anyone
+    /// may commit while the group is empty.
     pub(crate) fn check_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         if claim.generation < 0 && self.members.is_empty() {
             return Ok(());
@@ -453,7 +463,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes a member. An operator names a static member by its instance alone.
+    /// Removes a member. An operator may identify a static member by its instance id alone.
     pub(crate) fn leave(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         if self.promised.remove(claim.member).is_some() {
             return Ok(());
@@ -468,7 +478,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes silent members, and completes a rebalance that is due.
+    /// Removes members whose session has timed out, and completes a rebalance that is due.
     pub(crate) fn tick(&mut self, now: u64) {
         self.promised.retain(|_, expires| *expires > now);
         if self.writes.retry_at.take_if(|at| now >= *at).is_some() {
@@ -486,7 +496,8 @@ impl Group {
         self.members.retain(|member| {
             let session = &member.session;
             let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + member.session_ms;
-            // A static member stays until its session ends, unless its subscription was not stored.
+            // A static member that misses the rebalance stays in the group until its session times
+            // out. The exception is a consumer whose subscription was not stored.
             let may_be_late =
                 is_joining && member.instance.is_some() && !(is_consumer && member.first_metadata().is_empty());
             session.joining.is_some() || session.syncing.is_some() || (is_alive && (!is_late || may_be_late))
@@ -514,8 +525,8 @@ impl Group {
         }
     }
 
-    /// Rebalances, and stores the removal at once, so that the next Raft leader does not wait for
-    /// the member.
+    /// Starts a rebalance after a member was removed. The removal is written to the log
+    /// immediately, so that the next Raft leader does not wait for that member.
     fn note_removal(&mut self, now: u64) {
         self.writes.revision += 1;
         self.rebalance(now);
@@ -564,7 +575,8 @@ impl Group {
         }
     }
 
-    /// Each member votes for its first protocol that all support. The leader's order breaks ties.
+    /// Chooses the group's protocol. Each member votes for its most preferred protocol among those
+    /// that all members support. The group leader's order of preference breaks ties.
     fn elect_protocol(&self) -> Option<String> {
         let names = self.members.first()?.protocols.iter().map(|(name, _)| name);
         let common: Vec<&String> =
@@ -577,7 +589,7 @@ impl Group {
         common.into_iter().rev().max_by_key(|name| votes.iter().filter(|vote| *vote == name).count()).cloned()
     }
 
-    /// Whether the group has changed since its last write.
+    /// Whether the group has changed since it was last written to the log.
     pub(crate) fn is_dirty(&self) -> bool {
         self.writes.ended < self.writes.revision
     }
@@ -587,7 +599,7 @@ impl Group {
         self.writes.revision
     }
 
-    /// Resolves when the changes so far are in the log.
+    /// Resolves when all changes made to the group so far have been written to the log.
     pub(crate) fn flushed(&mut self) -> Answer<()> {
         let mut waiter = None;
         let flushed = wait(&mut waiter);
@@ -599,7 +611,7 @@ impl Group {
         flushed
     }
 
-    /// Reports the end of a write of `revision`.
+    /// Handles the result of writing the group's `revision` to the log.
     pub(crate) fn on_written(&mut self, revision: u64, written: Written, now: u64) {
         self.writes.ended = revision;
         self.writes.retry_at = (written == Written::Refused).then_some(now + WRITE_AGAIN_MS);
@@ -612,7 +624,7 @@ impl Group {
         }
     }
 
-    /// The topics to which the members subscribe; `None` if that is unknown.
+    /// The topics to which the members subscribe; `None` if the subscriptions are unknown.
     pub(crate) fn subscriptions(&self) -> Option<HashSet<String>> {
         let mut distinct: Vec<&[u8]> = self.members.iter().map(Member::first_metadata).collect();
         distinct.dedup();
@@ -636,8 +648,9 @@ impl Group {
         if id == claim.member {
             Ok(at)
         } else if issued_at(claim.member) > issued_at(id) {
-            // The static member's restart is missing from the log, which was full or was restored.
-            // Make the newer process rejoin, because fencing would terminate it.
+            // The log has no record of this static member's restart, because the log was full or
+            // was restored from a backup. Make the restarted client rejoin, because a fencing error
+            // would terminate that client.
             Err(Code::UnknownMemberId)
         } else {
             Err(Code::FencedInstanceId)

@@ -1,4 +1,4 @@
-//! Decompresses the records of a batch, up to a limit.
+//! Decompresses the records of a batch, up to a size limit.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -15,13 +15,15 @@ pub(crate) const ZSTD: i16 = 4;
 pub(crate) const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 /// In lz4 and zstd, a skippable frame begins with this number plus 0 to 15, followed by its length.
 const SKIPPABLE_MAGIC: u32 = 0x184D_2A50;
-/// Maximum number of frames in a batch. Clients write one; each may need megabytes of buffers.
+/// Maximum number of lz4 or zstd frames in a batch. Clients write only one frame, and each frame
+/// may need megabytes of buffers.
 const FRAMES_MAX: usize = 1024;
 /// The return value of zstd for `ZSTD_error_dstSize_tooSmall`, which is stable across versions.
 const ZSTD_NO_ROOM: usize = 70usize.wrapping_neg();
 
 thread_local! {
-    /// Reused, because setting up its 100 KB takes longer than decoding a small batch.
+    /// The zstd decompression context. It is reused, because setting up its 100 KB takes longer
+    /// than decoding a small batch.
     static ZSTD_CONTEXT: RefCell<zstd_safe::DCtx<'static>> = RefCell::default();
 }
 
@@ -148,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_zstd_frame_is_decoded_only_up_to_the_limit_whatever_its_window() {
-        // A window of 128 MiB, and blocks that repeat one byte 128 Ki times.
+        // Parts of a zstd frame: a header that declares a 128 MiB window, and blocks that each
+        // repeat one byte 131,072 times.
         let (header, block, last_block) = (b"\x28\xB5\x2F\xFD\0\x88", b"\x02\0\x10x", b"\x03\0\x10x");
         let len = |bytes: &[u8]| inflate(ZSTD, bytes, 256 << 10).map(|out| out.len()).map_err(Code::from);
         assert_eq!(len(&[&header[..], block, last_block].concat()), Ok(256 << 10));

@@ -1,7 +1,8 @@
 //! `DescribeCluster`, `DescribeQuorum`, `DescribeLogDirs` and `DescribeProducers`: the requests
 //! with which consoles and exporters inspect a cluster.
 //!
-//! Every caller may see the nodes, as in `graven status`, and the topics that it may read.
+//! Every caller may see the nodes, as in `graven status`, and each caller sees the topics that it
+//! may read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::metadata::NO_OPERATIONS;
 use super::session::{METADATA_TOPIC, Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
 
-/// Cached answers. They bound the load on the nodes and the disk, however many callers ask.
+/// Cached results for the requests that inspect the cluster. The cache bounds the load on the nodes
+/// and the disk, however many callers ask.
 #[derive(Debug, Default)]
 pub(crate) struct Inspections {
     status: LastAnswer<(), Arc<ClusterStatus>>,
@@ -63,8 +65,8 @@ fn operations(session: &Session) -> i32 {
 /// Reports the Raft log as Kafka's metadata log: terms are epochs, and indexes are offsets.
 pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (topics, node) = (from.topics(|_| Ok(()))?, &session.port.node);
-    // Only the metadata partition exists. Any other request gets errors, so that it cannot make the
-    // response repeat the list of nodes.
+    // Only partition 0 of Kafka's metadata topic exists. A request for anything else gets errors,
+    // so that a request cannot make the response repeat the list of nodes.
     if topics != [(METADATA_TOPIC, vec![(0, ())])] {
         to.i16(0)
             .topics(topics, |to, ()| to.i16(Code::UnknownTopicOrPartition as i16).i32(0).i32(0).i64(0).len(0).len(0));
@@ -90,7 +92,8 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Reports one directory with all partitions. A partition's size is that of its kept records.
+/// Answers `DescribeLogDirs` with a single directory that holds all partitions. A partition's size
+/// is the total size of its retained records.
 pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let named = from.nullable_array(|from| Ok((from.string()?, from.values(Reader::i32)?)))?;
     let (Session { port, service, .. }, mut topics) = (session, Vec::new());
@@ -130,7 +133,7 @@ pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// `None` if the disk does not answer in time.
+/// The disk's size and free space; `None` if the disk does not answer in time.
 async fn disk_space(session: &Session) -> Option<DiskSpace> {
     let node = session.port.node.clone();
     let ask = async {
@@ -154,12 +157,13 @@ pub(crate) async fn producers(session: &Session, from: &mut Reader<'_>, to: &mut
     let ids = topics.iter().flat_map(|(_, streams)| streams).filter_map(|(_, id)| id.ok()).collect();
     let mut all = session.port.node.kafka_producers(ids).await;
     to.throttle_since(0).topics(topics, |to, id| {
-        // A partition that the request repeats gets an empty list, which bounds the response size.
+        // If the request lists a partition more than once, the repetitions get an empty list. This
+        // bounds the response size.
         let found = id.and_then(|id| all.as_mut().map(|all| all.remove(&id)).map_err(|_| Code::NotLeaderOrFollower));
         to.code(&found).nullable_string(None).array(found.ok().flatten().unwrap_or_default(), |to, producer| {
             to.i64(producer.id.cast_signed()).i32(producer.epoch as i32).i32(producer.last_sequence as i32);
-            // Reported as absent: the last batch's time, the coordinator epoch, and an open
-            // transaction.
+            // Write -1 (unknown) for the last batch's timestamp, the coordinator epoch, and the
+            // start offset of an open transaction.
             to.i64(-1).i32(-1).i64(-1)
         })
     });

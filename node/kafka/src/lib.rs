@@ -1,4 +1,4 @@
-//! The Kafka port: topics are streams, and committed offsets are their cursors. See
+//! The Kafka port: topics are streams, and committed offsets are cursors in those streams. See
 //! `docs/kafka.md`.
 //!
 //! | part | files |
@@ -66,7 +66,7 @@ use self::session::KafkaPort;
 #[derive(Debug)]
 pub struct KafkaServer {
     stop: oneshot::Sender<()>,
-    /// Closed once the port's threads have dropped all references to the node.
+    /// This channel is closed once the port's threads have dropped all references to the node.
     stopped: oneshot::Receiver<()>,
 }
 

@@ -10,22 +10,24 @@ use super::teams::{TEAMS_LEVEL, is_visible};
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::{Answer, Claim, Joined, Member, Room, subscription};
 
-/// The allowed session timeouts; as in Kafka.
+/// The allowed range of session timeouts, in milliseconds. Kafka has the same range.
 const SESSION_MS: RangeInclusive<i32> = 6000..=1_800_000;
-/// The longest wait for a member to join again: a day.
+/// The longest time that a rebalance waits for a member to rejoin: one day.
 const REBALANCE_MS_MAX: i32 = 86_400_000;
-/// Maximum number of protocols that a member offers. Clients have up to four.
+/// Maximum number of protocols that a member offers. Real clients offer up to four protocols.
 const PROTOCOLS_MAX: usize = 32;
 /// Number of characters of the client id that are used as the prefix of a member id.
 const ID_PREFIX_CHARS: usize = 48;
 
-/// Reads generation and member id, and the instance id that follows them from `version` on.
+/// Reads the generation and the member id. In API version `version` and later, also reads the
+/// instance id that follows them.
 pub(crate) fn read_claim<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<Claim<'a>> {
     let (generation, member) = (from.i32()?, from.string()?);
     Ok(Claim { generation, member, instance: from.since(version, Reader::nullable_string)?.flatten() })
 }
 
-/// Waits for an answer, whose sender is dropped if this node stops leading.
+/// Waits for the answer to a group request. The answer's sender is dropped if this node loses the
+/// leadership.
 async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
     answer?.await.unwrap_or(Err(Code::NotCoordinator))
 }
@@ -33,7 +35,7 @@ async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
 /// A group request whose response waits for other members, or for a write to the log.
 #[derive(Debug)]
 pub(crate) enum Waiting {
-    /// `id` is the member id in the response to a failed request.
+    /// A waiting `JoinGroup`. `id` is the member id to put in the response if the request fails.
     Join { id: String, answers: Result<(Answer<()>, Answer<Joined>), Code> },
     /// A `SyncGroup`: the pending assignment, and the group's protocol type and protocol.
     Sync(Result<(Answer<Vec<u8>>, [String; 2]), Code>),
@@ -70,7 +72,7 @@ fn write_joined(to: &mut Writer, joined: Result<Joined, Code>, id: String) {
     let is_joined = joined.is_ok();
     let mut joined = joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
     // Older API versions cannot tell the group's leader to skip the assignment, so the response
-    // says that another member leads.
+    // says that another member is the group's leader.
     if let Some(predecessor) = joined.predecessor.take_if(|_| to.version < 9) {
         (joined.leader, joined.members) = (predecessor, Vec::new());
     }
@@ -99,8 +101,8 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
         protocols: from.array(|from| Ok((from.string()?.to_owned(), from.bytes()?.to_vec())))?,
         ..Member::default()
     };
-    // A client that times out while it waits, and joins again without an id, would leave a ghost
-    // member behind. So newer clients get their id first.
+    // Newer clients first get a member id, and then join with it. Otherwise a client that times out
+    // while joining, and joins again without an id, would leave an orphaned member in the group.
     let needs_id = given.is_empty() && instance.is_none() && from.version >= 4;
     let allowed = check_rivals(session, name, subscription(protocol_type, member.first_metadata())).await;
     let room = session.room(name);
@@ -117,7 +119,8 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
             return Err(Code::MemberIdRequired);
         }
         let joined = group.join(member, protocol_type, given.is_empty(), room, now)?;
-        // The next Raft leader must know the id of a restarted static member.
+        // Wait until the group is written to the log, because the next Raft leader must know the id
+        // of a restarted static member.
         Ok((group.flushed(), joined))
     });
     let id = if matches!(answers, Err(Code::MemberIdRequired)) { id } else { given.to_owned() };
@@ -125,14 +128,14 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
 }
 
 /// Fails if the caller would share offsets with [another team](crate::teams) by consuming `topics`.
-/// The caller must join without an `await` after this.
+/// After this check, the join must happen without an intervening `await`.
 async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
     let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
     let (committed, may_see_all) =
         if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
-    // If a name can have only one team, a restricted caller must not take over another caller's
-    // empty group.
+    // At older feature levels, a group name can have only one team. A restricted caller must then
+    // not take over another caller's empty group.
     let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
     if !has_teams && (is_foreign || !rivals.is_empty()) {
         return Err(Code::GroupAuthorizationFailed);
@@ -180,8 +183,8 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         let (left, flushes) = session.with_teams(name, |teams, now| {
             let mut left = vec![Err(Code::UnknownMemberId); leaving.len()];
             let mut flushes = Vec::new();
-            // Always include the caller's own group: a client with a reserved id may leave it
-            // before it has members.
+            // Always include the caller's own group, even if it is empty. A client with a reserved
+            // member id may leave the group before the group has members.
             let own = teams.own(&session.service).owner.clone();
             let mut groups: Vec<_> =
                 teams.groups_mut().filter(|it| it.owner == own || is_visible(it, &session.service.caller)).collect();

@@ -15,10 +15,10 @@ use super::topic_ids::TopicId;
 use super::wire::{Decoded, Reader, Writer};
 use super::{topics, transactions};
 
-/// The kinds of key in `FindCoordinator`.
+/// The key types in a `FindCoordinator` request.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
-/// The value for a caller's authorized operations that means "not provided".
+/// The value of Kafka's "authorized operations" field that means "not provided".
 pub(crate) const NO_OPERATIONS: i32 = i32::MIN;
 
 /// How a request names a topic.
@@ -36,11 +36,13 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// A topic, or a requested topic with the error code that says why it is missing.
+/// One topic in a metadata response: either the topic's stream, or the requested name or id with an
+/// error code that says why the topic is missing.
 type Listed<'a> = Result<Arc<Stream>, (Asked<'a>, Code)>;
 
 pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    // Version 0 has no null, and asks for all topics with an empty list.
+    // Version 0 of the request cannot encode a null list, so an empty list there asks for all
+    // topics.
     let asked = from.nullable_array(Asked::read)?.filter(|asked| from.version > 0 || !asked.is_empty());
     let may_create = from.since(4, Reader::bool)?.unwrap_or(true);
     let (node, mut lookup) = (&session.port.node, session.lookup());
@@ -131,8 +133,9 @@ fn write_partition<'a>(to: &'a mut Writer, number: u32, cluster: &Cluster) -> &'
     let is_up = |id: &&i32| cluster.brokers.iter().any(|broker| broker.id == **id);
     let (up, down): (Vec<i32>, Vec<i32>) = cluster.voters.iter().partition(is_up);
     to.code(&cluster.serving.ok_or(Code::LeaderNotAvailable)).i32(number as i32).i32(cluster.serving.unwrap_or(-1));
-    // There are no leader epochs: a committed record is never truncated. Clients would ignore
-    // answers whose epoch has gone back, as a Raft term can after a restore.
+    // Report no leader epoch (-1), because a committed record is never truncated. The Raft term
+    // cannot serve as the epoch: it can decrease after a restore, and clients ignore responses
+    // whose epoch has decreased.
     to.since(7, |to| to.i32(-1)).values(&cluster.voters, |to, id| to.i32(*id));
     to.values(up, Writer::i32).since(5, |to| to.values(down, Writer::i32))
 }

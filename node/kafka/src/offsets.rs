@@ -1,4 +1,5 @@
-//! `ListOffsets` and `DeleteRecords`: the two ends of a partition, and offsets by time.
+//! `ListOffsets` and `DeleteRecords`: a partition's first and end offsets, and the lookup of
+//! offsets by time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ use super::session::Session;
 use super::settings::deletes;
 use super::wire::{Decoded, Reader, Writer};
 
-/// The "timestamps" that ask for a partition's end, its first offset, and its highest timestamp.
+/// The special timestamp values with which `ListOffsets` asks for a partition's end, its first
+/// offset, and its highest timestamp.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const HIGHEST: i64 = -3;
@@ -23,14 +25,15 @@ const SETTLE_MAX: Duration = Duration::from_secs(5);
 /// The name suffix of the topics from which Kafka Streams restores its state.
 const CHANGELOG_SUFFIX: &str = "-changelog";
 
-/// The answer for a partition.
+/// The `ListOffsets` result for one partition.
 #[derive(Debug, Clone, Copy)]
 enum Found {
     /// A timestamp and an offset.
     At((i64, i64)),
-    /// The end offset of the stream with this id, once its open transactions have finished. Kafka's
-    /// end offset includes their records, so an application that restores its state up to the end
-    /// must see their outcome.
+    /// The end offset of the stream with this id, once its open transactions have finished. In
+    /// Kafka, the end offset includes the records of open transactions. An application that
+    /// restores its state up to the end offset must therefore see the outcome of those
+    /// transactions.
     End(u64),
 }
 
@@ -106,7 +109,7 @@ pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to:
     Ok(())
 }
 
-/// Returns the partition's new first offset.
+/// Trims a partition for `DeleteRecords`. Returns the partition's new first offset.
 async fn trim(session: &Session, Partition { topic, stream }: &Partition, before: i64) -> Result<i64, Code> {
     if !deletes(topic.settings()) {
         return Err(Code::PolicyViolation);

@@ -1,8 +1,8 @@
-//! `Produce`. A batch is one append: all of its records are stored, or none.
-//! Whatever `acks` asks for, an answer means that a majority has synced them.
+//! `Produce`. A batch is one append: all of its records are stored, or none. Regardless of `acks`,
+//! a successful response means that a majority of the nodes has synced the records.
 //!
-//! The batches of a request go to the log as one unit, and each keeps its own result. Transactional
-//! batches are staged instead; only the leader accepts them.
+//! The batches of a request go to the log as one unit, and each batch gets its own result.
+//! Transactional batches are staged instead; only the leader accepts them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,9 +31,9 @@ use super::writers::{Progress, Sequence, Target, Writers};
 /// A produce request whose batches are being appended.
 #[derive(Debug)]
 pub(crate) struct Produced {
-    /// The request's topics and partitions, each partition with the index of its result.
+    /// The request's topics and partitions. Each partition comes with its index in `results`.
     topics: Vec<(String, Vec<(i32, usize)>)>,
-    /// `None` until the batch is answered.
+    /// The result of each batch in the request. An element is `None` until its batch is answered.
     results: Vec<Option<Result<Stored, Error>>>,
     /// The units (groups of batches submitted together) that are not answered yet, with their
     /// batches.
@@ -63,10 +63,10 @@ struct Checked<'a> {
     sent: Sent,
 }
 
-/// What is needed to answer a batch.
+/// The data needed to build the response for a batch that was submitted.
 #[derive(Debug)]
 struct Sent {
-    /// Position in [`Produced::results`].
+    /// The index of this batch's result in [`Produced::results`].
     at: usize,
     first_offset: u64,
     clock: Clock,
@@ -80,11 +80,12 @@ struct Unit {
     groups: Vec<Group>,
     sent: Vec<Sent>,
     bytes: usize,
-    /// The memory reserved for this unit; at least its size in `bytes`.
+    /// The memory reserved for these batches. The reservation is at least `bytes`.
     charge: Option<Charge>,
 }
 
-/// Starts the appends of a produce request. On return they are queued, so their order is fixed.
+/// Starts the appends of a produce request. When this function returns, the appends are queued, so
+/// their order is fixed.
 pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
     let (transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
@@ -94,8 +95,8 @@ pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: R
         Produced { topics, results, units, to: (acks != 0).then_some(to), deadline, is_idempotent: false };
     let (mut lookup, mut checked) = (session.lookup(), Vec::new());
     await_leader(&session.port.node).await;
-    // Do all lookups first, so that the request never waits for a lookup while it holds reserved
-    // memory.
+    // Look up all partitions first, so that the request never waits for a partition lookup while it
+    // holds reserved memory.
     for (name, partitions) in from.topics(Reader::bytes)? {
         let targets = if (-1..=1).contains(&acks) {
             Ok(writers.targets((session, &mut lookup), name, partitions.iter().map(number_of)).await)
@@ -136,8 +137,8 @@ fn decode(session: &Session, batch: Batch<'_>, stream: &Stream, topic: &Stream) 
         check_json(&group).map_err(|failure| Code::InvalidRecord.because(failure.message))?;
     }
     if group.body().len() >= EARLY_CRC_BYTES {
-        // Compute the CRC here. The group caches it, so the protocol thread need not read the
-        // records.
+        // Compute the CRC here, on the Kafka port's thread. The append (`group`) caches the CRC, so
+        // the protocol thread need not read the records.
         let _ = group.crc();
     }
     Ok(group)
@@ -147,7 +148,7 @@ impl Sent {
     fn on_answer(self, answer: Result<Ack, Failure>) -> Result<Stored, Error> {
         let ack = answer.map_err(Error::of_append).map_err(|error| match error.code {
             // All clients resend after `NOT_LEADER_OR_FOLLOWER`, whereas `UNKNOWN_PRODUCER_ID` is
-            // fatal for some.
+            // fatal for some clients.
             Code::UnknownProducerId if self.can_resend => Code::NotLeaderOrFollower.because(error.message),
             _ => error,
         })?;
@@ -188,7 +189,8 @@ impl Produced {
         Ok(Checked { batch, stream, topic, sent })
     }
 
-    /// Decodes the batches and queues them, as one unit unless they are large or memory is short.
+    /// Decodes the batches and queues them for appending. They are submitted together, unless they
+    /// are large or memory is short.
     async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked<'_>>) {
         let (mut unit, level) = (Unit::default(), session.port.node.members().borrow().feature_level);
         let transaction = transaction.filter(|_| checked.iter().any(|it| it.batch.is_transactional));
@@ -199,14 +201,14 @@ impl Produced {
             }
             let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
             if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
-                // Queue the current unit before waiting for memory, because the unit may hold the
-                // memory needed.
+                // Queue the batches decoded so far before waiting for memory, because those batches
+                // may hold the memory that is needed.
                 self.queue(session, transaction, std::mem::take(&mut unit)).await;
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
             match decode(session, batch, &stream, &topic) {
-                // Refuse only this batch here, because a forwarding follower would refuse the whole
-                // unit.
+                // Refuse this one batch here. Otherwise a follower that forwards it to the leader
+                // would refuse all batches that were submitted with it.
                 Ok(group) if group.has_large_meta() && level < LARGE_META_LEVEL => {
                     let why = format!("key and headers above 64 KiB need feature level {LARGE_META_LEVEL}");
                     self.results[sent.at] = Some(Err(Code::MessageTooLarge.because(why)));
@@ -240,7 +242,7 @@ impl Produced {
         self.units.push_back((appending, sent));
     }
 
-    /// Waits until all appends have ended, or the request's time is over. Cancel safe.
+    /// Waits until all appends have finished, or the request's timeout expires. Cancel safe.
     pub(crate) async fn finished(&mut self) {
         while let Some((appending, sent)) = self.units.front_mut() {
             let answers = timeout_at(self.deadline, appending).await.unwrap_or_default();
@@ -268,8 +270,8 @@ impl Produced {
         };
         to.topics(self.topics, |to, at| {
             let result = result(at);
-            // With a first offset of -1, Java's producer would repeat the batch instead of starting
-            // a new epoch.
+            // With `UNKNOWN_PRODUCER_ID`, report 0 as the partition's first offset. With -1, Java's
+            // producer would repeat the batch instead of starting a new epoch.
             let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
             let (offset, first) = result.as_ref().map_or_else(failed, |it| (it.offset as i64, it.first_offset as i64));
             let appended_ms = result.as_ref().ok().and_then(|it| it.appended_ms).map_or(-1, u64::cast_signed);
@@ -320,19 +322,20 @@ fn late() -> Error {
     Code::RequestTimedOut.because("the batch was not committed in time, and may still be")
 }
 
-/// Bounds of a produce request's timeout. Some clients send 0 with `acks=1`, where Kafka ignores
-/// it.
+/// Bounds of a produce request's timeout. Some clients send a timeout of 0 with `acks=1`, because
+/// Kafka ignores the timeout in that case.
 const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
 /// Maximum number of deleted partitions that a connection remembers; enough for the largest topic.
 pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
-/// Size limit of the batches submitted together as one unit. It fills one log write, and is a
-/// quarter of a caller's in-flight limit.
+/// Size limit of the batches submitted together as one unit. This size fills one log write, and is
+/// a quarter of the bytes that a single caller may have in flight.
 const UNIT_BYTES: usize = 1 << 20;
-/// Memory of an append besides its records.
+/// Memory overhead of one append, in addition to its records.
 const APPEND_BYTES: usize = 512;
-/// Appends of at least this size get their CRC on the port's thread. For smaller ones, adjusting
-/// that CRC for the leader's header costs more than recomputing it.
+/// Appends of at least this size get their CRC on the port's thread. For a smaller append,
+/// adjusting a precomputed CRC for the header that the leader adds costs more than recomputing the
+/// CRC.
 const EARLY_CRC_BYTES: usize = 8 << 10;
 /// For this long after a failed batch, a gap in the sequence numbers is blamed on that failure.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use super::session::KafkaPort;
 const PLAIN_CALLER: &str = "local";
 const MECHANISM: &str = "PLAIN";
 
-/// The authentication of one connection.
+/// The authentication state of one connection.
 #[derive(Debug)]
 pub(crate) struct Login<'a> {
     port: &'a KafkaPort,
@@ -37,7 +37,7 @@ enum Stage {
     Done,
 }
 
-/// The response to a request of the login.
+/// The response to one request of the SASL login exchange.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) response: Vec<u8>,
@@ -70,13 +70,13 @@ impl Login<'_> {
         self.caller.clone().ok_or_else(|| io::Error::other("the client has neither a certificate nor a valid token"))
     }
 
-    /// Counts the connection against its caller's limit.
+    /// Counts the connection against its caller's limit on connections.
     pub(crate) fn count(&self) -> io::Result<Charge> {
         let counted = self.port.connections.try_one(&self.caller()?.name);
         counted.ok_or_else(too_many_connections)
     }
 
-    /// Answers a request of the login; `None` if `frame` is any other request.
+    /// Answers a request that is part of the SASL login; `None` if `frame` is any other request.
     pub(crate) async fn answer(&mut self, frame: &[u8]) -> io::Result<Option<Step>> {
         if self.stage == Stage::AwaitsBytes {
             self.authenticate(frame).await?.map_err(|error| io::Error::other(error.message))?;
@@ -101,7 +101,7 @@ impl Login<'_> {
                     _ => Err(Code::IllegalSaslState.because("SaslHandshake comes first")),
                 };
                 self.stage = Stage::Done;
-                // A lifetime of 0 asks for no re-authentication.
+                // A session lifetime of 0 tells the client that it never has to re-authenticate.
                 to.error(&result).bytes(&[]).since(1, |to| to.i64(0));
             }
             _ => return Ok(None),
@@ -110,8 +110,9 @@ impl Login<'_> {
     }
 
     /// Checks the credentials of RFC 4616: an identity, a user name and a password, separated by
-    /// NUL. The outer error means that this node cannot verify them now. That is not reported as a
-    /// refusal, which clients would not retry.
+    /// NUL. The outer error means that this node cannot verify the credentials now. That case is
+    /// not reported as an authentication failure, because clients do not retry after such a
+    /// failure.
     async fn authenticate(&mut self, credentials: &[u8]) -> io::Result<Result<(), Error>> {
         self.stage = Stage::Done;
         if self.port.node.config().http.plain {

@@ -1,4 +1,5 @@
-//! The state that request handlers use: that of the port, and that of an authenticated connection.
+//! The state that Kafka request handlers use: the state shared by the whole port, and the state of
+//! one authenticated connection.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,8 @@ use super::inspect::Inspections;
 
 /// Maximum number of partitions that all connections keep open between their requests.
 const OPEN_PARTITIONS_MAX: usize = 65_536;
-/// After this many lookups in one topic, a request looks up all its partitions at once.
+/// After this many single-partition lookups in the same topic, a request looks up all partitions of
+/// that topic at once.
 const SINGLE_LOOKUPS: usize = 4;
 
 #[derive(Debug)]
@@ -67,13 +69,14 @@ pub(crate) struct Session {
     pub(crate) accepted: Accepted,
 }
 
-/// Looks up the partitions of one request. If a partition is unknown, catches up with the leader,
-/// at most once per request.
+/// Looks up the partitions of one request. If a partition is unknown, this node catches up with the
+/// leader, at most once per request.
 #[derive(Debug)]
 pub(crate) struct Lookup<'a> {
     service: &'a Admitted,
     caught_up: Option<Result<(), Error>>,
-    /// The topic and access kind of the latest lookup, and how many consecutive lookups had them.
+    /// The topic and the kind of access of the latest partition lookup, and the number of
+    /// consecutive lookups with that same topic and access.
     repeated: Option<(String, Access, usize)>,
     /// All partitions of the topic in `repeated`, cached after [`SINGLE_LOOKUPS`] lookups.
     partitions: Vec<Arc<Stream>>,
@@ -137,7 +140,7 @@ impl Lookup<'_> {
     }
 }
 
-/// The name of Kafka's own Raft log.
+/// The topic name of Kafka's own Raft metadata log.
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// Whether `name` is one of Kafka's internal topics. Monitoring tools would misread a user's topic
@@ -146,7 +149,8 @@ pub(crate) fn is_internal_name(name: &str) -> bool {
     matches!(name, "__consumer_offsets" | "__transaction_state" | "__share_group_state" | METADATA_TOPIC)
 }
 
-/// Whether Kafka allows `name` for a topic. Other streams, such as partitions, are not topics.
+/// Whether Kafka allows `name` for a topic. Streams with other names, such as the streams of
+/// partitions, are not listed as topics.
 pub(crate) fn is_topic_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=249).contains(&name.len()) && name.bytes().all(is_allowed) && !matches!(name, "." | "..")

@@ -14,7 +14,7 @@ pub(crate) enum Kind {
     Long(i64),
     /// A number from 0 to 1.
     Ratio,
-    /// 1 to 9, or -1 for the default.
+    /// A gzip compression level: 1 to 9, or -1 for the default.
     GzipLevel,
     /// A list of `delete` and `compact`.
     Policies,
@@ -67,7 +67,8 @@ impl Kind {
         })
     }
 
-    /// Returns the rule that `value` breaks, if any.
+    /// Validates `value` for this type of setting. The error describes the rule that the value
+    /// breaks.
     pub(crate) fn check(self, value: &str) -> Result<(), String> {
         let is_between = |min: i64, max: i64| value.parse().is_ok_and(|number| (min..=max).contains(&number));
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());

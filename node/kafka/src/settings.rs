@@ -1,8 +1,8 @@
 //! The settings of a topic: their meaning, and the values that are accepted.
 //!
 //! Each setting is either applied, refused, or ignored because it only tunes Kafka's own storage.
-//! `docs/kafka.md` lists them. Topics from earlier versions may have any setting, so the readers
-//! here ignore bad values.
+//! `docs/kafka.md` lists them. Topics created by earlier versions of graven may have any setting,
+//! so the functions that read settings ignore invalid values.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const BEFORE_MS: &str = "message.timestamp.before.max.ms";
 const AFTER_MS: &str = "message.timestamp.after.max.ms";
-/// The setting that combined the two timestamp limits above in Kafka before 4.0.
+/// The setting with which Kafka before 4.0 limited how far a record's timestamp may lie in the past
+/// or in the future.
 const DIFFERENCE_MS: &str = "message.timestamp.difference.max.ms";
 
 /// The properties of the cluster against which a topic's settings are validated.
@@ -34,7 +35,7 @@ pub(crate) struct Limits {
     record_bytes: usize,
     /// The quorum size: the minimum number of nodes that store an acknowledged record.
     majority: usize,
-    /// Whether the leader archives records by age, and can compact them.
+    /// Whether the leader archives records by age, which compaction requires.
     compacts_by_age: bool,
 }
 
@@ -46,7 +47,8 @@ impl Limits {
         Limits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
     }
 
-    /// Refuses unknown settings, invalid values, and guarantees that the cluster cannot provide.
+    /// Refuses unknown settings, invalid values, and settings that ask for a guarantee which the
+    /// cluster cannot provide.
     pub(crate) fn check<'a>(self, settings: impl IntoIterator<Item = (&'a String, &'a String)>) -> Result<(), Error> {
         for (name, value) in settings {
             let refuse = |why| Code::InvalidConfig.because(format!("{name}={value} is refused: {why}"));
@@ -76,8 +78,8 @@ impl Limits {
             "remote.storage.enable" if value.eq_ignore_ascii_case("true") => {
                 Err("graven has no remote storage".to_owned())
             }
-            // All other settings are either applied, or only tune Kafka's storage, or permit
-            // something that graven never does.
+            // Accept all other settings. Each of them is applied, or only tunes Kafka's own
+            // storage, or permits something that graven never does.
             _ => Ok(()),
         }
     }
@@ -88,7 +90,7 @@ pub(crate) fn clock(settings: &Settings) -> Clock {
     if is_append_time { Clock::Append } else { Clock::Producer }
 }
 
-/// The timestamps that a producer may give its records now.
+/// The range of record timestamps that the topic currently accepts from producers.
 pub(crate) fn allowed_timestamps(settings: &Settings) -> RangeInclusive<i64> {
     let distance = |name: &str| {
         let value = settings.get(name).or(settings.get(DIFFERENCE_MS))?;

@@ -1,9 +1,9 @@
 //! Teams: isolation between callers that use the same consumer group name.
 //!
-//! Each restricted caller is a team, and all unrestricted callers together are one. Every team has
-//! its own [`Group`], because a member of a shared group could withhold partitions from the others.
-//! Offsets are stored by group name and partition, so only one team at a time may consume a given
-//! topic under a name.
+//! Each restricted caller is a team, and all unrestricted callers together form one team. Every
+//! team has its own [`Group`], because a member of a shared group could withhold partitions from
+//! the others. Offsets are stored by group name and partition, so only one team at a time may
+//! consume a given topic under a given group name.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,19 +16,22 @@ use graven_replica::groups::table::MEMBERS_BYTES_MAX;
 use super::errors::Code;
 use crate::groups::{Detail, Group};
 
-/// The lowest feature level at which several teams can have members under one name.
+/// The lowest feature level at which several teams can have members under the same group name.
 pub(crate) const TEAMS_LEVEL: u32 = 9;
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding stored groups with bincode. bincode counts each number at its
+/// in-memory size instead of its encoded size.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
-/// The teams that share one group name. Only [`Teams::remove_idle`] changes their indexes.
+/// The teams that share one group name. Only [`Teams::remove_idle`] changes the teams' positions in
+/// the list.
 #[derive(Debug, Default)]
 pub(crate) struct Teams(Vec<Team>);
 
 #[derive(Debug)]
 struct Team {
     group: Group,
-    /// The caller of the latest request; `None` until this Raft leader has heard the team.
+    /// The caller that made the team's latest request; `None` until the current Raft leader has
+    /// received a request from the team.
     caller: Option<Arc<Admitted>>,
 }
 
@@ -37,7 +40,7 @@ fn is_own(group: &Group, caller: &Caller) -> bool {
     *is_restricted == caller.scope.is_some() && (!is_restricted || **owner == *caller.name)
 }
 
-/// Whether the caller may see the members of `group`, and remove them.
+/// Whether the caller may see the members of `group`, and may remove those members.
 pub(crate) fn is_visible(group: &Group, caller: &Caller) -> bool {
     !group.members.is_empty() && (caller.scope.is_none() || is_own(group, caller))
 }
@@ -87,12 +90,13 @@ impl Teams {
         &mut team.group
     }
 
-    /// The memory use of the caller's team.
+    /// The memory used by the caller's team, in bytes.
     pub(crate) fn own_bytes(&self, caller: &Caller) -> usize {
         self.groups().find(|group| is_own(group, caller)).map_or(0, Group::bytes)
     }
 
-    /// The topics that other teams than the caller's consume under the group's `name`.
+    /// The topics that other teams consume under the group name `name`. The caller's own team is
+    /// excluded.
     pub(crate) fn rivals<'a>(&self, name: &'a str, caller: &Caller) -> Rivals<'a> {
         let active = self.0.iter().filter(|team| !team.group.members.is_empty());
         let (own, others): (Vec<&Team>, Vec<&Team>) = active.partition(|team| is_own(&team.group, caller));
@@ -113,7 +117,8 @@ impl Teams {
     }
 }
 
-/// A snapshot of the topics that the teams of one name consume, as one caller sees them.
+/// A snapshot of the topics that other teams consume under one group name, from the point of view
+/// of one caller.
 #[derive(Debug)]
 pub(crate) struct Rivals<'a> {
     name: &'a str,
@@ -123,7 +128,8 @@ pub(crate) struct Rivals<'a> {
 
 #[derive(Debug)]
 struct Reach {
-    /// `None` if the subscriptions are unknown, and may be any.
+    /// The topics to which the team subscribes. `None` means that the subscriptions are unknown, so
+    /// they may include any topic.
     topics: Option<HashSet<String>>,
     is_restricted: bool,
     caller: Option<Arc<Admitted>>,
@@ -134,15 +140,16 @@ impl Rivals<'_> {
         self.others.is_empty()
     }
 
-    /// Fails if another team consumes `topic`. A team's subscription to a topic that it may not
-    /// read is ignored; otherwise it could lock others out of their own topics.
+    /// Fails if another team consumes `topic`. A subscription is ignored if the subscribing team
+    /// may not read the topic. Otherwise that team could lock other teams out of their own topics.
     pub(crate) fn check(&self, topic: &str) -> Result<(), Code> {
         let subscribes = |reach: &&Reach| reach.topics.as_ref().is_none_or(|topics| topics.contains(topic));
         if self.own.iter().any(|own| subscribes(&own)) {
             return Ok(());
         }
         self.others.iter().filter(subscribes).try_for_each(|other| match &other.caller {
-            // The team's rights are unknown until its next heartbeat, so the client retries.
+            // The other team's rights are unknown until that team sends its next heartbeat. Return
+            // an error that makes the client retry.
             None if other.is_restricted => Err(Code::CoordinatorLoadInProgress),
             Some(caller) if caller.check_offsets(self.name, topic).is_err() => Ok(()),
             _ => Err(Code::GroupAuthorizationFailed),

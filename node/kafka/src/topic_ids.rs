@@ -1,4 +1,5 @@
-//! Topic ids. They are derived from the stream of partition 0, so nothing is stored for them.
+//! Topic ids. Each id is derived from the stream of the topic's partition 0, so ids need no
+//! storage.
 
 use std::sync::Arc;
 
@@ -18,13 +19,13 @@ pub(crate) struct TopicId {
 }
 
 impl TopicId {
-    /// Stands for a missing id.
+    /// The all-zero value that means "no topic id".
     pub(crate) const NONE: TopicId = TopicId { origin: 0, stream: 0 };
 
     fn new(cluster: u128, name: &str, stream: u64) -> TopicId {
         let origin = (cluster >> 64) as u64 ^ cluster as u64 ^ u64::from(crc32c::crc32c(name.as_bytes()));
-        // The leading bits 01 avoid Kafka's reserved ids, and ids whose base64 form begins with a
-        // dash.
+        // Set the leading bits to 01. This avoids Kafka's reserved ids, and also avoids ids whose
+        // base64 form begins with a dash.
         TopicId { origin: (origin & (u64::MAX >> 2)) | (1 << 62), stream }
     }
 
@@ -72,7 +73,7 @@ impl Session {
         }
     }
 
-    /// The topic of each id in this node's state, which may be outdated.
+    /// Looks up the topic for each id in this node's local state, which may be outdated.
     pub(crate) async fn cached_topics(&self, ids: &[TopicId]) -> Result<Vec<Option<Arc<Stream>>>, Error> {
         let streams = self.service.cached_streams_by_id(ids.iter().map(|id| id.stream).collect());
         let check = |(stream, id): (Option<Arc<Stream>>, &TopicId)| {
@@ -86,7 +87,7 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// Nodes of different releases must agree on the ids.
+    /// Nodes of different releases must compute the same topic ids.
     #[test]
     fn an_id_is_a_fixed_function_of_cluster_name_and_stream() {
         let id = TopicId::new((0xf0 << 120) | (1 << 32), "123456789", 7);

@@ -152,7 +152,8 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Resolves a topic, given by name or by id, to both. Fails unless the caller may delete it.
+/// Resolves a topic that is given by name or by id, and returns both its name and its id. Fails
+/// unless the caller may delete the topic.
 async fn find_deletable(
     session: &Session,
     lookup: &mut Lookup<'_>,

@@ -1,5 +1,5 @@
-//! The requests of transactional producers, except `Produce`. The leader answers each after its
-//! commit; the rules are in [`graven_replica::staged`].
+//! The requests of transactional producers, except `Produce`. The leader answers each request after
+//! its log entry is committed; the rules are in [`graven_replica::staged`].
 
 use std::io;
 
@@ -49,14 +49,15 @@ async fn begin(session: &Session, id: &str, producer: ProducerEpoch) -> Result<(
     begun.map(drop).map_err(|failure| Code::of_transaction(&failure))
 }
 
-/// Replaces `PRODUCER_FENCED` with an older code in responses below version `since`, which
-/// introduced it.
+/// Replaces the error code `PRODUCER_FENCED` with an older code if the response's API version is
+/// below `since`. `since` is the version that introduced `PRODUCER_FENCED`.
 fn fenced_since(since: i16, to: &Writer) -> impl Fn(Code) -> Code + use<> {
     let is_known = to.version >= since;
     move |code| if code == Code::ProducerFenced && !is_known { Code::InvalidProducerEpoch } else { code }
 }
 
-/// `InitProducerId`. A producer that is only idempotent gets a random id, which needs no log entry.
+/// Answers `InitProducerId`. A producer that is idempotent but not transactional gets a random id,
+/// which needs no log entry.
 pub(crate) async fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, timeout_ms, current) = (from.nullable_string()?, from.i32()?, from.since(3, read_producer)?);
     let fresh_id = rand::random::<u64>() >> 2;
@@ -89,7 +90,8 @@ async fn init_transactional(
     answer.and_then(|answer| answer.typed()).map_err(|failure| Code::of_transaction(&failure))
 }
 
-/// `AddPartitionsToTxn`. The partitions are checked, but not stored: there are no markers to write.
+/// Answers `AddPartitionsToTxn`. The partitions are validated but not stored, because graven writes
+/// no transaction markers into partitions.
 pub(crate) async fn add_partitions(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, producer, mut topics) = (from.string()?, read_producer(from)?, from.topics(|_| Ok(Ok(())))?);
     let (mut done, mut lookup) = (check(session, id).map(drop), session.lookup());
@@ -113,7 +115,7 @@ pub(crate) async fn add_partitions(session: &Session, from: &mut Reader<'_>, to:
     Ok(())
 }
 
-/// `AddOffsetsToTxn`.
+/// Answers Kafka's `AddOffsetsToTxn` request.
 pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, producer, group) = (from.string()?, read_producer(from)?, from.string()?);
     let done = if is_group_name(group) { begin(session, id, producer).await } else { Err(Code::InvalidGroupId) };
@@ -122,7 +124,7 @@ pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &m
     Ok(())
 }
 
-/// `TxnOffsetCommit`.
+/// Answers Kafka's `TxnOffsetCommit` request.
 pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
     let (id, group, producer) = (from.string()?, from.string()?, read_producer(from)?);
     let claim =
@@ -144,7 +146,7 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
     Ok(())
 }
 
-/// `EndTxn`.
+/// Answers Kafka's `EndTxn` request, which commits or aborts a transaction.
 pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
     let (id, producer, commits) = (from.string()?, read_producer(from)?, from.bool()?);
     let mut done = check(session, id);
@@ -162,8 +164,8 @@ pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Write
     Ok(())
 }
 
-/// Answers `ListTransactions`. The response lists the states in the filter that are not valid Kafka
-/// states.
+/// Answers `ListTransactions`. The response also reports any state names in the request's filter
+/// that Kafka does not define.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
     let (mut states, mut producers) = (from.values(Reader::string)?, from.values(Reader::i64)?);

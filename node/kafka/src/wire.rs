@@ -2,14 +2,14 @@
 //! with their length, which is -1 for null.
 //!
 //! In the "flexible" encoding of newer versions, a length is a varint of the length plus one, and
-//! every structure ends with tagged fields. Those are skipped in requests, and empty in responses.
-//! Handlers are the same for both encodings, if they use `array` only for arrays of structures, and
-//! `values` for arrays of numbers or strings.
+//! every structure ends with tagged fields. This port skips tagged fields in requests, and writes
+//! none in responses. Handlers are the same for both encodings, if they use `array` only for arrays
+//! of structures, and `values` for arrays of numbers or strings.
 
 use bytes::BufMut as _;
 use graven_replica::streams::table::STREAMS_MAX;
 
-/// A request that cannot be decoded. Kafka answers it by closing the connection.
+/// A request that cannot be decoded. The connection is then closed, as in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
@@ -21,10 +21,10 @@ pub(crate) type ByTopic<'a, T> = Vec<(&'a str, Vec<(i32, T)>)>;
 /// Maximum number of array elements and tagged fields in a request. It bounds the size of the
 /// response, yet is high enough for a request to name every topic and partition of the cluster.
 const ELEMENTS_MAX: usize = 2 * STREAMS_MAX;
-/// Maximum length of a string; as in Kafka, also in the flexible encoding.
+/// Maximum length of a string. As in Kafka, this limit also applies in the flexible encoding.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
-/// Decodes the fields of one request. Strings and bytes are borrowed from it.
+/// Decodes the fields of one request. Decoded strings and bytes borrow from the request's buffer.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     pub(crate) version: i16,
@@ -74,7 +74,7 @@ impl<'a> Reader<'a> {
         self.fixed().map(i64::from_be_bytes)
     }
 
-    /// Reads a field that exists from `version` on.
+    /// Reads a field that exists only in API version `version` and later.
     pub(crate) fn since<T>(&mut self, version: i16, read: impl FnOnce(&mut Self) -> Decoded<T>) -> Decoded<Option<T>> {
         (self.version >= version).then(|| read(self)).transpose()
     }
@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
         Err(Malformed)
     }
 
-    /// Reads the length of bytes or of an array; `None` for null.
+    /// Reads the length prefix of a byte string or an array; `None` for null.
     fn len(&mut self) -> Decoded<Option<usize>> {
         Ok(if self.is_flexible { self.varint()?.checked_sub(1) } else { usize::try_from(self.i32()?).ok() })
     }
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
         self.nullable_string()?.ok_or(Malformed)
     }
 
-    /// Reads bytes. Null counts as empty.
+    /// Reads a length-prefixed byte string. Null counts as empty.
     pub(crate) fn bytes(&mut self) -> Decoded<&'a [u8]> {
         let len = self.len()?;
         self.take(len.unwrap_or(0))
@@ -183,7 +183,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Begins a response with room for its length, and the id of its request.
+    /// Begins a response: reserves space for its length, and writes the request's correlation id.
     pub(crate) fn new(version: i16, correlation_id: i32) -> Writer {
         let mut writer = Writer { version, is_flexible: false, out: Vec::with_capacity(128) };
         writer.i32(0).i32(correlation_id);
@@ -196,7 +196,7 @@ impl Writer {
         self
     }
 
-    /// Ends a structure with its tagged fields, of which there are none.
+    /// Ends a structure by writing an empty list of tagged fields.
     pub(crate) fn no_tags(&mut self) -> &mut Writer {
         if self.is_flexible { self.i8(0) } else { self }
     }
@@ -236,17 +236,18 @@ impl Writer {
         self
     }
 
-    /// Writes fields that exist from `version` on.
+    /// Writes fields that exist only in API version `version` and later.
     pub(crate) fn since(&mut self, version: i16, write: impl FnOnce(&mut Writer) -> &mut Writer) -> &mut Writer {
         if self.version >= version { write(self) } else { self }
     }
 
-    /// Writes `throttle_time_ms`, which is always 0. The field exists from `version` on.
+    /// Writes `throttle_time_ms`, which is always 0. The field exists only in API version `version`
+    /// and later.
     pub(crate) fn throttle_since(&mut self, version: i16) -> &mut Writer {
         self.since(version, |to| to.i32(0))
     }
 
-    /// Writes the length of bytes or of an array, or -1 for null.
+    /// Writes the length prefix of a byte string or an array, or -1 for null.
     pub(crate) fn len(&mut self, len: i32) -> &mut Writer {
         if !self.is_flexible {
             return self.i32(len);

@@ -1,4 +1,5 @@
-//! The partitions that a connection produces to, and its idempotent producer's progress in them.
+//! The partitions that a connection produces to, and the sequence numbers of the connection's
+//! idempotent producer in each partition.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,17 +18,18 @@ use super::session::{Lookup, Session, is_topic_name};
 pub(crate) struct Writers {
     /// The open partitions, by topic name and partition number.
     open: HashMap<String, HashMap<i32, Target>>,
-    /// The producer's progress in partitions of deleted topics, kept in case a topic is recreated.
+    /// The idempotent producer's sequence numbers in partitions of deleted topics, kept in case a
+    /// topic is recreated.
     deleted: HashMap<(String, i32), Progress>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) partition: Partition,
-    /// The current state of partition 0, which tells whether the topic still exists.
+    /// The current state of the topic's partition 0, which tells whether the topic still exists.
     pub(crate) topic: Arc<Following>,
-    /// This target's slot among the port's open partitions; `None` if none was free, so that the
-    /// target is dropped after this request.
+    /// This partition's slot in the Kafka port's limit on open partitions. If no slot was free,
+    /// this is `None` and the partition is closed after the current request.
     pub(crate) kept: Option<Charge>,
     pub(crate) progress: Progress,
 }
@@ -43,7 +45,8 @@ impl Target {
 pub(crate) struct Targets<'a> {
     kept: Option<&'a HashMap<i32, Target>>,
     passing: HashMap<i32, Target>,
-    /// The error for partitions that have no target; `None` if they simply do not exist.
+    /// The error for requested partitions that could not be opened; `None` if those partitions
+    /// simply do not exist.
     error: Option<Error>,
 }
 
@@ -57,7 +60,8 @@ impl Targets<'_> {
 }
 
 impl Writers {
-    /// Returns the targets for the partitions `numbers`. Those not open yet are looked up together.
+    /// Returns the open partitions with the given `numbers` for a produce request. Partitions that
+    /// are not open yet are looked up in a single call.
     pub(crate) async fn targets(
         &mut self,
         (session, lookup): (&Session, &mut Lookup<'_>),
@@ -86,8 +90,8 @@ impl Writers {
         });
     }
 
-    /// Opens the `missing` partitions. Any beyond the port's limit go into `passing`, for this
-    /// request only.
+    /// Opens the `missing` partitions. Partitions beyond the port's limit on open partitions go
+    /// into `passing`, and stay open only for this request.
     async fn open(
         &mut self,
         (Session { port, service, .. }, lookup): (&Session, &mut Lookup<'_>),
@@ -139,8 +143,8 @@ impl Sequence {
     }
 }
 
-/// The sequence numbers of the connection's idempotent producer in one partition. Shared with the
-/// appends in flight.
+/// The sequence numbers of the connection's idempotent producer in one partition. This value is
+/// shared with the appends in flight.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress(Arc<Mutex<Sequences>>);
 
@@ -157,9 +161,9 @@ impl Progress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the arrival of a batch. Returns whether the producer has no earlier batch
-    /// outstanding. That is the case if this batch follows the last stored one, or is a resend,
-    /// because clients resend in order.
+    /// Records the arrival of a batch. Returns true if the producer has no earlier batch
+    /// outstanding. That is the case if this batch directly follows the last stored batch. It is
+    /// also the case if this batch is a resend, because clients resend in order.
     pub(crate) fn receive(&self, batch: Sequence) -> bool {
         let mut sequences = self.lock();
         let has_gone_back = sequences.received.replace(batch).is_some_and(|previous| {

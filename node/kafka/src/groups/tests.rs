@@ -24,8 +24,8 @@ fn claim(member: &str, generation: i32) -> Claim<'_> {
     Claim { generation, member, instance: None }
 }
 
-/// A group whose members `a`, which is static, and `b` got their assignments of generation 1 at
-/// 4 s.
+/// Builds a stable group with the static member `a` and the dynamic member `b`. Both got their
+/// assignments for generation 1 at the time 4 s.
 fn stable() -> Group {
     let mut group = Group::default();
     let (mut a, _b) = (join(&mut group, "a", Some("one"), 0), join(&mut group, "b", None, 1000));
