@@ -3,8 +3,7 @@
 //! The messages of a text stream are sent as text. An event must be valid UTF-8, but a message may
 //! end in the middle of a character, or not be UTF-8 at all. Therefore:
 //!
-//! - a message that ends in mid-character is held back and sent together with the following
-//!   messages;
+//! - a message that ends in mid-character is held back and sent with the following messages;
 //! - invalid or permanently incomplete text is sent in base64, like binary streams. A response
 //!   cannot change its encoding, so a plain text response ends before such a message. The client
 //!   reconnects and gets base64.
