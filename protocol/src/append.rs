@@ -2,8 +2,8 @@
 //! on the hot path.
 //!
 //! The client sends append groups (batches of records), each after a prefix of
-//! [`GROUP_PREFIX_BYTES`]. The node sends answers of [`ANSWER_BYTES`], each followed by its text,
-//! if it has one. Integers are little-endian.
+//! [`GROUP_PREFIX_BYTES`]. The node sends answers of [`ANSWER_BYTES`], each followed by an optional
+//! text such as an error message. Integers are little-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use graven_frame::{GROUP_HEADER_BYTES, MAX_GROUP_BYTES};
@@ -14,8 +14,9 @@ use crate::wire;
 /// Size of the prefix that precedes each batch of records on an append stream: the batch's length
 /// (u32) and its CRC32 (u32).
 pub const GROUP_PREFIX_BYTES: usize = 8;
-/// Size of an append answer without its text. Layout: code u8, outcome u8, text length u16, record
-/// count u32, session u64, sequence u64, and three u64 whose meaning depends on the code.
+/// Size of the fixed part of an answer to an append, which an optional text follows. Layout: code
+/// u8, outcome u8, text length u16, record count u32, session u64, sequence u64, and three u64
+/// whose meaning depends on the code.
 pub const ANSWER_BYTES: usize = 48;
 /// Maximum length of an answer's text: an error message, or a node's name and address.
 pub const MAX_ANSWER_TEXT_BYTES: usize = 1024;
@@ -23,7 +24,8 @@ pub const MAX_ANSWER_TEXT_BYTES: usize = 1024;
 /// The acknowledgement of an append: its records are committed and fsynced on a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ack {
-    /// Offset of the append's first record, in the log or in the named stream that it went to.
+    /// Offset of the append's first record. For an append to a named stream, the offset counts
+    /// within that stream; otherwise within the log.
     pub first: u64,
     /// Offset of the append's last record, inclusive.
     pub last: u64,
@@ -61,7 +63,8 @@ pub enum Rejection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Answer {
-    /// The session of the answered append. Session 0 with sequence 0 refuses the whole stream.
+    /// The session of the answered append. Session 0 with sequence 0 means that the node refuses
+    /// the whole append stream.
     pub session: u64,
     pub sequence: u64,
     pub result: Result<Ack, Rejection>,
@@ -74,8 +77,8 @@ const CODE_AGAIN: u8 = 202;
 const CODE_UNSURE: u8 = 203;
 /// Index of [`ErrorCode::Internal`] in [`ErrorCode::ALL`].
 const INTERNAL: usize = 14;
-/// The keys of [`Failure::details`] that an append answer can carry, in the order of its three u64
-/// fields.
+/// The keys of [`Failure::details`] that an answer to an append can carry, in the order of the
+/// answer's three u64 fields.
 const DETAIL_KEYS: [&str; 3] = ["next_offset", "limit", "fence"];
 
 /// Encodes the 8 bytes that precede a batch of records on the wire: its length and its CRC32.

@@ -10,7 +10,7 @@ use crate::access::Role;
 /// The lowest feature level at which the archive's files are compressed, live records are archived
 /// regularly, and streams are compacted.
 pub const PACKED_LEVEL: u32 = 11;
-/// The setting of a topic that asks for compaction.
+/// The name of the topic setting that turns on compaction.
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 
 /// Whether a topic's [`CLEANUP_POLICY`] includes `compact`.
@@ -19,23 +19,23 @@ pub fn asks_for_compaction(settings: &Settings) -> bool {
     settings.get(CLEANUP_POLICY).is_some_and(|policy| policy.split(',').any(|item| item.trim() == "compact"))
 }
 
-/// The [`CLEANUP_POLICY`] of a compacted topic with this retention.
+/// The value of [`CLEANUP_POLICY`] to report for a compacted topic that has this retention.
 #[must_use]
 pub fn cleanup_policy(retention: StreamRetention) -> &'static str {
     if retention == (StreamRetention { keep: Keep::Forever, keep_bytes: None }) { "compact" } else { "compact,delete" }
 }
 
-/// Requests a byte range of an archive file, at most 1 MiB. The reply is the unverified bytes from
-/// the node's disk, or `None`. The caller verifies them against the checksums in the log.
+/// Requests a byte range of an archive file, at most 1 MiB. The reply is `None`, or the bytes as
+/// read from the node's disk. The caller must verify the bytes against the checksums in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveRange {
-    /// The file's serial number, which is the first part of its name.
+    /// The archive file's serial number, which is the first part of its file name.
     pub serial: u64,
-    /// The file's checksum, which is the second part of its name.
+    /// The archive file's checksum, which is the second part of its file name.
     pub crc: u32,
-    /// Position of the first byte.
+    /// Position of the first requested byte in the archive file.
     pub from: u64,
-    /// The position after the last byte.
+    /// Position after the last requested byte in the archive file.
     pub to: u64,
 }
 
@@ -52,12 +52,12 @@ impl Operation for ArchiveRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveNow(pub Option<ArchiveGoal>);
 
-/// The point up to which one run of `graven archive now` archives the log.
+/// How far one run of `graven archive now` archives the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveGoal {
-    /// The end of the log when the command began.
+    /// The offset at which the log ended when `graven archive now` began.
     pub until: u64,
-    /// The leader's clock when the command began, in milliseconds since 1970.
+    /// The leader's clock when `graven archive now` began, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
@@ -69,11 +69,11 @@ pub struct ArchiveProgress {
     pub is_done: bool,
     /// The offset before which all records are archived or trimmed.
     pub front: u64,
-    /// Sequence number of the archiving step that wrote the newest file.
+    /// Sequence number of the archiving pass that wrote the newest archive file.
     pub step: u64,
     /// A counter that grows while the leader works on the archive.
     pub work: u64,
-    /// The total size of the archive's files, and the uncompressed size of their records.
+    /// The total size of the archive files. `raw_bytes` is the uncompressed size of their records.
     pub bytes: u64,
     pub raw_bytes: u64,
     /// What the leader is waiting for before it can continue archiving, as a noun phrase.
@@ -87,8 +87,8 @@ impl Operation for ArchiveNow {
     type Reply = ArchiveProgress;
 }
 
-/// Creates a compacted topic. Refused if the cluster does not support compaction, whereas
-/// [`CreateTopic`] with a `cleanup.policy` setting would succeed.
+/// Creates a compacted topic. Refused if the cluster does not support compaction. In contrast,
+/// [`CreateTopic`] with a `cleanup.policy` setting succeeds on such a cluster, without compacting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateCompacted(pub CreateTopic);
 
@@ -127,8 +127,8 @@ impl Operation for IsCompacted {
 }
 
 /// Lists the topics that are configured as `compact` but are not compacted, because they were
-/// created before the cluster supported compaction. The reply has their count and the first few
-/// names.
+/// created before the cluster supported compaction. The reply has the number of such topics, and
+/// the first few names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListUncompacted;
 

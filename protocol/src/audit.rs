@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
 
-/// The lowest feature level at which a cluster has an audit log and gives receipts.
+/// The lowest feature level at which a cluster has an audit log and issues signed receipts for
+/// appends.
 pub const AUDIT_LEVEL: u32 = 8;
 
 /// One entry of the audit log. Its encoding is part of the log and checkpoint formats.
@@ -20,9 +21,9 @@ pub struct AuditEvent {
     pub what: String,
     /// What was changed, such as `stream orders before 5`.
     pub target: String,
-    /// The caller's name; `automatic` for retention.
+    /// The name of the client that made the change; `automatic` for a deletion by retention.
     pub by: String,
-    /// `certificate`, `token` or `none`.
+    /// How the caller authenticated: `certificate`, `token` or `none`.
     pub credential: String,
     /// The SHA-256 of the certificate or token, in hexadecimal.
     pub fingerprint: Option<String>,
@@ -42,20 +43,22 @@ pub struct Removed {
 }
 
 impl Removed {
-    /// The range of records before the offset `before`, in `stream` or, for `None`, in the log.
+    /// The range of all records before the offset `before`. It refers to `stream`, or to the whole
+    /// log if `stream` is `None`.
     #[must_use]
     pub fn new(stream: Option<&str>, before: u64) -> Removed {
         Removed { stream: stream.map(|name| crc32fast::hash(name.as_bytes())), before }
     }
 
-    /// Whether the deleted range includes `offset` of `stream` or, for `None`, of the log.
+    /// Whether the deleted range includes the record at `offset` in `stream`. A `stream` of `None`
+    /// means the whole log.
     #[must_use]
     pub fn covers(self, stream: Option<&str>, offset: u64) -> bool {
         self.stream == Removed::new(stream, 0).stream && offset < self.before
     }
 }
 
-/// Reads up to 1,000 audit events after the event with this index, oldest first. Linearizable.
+/// Reads up to 1,000 audit events after the event with this log index, oldest first. Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadAudit(pub u64);
 
@@ -66,7 +69,8 @@ impl Operation for ReadAudit {
     type Reply = Vec<AuditEvent>;
 }
 
-/// Appends an event to the audit log. Only a node may send it, for a change that it made as leader.
+/// Appends an event to the audit log. Only nodes may send this operation, to record a change that
+/// they made as leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordEvent(pub AuditEvent);
 

@@ -44,12 +44,12 @@ pub struct BackupHead {
     pub first: u64,
     /// Raft index of the last log entry in the backup, inclusive.
     pub last: u64,
-    /// The offset of the oldest untrimmed record, once the whole backup is applied.
+    /// The offset of the oldest untrimmed record in a log restored from this backup.
     pub first_offset: u64,
-    /// The offset after the newest record, once the whole backup is applied.
+    /// The offset after the newest record in a log restored from this backup.
     pub next_offset: u64,
-    /// Size of the checkpoint, which holds the state before the backup's first entry. 0 if none is
-    /// sent: the backup starts at index 1, or is a resumed one.
+    /// Size of the checkpoint, which holds the state before the backup's first entry. 0 if no
+    /// checkpoint is sent, because the backup starts at index 1 or is resumed.
     pub checkpoint_bytes: u64,
 }
 

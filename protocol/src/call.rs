@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Failure, LeaderView};
 
-/// Maximum size of a request to the program that embeds the nodes, and of the program's answer.
+/// Maximum size of a request to the application that embeds graven's nodes as a library, and of
+/// that application's answer.
 pub const CALL_BYTES_MAX: usize = 1 << 20;
-/// The lowest cluster feature level at which nodes accept calls to the program that embeds them.
+/// The lowest cluster feature level at which clients can call the application that embeds the
+/// nodes.
 pub const CALLS_LEVEL: u32 = 6;
 
 /// A node's reply to an operation, or to a call to the program that embeds the node.
@@ -22,7 +24,7 @@ pub enum CallReply {
         /// Length of the answer that follows this message.
         bytes: u32,
     },
-    /// The node is not the leader, and the program was not called.
+    /// The node is not the leader, so it did not execute the request.
     NotLeader(LeaderView),
     Failed(Failure),
 }

@@ -1,4 +1,5 @@
-//! [`Failure`]: the error type of every request, from the node to the user's terminal.
+//! [`Failure`]: the error type of every request. Nodes, the client library and the command line all
+//! use it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +16,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// The kind of a failure. `--json` prints its name, on which scripts rely.
+/// The kind of a failure. `--json` prints the variant's name, and scripts rely on that name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -215,7 +216,8 @@ impl Failure {
         self
     }
 
-    /// Adds the number, from 1, of the transaction line that caused this failure.
+    /// Records which line (change or condition) of a transaction caused this failure. Lines count
+    /// from 1.
     #[must_use]
     pub fn at_line(mut self, line: u32) -> Failure {
         self.message = format!("line {line}: {}", self.message);

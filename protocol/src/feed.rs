@@ -12,7 +12,7 @@ use super::MAX_MESSAGE_BYTES;
 use super::stream_sets::StreamSet;
 use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 
-/// Size of the header that precedes each item (frame, heartbeat, ...) on a subscribe stream.
+/// Size of the header of each message (log entry, heartbeat, ...) on a subscribe stream.
 pub const ITEM_BYTES: usize = 24;
 /// Maximum size of an encoded log entry, header included. A longer item is malformed.
 pub const MAX_FRAME_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
@@ -22,19 +22,22 @@ pub const MAX_FRAME_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Start {
-    /// The oldest record that the log still has. If earlier records were trimmed, the subscription
-    /// reports that first, so that a program that rebuilds its state notices the missing part.
+    /// Starts at the oldest record that the log still has. If earlier records were trimmed, the
+    /// subscription first reports the trimmed range, so that a program that rebuilds its state
+    /// notices the loss.
     Beginning,
     /// The end of the log, after every record acknowledged before the subscription began.
     End,
     /// The record with this offset. It is an error if the offset is beyond the end of the log.
     Offset(u64),
-    /// This many records before the end of the log, or its oldest record if it has fewer.
+    /// Starts this many records before the end of the log, or at the oldest record if the log is
+    /// shorter.
     Last(u64),
     /// The first record with this timestamp or a later one, in milliseconds since 1970.
     Time(u64),
-    /// The named snapshot, followed by the records after it. Only the client library handles this
-    /// variant: it downloads the snapshot and subscribes at its offset. A node refuses it.
+    /// Starts with the named snapshot, and continues with the records after it. Only the client
+    /// library handles this variant: it downloads the snapshot, then subscribes at the snapshot's
+    /// offset. Nodes refuse the variant.
     Snapshot(String),
     /// A position in a named stream. Each frame of the subscription then contains one append to
     /// that stream.
@@ -61,10 +64,10 @@ pub struct SubscribeRequest {
     pub start: Start,
     /// Exclusive end offset; `None` for a subscription without an end.
     pub until: Option<u64>,
-    /// If `start` was trimmed: whether the node reports the trimmed range and continues, instead of
-    /// failing.
+    /// What happens if `start` was trimmed. If true, the node reports the trimmed range and
+    /// continues. If false, the subscription fails.
     pub skip_trimmed: bool,
-    /// Set when the client continues an interrupted subscription, possibly from a node with a
+    /// Set when the client resumes an interrupted subscription, whose previous node may have had a
     /// longer log. A node whose log ends before `start` then waits instead of answering
     /// `out_of_range`.
     pub resume: bool,
@@ -99,8 +102,8 @@ pub enum ItemHead {
     /// The subscription has failed. An encoded [`Failure`](super::Failure) of `len` bytes follows,
     /// and ends the stream.
     Failed { len: usize },
-    /// In a subscription to several streams: one stream was trimmed up to its offset `to`, past
-    /// unread records. The stream's name follows, in `len` bytes.
+    /// Sent in a subscription to several streams when unread records of one stream were trimmed.
+    /// That stream now starts at its offset `to`. The stream's name follows, in `len` bytes.
     StreamTrimmed { len: usize, to: u64 },
 }
 
@@ -129,7 +132,8 @@ impl ItemHead {
         bytes.freeze()
     }
 
-    /// Decodes an item's header. The length is bounded here, before the caller buffers the payload.
+    /// Decodes an item's header. Checks the payload length against a limit, before the caller
+    /// buffers the payload.
     ///
     /// # Errors
     /// The bytes are not a valid header.

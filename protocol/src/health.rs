@@ -23,15 +23,16 @@ pub struct NodeHealth {
     pub peers: Vec<PeerHealth>,
     /// Expiry of the CA certificate, in RFC 3339 format.
     pub ca_expires: Option<String>,
-    /// The number of file descriptors that the process has open, and their limit.
+    /// The number of file descriptors that the process has open, and the limit on that number.
     pub open_files: Option<Usage>,
     /// The data directory and its file system; `None` if the disk did not answer in time.
     pub place: Option<StorageHealth>,
-    /// An error message, if peers refuse this node.
+    /// An error message, set if other nodes refuse this node's connections.
     pub trouble: Option<String>,
 }
 
-/// The kernel buffer sizes, in bytes, that a node requested and got for a socket.
+/// The kernel buffer sizes, in bytes, that a node requested for a socket, and the sizes that it was
+/// granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SocketHealth {
@@ -47,7 +48,7 @@ pub struct SocketHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SyncHealth {
-    /// Number of measurements. If it is 0, all other fields are 0 too.
+    /// Number of measured writes. If it is 0, all other fields are 0 too.
     pub count: u64,
     pub p50_us: u64,
     pub p99_us: u64,
@@ -102,10 +103,9 @@ pub struct StorageHealth {
     pub reserve_bytes: u64,
     /// The value of the setting `wal.sync`.
     pub sync: String,
-    /// Number of files in which crash recovery saved bytes that it truncated from the end of the
-    /// log.
+    /// Number of files that hold bytes which crash recovery cut off the end of the log.
     pub cut_files: u64,
-    /// Total size of the files in which crash recovery saved truncated bytes of the log.
+    /// Total size of the files that hold bytes which crash recovery cut off the end of the log.
     pub cut_bytes: u64,
     /// Directories to which recovery moved damaged files.
     pub quarantined: Vec<String>,

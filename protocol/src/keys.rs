@@ -1,4 +1,5 @@
-//! The wire format of key streams, which read and change the cluster's key-value store.
+//! The wire format of the QUIC streams on which clients read and change the cluster's key-value
+//! store.
 //!
 //! The client sends one [`KeyRequest`]; the value follows a [`KeyRequest::Put`]. The node answers
 //! with [`KeyReply`]s; the value follows each [`KeyReply::Item`]. Messages are length-prefixed
@@ -17,12 +18,13 @@ pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The lowest cluster feature level at which nodes serve the key-value store.
 pub const KEYS_LEVEL: u32 = 5;
 
-/// The client's only message on a key stream. For a put, the value follows it.
+/// The only message that a client sends on a QUIC stream for the key-value store. For a put, the
+/// value follows the message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum KeyRequest {
-    /// Sets the value of a key; at the leader only. Answered when the change is committed.
+    /// Sets the value of a key. Only the leader accepts it. Answered when the change is committed.
     Put {
         key: String,
         /// The key's required revision; 0 if the key must not exist, `None` for an unconditional
@@ -31,8 +33,8 @@ pub enum KeyRequest {
         /// Length of the value, which follows this message.
         value_bytes: u32,
     },
-    /// Deletes a key; at the leader only. Answered when the change is committed. If `expected` is
-    /// set, the key must have that revision.
+    /// Deletes a key. Only the leader accepts it. Answered when the change is committed. If
+    /// `expected` is set, the key must have that revision.
     Delete { key: String, expected: Option<u64> },
     /// Reads one key, lists the keys with a prefix, or watches them. Any node answers.
     Read(KeyRange),
@@ -63,8 +65,8 @@ pub struct KeyWrite {
 }
 
 impl KeyWrite {
-    /// The wire message for this write. It holds only the value's length: the value is sent after
-    /// it.
+    /// The wire message for this write. The message holds only the value's length; the caller sends
+    /// the value after it.
     #[must_use]
     pub fn request(&self) -> KeyRequest {
         let (key, expected) = (self.key.clone(), self.expected);
@@ -77,7 +79,7 @@ impl KeyWrite {
     }
 }
 
-/// One of several changes that `Client::apply` makes atomically.
+/// One of several key changes that `Client::apply` commits atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -101,7 +103,8 @@ impl Change {
         Change { key: key.into(), value: None, expected: None }
     }
 
-    /// Makes the change conditional: the key must have `revision`. 0 means that it must not exist.
+    /// Makes the change conditional: the key must have `revision`. 0 means that the key must not
+    /// exist.
     #[must_use]
     pub fn at(self, revision: u64) -> Change {
         Change { expected: Some(revision), ..self }
@@ -131,7 +134,7 @@ pub enum KeyRange {
     Prefix {
         /// Only keys that start with this text are listed; empty for all keys.
         prefix: String,
-        /// Only keys that sort after this one are listed; empty to list from the first key.
+        /// Only keys that sort after this key are listed. An empty string lists from the first key.
         after: String,
     },
     /// A watch: all changes of keys with a prefix, as they are committed. Never ends by itself.
@@ -143,7 +146,8 @@ pub enum KeyRange {
     },
 }
 
-/// A message that a node sends in answer to a [`KeyRequest`]. Lists and watches get many.
+/// A message that a node sends in answer to a [`KeyRequest`]. A list or a watch is answered with
+/// many such messages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -168,7 +172,7 @@ pub enum KeyReply {
         /// Whether another page of items follows on the stream.
         more: bool,
     },
-    /// The node is not the leader, which the request needs.
+    /// The request needs the leader, and this node is not the leader.
     NotLeader(LeaderView),
     Failed(Failure),
 }
@@ -195,7 +199,7 @@ pub struct KeyChange {
     pub key: String,
     /// `None` if the key was deleted.
     pub value: Option<Bytes>,
-    /// Number of the change. All keys share one sequence of revisions.
+    /// The revision of the key's last change. All keys share one sequence of revisions.
     pub revision: u64,
 }
 

@@ -92,9 +92,9 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// has a few hundred bytes.
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
-/// Bit position of the tag in a session id. The tag identifies a client with a restricted scope,
-/// and is 0 for other clients. The lower bits are the index of the log entry that opened the
-/// session.
+/// A session id has two parts, and this is the bit position at which the upper part starts. The
+/// upper part is a tag that identifies a client with a restricted scope, and is 0 for other
+/// clients. The lower part is the index of the log entry that opened the session.
 pub const SESSION_TAG_SHIFT: u32 = 44;
 
 /// Close code: a regular close, without an error.
@@ -133,14 +133,16 @@ pub enum StreamKind {
     /// Asks a follower to relay the stream to the leader. The next byte is the kind of the relayed
     /// stream.
     Forward = 9,
-    /// Appends that a node forwards to the leader for its HTTP clients. They need no session: each
-    /// answer identifies its append by position in the stream, from 1, in the `sequence` field.
+    /// Appends that a node forwards to the leader for its HTTP clients. They need no session. The
+    /// `sequence` field of each answer is the position of the answered append on this QUIC stream,
+    /// from 1.
     NumberedAppend = 10,
     /// A [`keys::KeyRequest`], answered by [`keys::KeyReply`]s.
     Keys = 11,
     /// A call to the program that embeds the node: see [`call`].
     Call = 12,
-    /// Any request added since feature level 7: see [`operation`].
+    /// Carries one operation. Every request added since feature level 7 is an operation: see
+    /// [`operation`].
     Operation = 13,
 }
 
@@ -215,7 +217,7 @@ pub struct LeaderView {
 }
 
 impl LeaderView {
-    /// The view of a node that is in `term` but knows no leader.
+    /// The `LeaderView` of a node that is in `term` but knows no leader.
     #[must_use]
     pub fn unknown(term: u64) -> LeaderView {
         LeaderView { term, leader: None, address: None }
@@ -267,13 +269,14 @@ pub enum Request {
         /// Offset of the first record to keep.
         before: u64,
     },
-    /// The first damaged range in the log of a node that reports itself `recovering` or `damaged`.
+    /// Asks for the first damaged range in the node's log. For nodes whose state is `recovering` or
+    /// `damaged`.
     Damage,
-    /// Reads a named cursor, which is a consumer's stored position in the log. Linearizable.
+    /// Reads a named cursor: the log position that a consumer has stored. Linearizable.
     Cursor {
         name: String,
     },
-    /// A page of a few hundred cursors, sorted by name. Linearizable.
+    /// Lists cursors, sorted by name, in pages of a few hundred. Linearizable.
     Cursors {
         /// The page starts after this name; empty for the first page.
         after: String,
@@ -281,7 +284,8 @@ pub enum Request {
     /// Advances a cursor. Without effect if the cursor is already at or after the offset. Leader
     /// only. Safe to repeat.
     AdvanceCursor {
-        /// 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit or `_`.
+        /// The cursor's name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a
+        /// digit or `_`.
         name: String,
         /// Offset of the next record that the cursor's consumer needs.
         offset: u64,
@@ -302,15 +306,16 @@ pub enum Request {
     DropSnapshot {
         name: String,
     },
-    /// The lag of each follower, as its leader sees it.
+    /// Asks the leader for the replication lag of each follower.
     Followers,
     /// Latency histograms of the stages of an append.
     StageTimes,
-    /// The members that hold each snapshot. Leader only.
+    /// Asks which members store each named snapshot. Leader only.
     SnapshotHolders,
     /// Asks which members have told this node that they stopped permanently, and why.
     Stopped,
-    /// Asks for the node's metrics and its newer status fields, as pairs of name and value.
+    /// Asks for the node's metrics and the status fields added in later versions, as pairs of name
+    /// and value.
     NodeValues,
     /// Changes the addresses of a member, each in the form `HOST:PORT`. Leader only. Safe to
     /// repeat.
@@ -319,13 +324,13 @@ pub enum Request {
         peer_address: String,
         client_address: String,
     },
-    /// Raises the cluster's feature level, without the usual waiting time, to the highest level
-    /// that all members support. Leader only. Safe to repeat.
+    /// Raises the cluster's feature level now to the highest level that all members support.
+    /// Otherwise the leader does so only after a delay. Leader only. Safe to repeat.
     FinishUpgrade,
     /// Asks for the highest fencing token that any append has used. Leader only.
     Fence,
-    /// Overwrites the highest fencing token that appends have used, also with a lower value. Leader
-    /// only. Safe to repeat.
+    /// Overwrites the cluster's record of the highest fencing token used. The new value may be
+    /// lower. Leader only. Safe to repeat.
     SetFence {
         /// Appends with a lower fencing token are refused from then on. 0 accepts all.
         fence: u64,
@@ -348,8 +353,8 @@ pub enum Request {
         /// How long the lease lasts without a renewal: from 1 second to 1 hour.
         ttl_ms: u32,
     },
-    /// Renews leases. Leader only. The client counts each new time to live from the moment it sent
-    /// this request.
+    /// Renews leases. Leader only. The client must measure the renewed time to live from the moment
+    /// when it sent this request.
     RenewLeases {
         /// Ids of the leases to renew, at most [`locks::RENEWED_MAX`].
         leases: Vec<u64>,
@@ -362,8 +367,8 @@ pub enum Request {
     /// repeats the request as a long poll, which is answered when the lock is granted or after a
     /// few seconds.
     ClaimLock(LockClaim),
-    /// Releases a lock, or withdraws a claim that is still queued. It also cancels a claim that
-    /// reaches the leader after this request. Leader only. Safe to repeat.
+    /// Releases a lock, or withdraws a claim that is still queued. If the claim reaches the leader
+    /// only after this request, it is cancelled too. Leader only. Safe to repeat.
     ReleaseLock {
         lease: u64,
         /// The [`LockClaim::number`] of the claim to release.
@@ -378,8 +383,9 @@ pub enum Request {
     /// The holder of a lock. Linearizable.
     LockHolder {
         lock: LockName,
-        /// Makes the request a long poll: the fencing token of the holder that the client last saw,
-        /// or 0 for no holder. The node answers when the holder changes, or after a few seconds.
+        /// If set, the request is a long poll. The value is the fencing token of the lock holder
+        /// that the client last saw, or 0 if the lock was free. The node answers when the holder
+        /// changes, or after a few seconds.
         known: Option<u64>,
     },
     /// Creates a stream, unless one with this name exists. Leader only. Safe to repeat.
@@ -387,13 +393,15 @@ pub enum Request {
         name: String,
         attributes: StreamAttributes,
         is_closed: bool,
-        /// Set to create a fork: the stream whose earlier records the new stream shares.
+        /// Set to create a fork. Names the source stream, whose earlier records the new stream
+        /// shares.
         source: Option<StreamSource>,
     },
     /// Closes a named stream, so that it accepts no more records. Leader only. Safe to repeat.
     CloseStream {
         id: u64,
-        /// Set by an idempotent producer. The close then takes a sequence number, like an append.
+        /// Set by an idempotent producer. Closing the stream then consumes a sequence number, like
+        /// an append.
         producer: Option<Producer>,
     },
     /// Deletes a stream. Leader only.
@@ -420,7 +428,8 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TokenInfo {
-    /// 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit or `_`.
+    /// The token's name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit
+    /// or `_`.
     pub name: String,
     pub role: Role,
     /// Time of creation, in milliseconds since 1970.
@@ -434,7 +443,8 @@ const NEWEST_REQUEST: u8 = 42;
 /// answered with a failure, whereas malformed bytes close the connection.
 #[must_use]
 pub fn is_newer_request(bytes: &[u8]) -> bool {
-    // bincode encodes variant numbers up to 250 in one byte. There will never be more requests.
+    // bincode encodes variant numbers up to 250 in one byte. `Request` will never have that many
+    // variants.
     bytes.first().is_some_and(|number| (NEWEST_REQUEST + 1..=250).contains(number))
 }
 
@@ -452,7 +462,7 @@ pub enum Response {
     Bounds(Bounds),
     Transferred,
     NodeStats(NodeStats),
-    /// The node is not the leader, which the request needs.
+    /// The request needs the leader, and this node is not the leader.
     NotLeader(LeaderView),
     Failed(Failure),
     Members(MemberList),
@@ -461,7 +471,8 @@ pub enum Response {
     NodeHealth(Box<NodeHealth>),
     /// Answers [`Request::Trim`].
     Trimmed {
-        /// The log's first offset: the requested one, or a higher one if more was trimmed before.
+        /// The log's first offset after the trim. It is higher than requested if an earlier trim
+        /// went further.
         first_offset: u64,
     },
     Damage(Option<DamagedRange>),
@@ -477,14 +488,14 @@ pub enum Response {
         more: bool,
     },
     CursorDropped {
-        /// The cursor's last offset; `None` if the cursor did not exist.
+        /// The offset that the deleted cursor had; `None` if the cursor did not exist.
         offset: Option<u64>,
     },
     /// All named snapshots, sorted by name.
     Snapshots(Vec<SnapshotEntry>),
     /// Answers [`Request::DropSnapshot`].
     SnapshotDropped,
-    /// Lag by member id; empty if the node does not lead.
+    /// The replication lag of each follower, by member id. Empty if this node is not the leader.
     Followers(Vec<(u64, FollowerLag)>),
     StageTimes(StageTimes),
     /// Pairs of a member's name and the ids of the snapshots that it stores durably. Only members
@@ -516,7 +527,7 @@ pub enum Response {
     },
     LeaseEnded,
     LockClaimed {
-        /// The lock's fencing token; `None` while the claim waits.
+        /// The lock's fencing token; `None` while the client still waits for the lock.
         fence: Option<u64>,
     },
     LockReleased,
@@ -545,7 +556,7 @@ pub enum Response {
     },
 }
 
-/// An action of a client for which its role is checked.
+/// A client's action, for which the node checks the client's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Action<'a> {
@@ -560,7 +571,7 @@ pub enum Action<'a> {
     Backup,
 }
 
-/// The least role that an action needs.
+/// The lowest role that may perform an action.
 ///
 /// Uploading a snapshot needs the same role as appending: both take disk space on every node.
 /// Deleting a snapshot needs the same role as trimming: both destroy data for good.
@@ -582,7 +593,7 @@ pub fn role_needed(action: Action<'_>) -> Role {
             | Request::StageTimes
             | Request::Cursor { .. }
             | Request::Cursors { .. }
-            // A client that may read the log may also store its position.
+            // A client with the role `Read` may also store its read position in a cursor.
             | Request::AdvanceCursor { .. }
             | Request::Snapshots
             | Request::SnapshotHolders

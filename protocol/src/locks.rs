@@ -14,7 +14,8 @@ pub const LOCK_BIT: u64 = 1 << 63;
 pub const LOCK_NAME_BYTES_MAX: usize = 512;
 /// Maximum length, in bytes, of the value that a candidate publishes in an election.
 pub const VALUE_BYTES_MAX: usize = 1024;
-/// Maximum number of leases that one request can renew. Each id takes up to 9 bytes of the request.
+/// Maximum number of leases that one request can renew. Each lease id takes up to 9 bytes of the
+/// request.
 pub const RENEWED_MAX: usize = 400;
 
 /// Allowed time to live of a lease, in milliseconds. A shorter lease would expire at every leader
@@ -44,11 +45,11 @@ pub struct LockName {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LockClaim {
     pub lease: u64,
-    /// Sequence number of the claim within its lease, from 1. A retry repeats the number.
+    /// Sequence number of the claim within its lease, from 1. A retried claim uses the same number.
     pub number: u64,
     pub lock: LockName,
-    /// The candidate's value, or an optional description of a lock's holder. Visible to other
-    /// clients while the claim holds the lock.
+    /// For an election, the candidate's value; for a lock, an optional description of the holder.
+    /// Other clients can read it while this claim holds the lock.
     pub value: String,
 }
 

@@ -28,9 +28,10 @@ pub enum MemberChange {
         old: String,
         new: NewMember,
     },
-    /// Changes the addresses of a member, each in the form `HOST:PORT`. On the wire the client
-    /// sends [`Request::MoveMember`](super::Request::MoveMember) instead, because an older node
-    /// answers an unknown request with an error, but cannot decode an unknown variant of this enum.
+    /// Changes the addresses of a member, each in the form `HOST:PORT`. This variant is never sent,
+    /// because an older node could not decode it. The client sends
+    /// [`Request::MoveMember`](super::Request::MoveMember) instead, which an older node refuses
+    /// cleanly.
     Move {
         name: String,
         peer_address: String,
@@ -42,7 +43,7 @@ pub enum MemberChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NewMember {
-    /// Must be greater than every id that the cluster has ever assigned.
+    /// The new node's id. It must be greater than every id that the cluster has ever assigned.
     pub id: u64,
     /// The name in the node's certificate.
     pub name: String,
@@ -69,7 +70,7 @@ pub enum MemberRole {
     Leaving,
 }
 
-/// A member, according to the leader's log.
+/// A member of the cluster, as the leader's log records it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct MemberEntry {

@@ -18,16 +18,16 @@ use crate::wire::WireError;
 pub const OPERATIONS_LEVEL: u32 = 7;
 /// Maximum size of an encoded operation, and of its reply: twice the largest value of a key.
 pub const OPERATION_BYTES_MAX: usize = 2 << 20;
-/// Size limit for bincode's decoder. It exceeds the wire limit because the decoder counts each
-/// integer with its size in memory, up to 8 times its encoded size.
+/// Size limit for bincode's decoder. It is larger than the limit on encoded bytes, because the
+/// decoder counts the in-memory size of each integer, which is up to 8 times the encoded size.
 const DECODED_BYTES_MAX: usize = 8 * OPERATION_BYTES_MAX;
 
-/// A request with a typed reply. The encoding of a released operation never changes; a new version
-/// gets a new name.
+/// A request with a typed reply. The encoding of a released operation never changes; a changed
+/// operation gets a new name.
 pub trait Operation: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Identifies the operation on the wire; at most 255 bytes.
     const NAME: &'static str;
-    /// The least role that the caller needs.
+    /// The lowest role that may run the operation.
     const ROLE: Role;
     /// Which node executes the operation, and whether it may be retried.
     const SEMANTICS: Semantics;
@@ -93,8 +93,8 @@ pub fn decode_reply<O: Operation>(reply: &[u8]) -> Result<O::Reply, Failure> {
     wire::decode::<DECODED_BYTES_MAX, O::Reply>(reply).map_err(unusable_reply)
 }
 
-/// The failure for a reply that cannot be encoded or decoded. The outcome is not *refused*, because
-/// the operation was executed.
+/// The failure for a reply that cannot be encoded or decoded. The node has executed the operation,
+/// so the outcome is not *refused*.
 fn unusable_reply(cause: WireError) -> Failure {
     Failure::unknown(ErrorCode::Internal, cause.to_string())
 }

@@ -31,13 +31,13 @@ fn murmur2(bytes: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// Looks up what an append to a topic needs. Linearizable. The reply is `None` if the topic does
-/// not exist.
+/// Looks up a topic's partitions and content type, which a client needs before it appends.
+/// Linearizable. The reply is `None` if the topic does not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FindPartitions {
     pub topic: String,
-    /// The number of leading partitions whose stream ids are left out of the reply.
+    /// The reply omits the stream ids of the first `skip` partitions.
     pub skip: u32,
 }
 

@@ -17,12 +17,12 @@ pub const RECEIPT_RECORDS_MAX: u32 = 16_384;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Receipt {
     pub cluster_id: String,
-    /// `None` for records outside of streams.
+    /// The name of the records' stream; `None` for records that belong to no stream.
     pub stream: Option<String>,
-    /// The offset of the first record in its stream, or else in the log.
+    /// The offset of the first record: within its stream if it has one, otherwise within the log.
     pub offset: u64,
     pub log_offset: u64,
-    /// The log entry that holds the records.
+    /// The index of the log entry that holds the records.
     pub index: u64,
     pub term: u64,
     /// The records' timestamp, in milliseconds since 1970.
@@ -31,7 +31,7 @@ pub struct Receipt {
     pub chain: String,
     /// The SHA-256 of each record's payload.
     pub records: Vec<String>,
-    /// The nodes that had synced the entry when the receipt was signed.
+    /// The nodes that had synced the records' log entry when the receipt was signed.
     pub synced: Vec<String>,
     pub signer: String,
     /// The signer's certificate in DER.
@@ -67,7 +67,8 @@ impl Receipt {
     }
 }
 
-/// Asks the leader for the receipt of `count` records of one append, from `offset` on.
+/// Asks the leader for a signed receipt for `count` records, starting at `offset`. The records must
+/// belong to one append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct IssueReceipt {
@@ -83,7 +84,8 @@ impl Operation for IssueReceipt {
     type Reply = Receipt;
 }
 
-/// Asks a node to compare a receipt with its log. The node does not check the signature.
+/// Asks a node to compare a receipt with the node's log. The node does not check the receipt's
+/// signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindEvidence(pub Receipt);
 
@@ -109,10 +111,11 @@ pub struct Evidence {
 pub enum Finding {
     /// The log contains the receipt's records.
     Confirmed,
-    /// The log ends at this index, before the receipt's records. It may only be lagging.
+    /// The log ends at this index, before the receipt's records. This copy of the log may simply be
+    /// lagging.
     EndsBefore(u64),
-    /// The records were trimmed or dropped. Holds the audit event of the deletion, if it is still
-    /// known.
+    /// The records were trimmed or dropped. The value is the audit event of the deletion, if the
+    /// audit log still has it.
     Removed(Option<AuditEvent>),
     /// The log has other data where the receipt's records should be. The text describes the
     /// mismatch.

@@ -1,7 +1,7 @@
 //! The key, headers and null flag of a record, whichever API (native, HTTP or Kafka) wrote it.
 //!
-//! A record stores them in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a JSON
-//! object instead, which has them in the form of `graven read --format json`.
+//! A record stores these fields in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a
+//! JSON object instead, which holds these fields in the format of `graven read --format json`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -26,7 +26,7 @@ pub struct RecordFields<'a> {
 }
 
 impl<'a> RecordFields<'a> {
-    /// Decodes a record's metadata. Metadata of any other format has no fields.
+    /// Decodes a record's metadata. Metadata in an unknown format yields no key and no headers.
     #[must_use]
     pub fn of(meta: &'a [u8]) -> RecordFields<'a> {
         let Some(RecordMeta { is_null, key, mut encoded_headers, .. }) = RecordMeta::decode(meta) else {
@@ -62,13 +62,13 @@ impl<'a> RecordFields<'a> {
         Some(RecordFields { key: key.map(Cow::Owned), headers, is_null: null })
     }
 
-    /// Whether the record is only a payload, which needs no metadata.
+    /// Whether the record has no key, no headers and no null flag, and so needs no metadata.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.key.is_none() && self.headers.count == 0 && !self.is_null
     }
 
-    /// The metadata that stores these fields, with the producer's timestamp.
+    /// Encodes these fields and the producer's timestamp as record metadata.
     #[must_use]
     pub fn encode(&self, timestamp_ms: i64) -> Vec<u8> {
         let (mut meta, key) = (Vec::new(), self.key.as_deref());
@@ -84,7 +84,8 @@ const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
 
 /// A record's headers, in their order. A name may occur several times.
 ///
-/// They stay encoded, because a record may have millions. Their JSON is a list of pairs.
+/// The headers are kept in encoded form, because a record may have millions of them. In JSON they
+/// are a list of pairs.
 #[derive(Debug, Clone, Default, Eq)]
 pub struct Headers<'a> {
     count: usize,

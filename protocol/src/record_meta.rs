@@ -10,8 +10,8 @@ pub const LARGE_META_LEVEL: u32 = 9;
 /// [`MAX_META_BYTES`].
 pub const LARGE_META_VERSION: u16 = 2;
 
-/// The size of a record that `max_record_bytes` limits: its payload, plus its metadata if that
-/// exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is not counted as metadata.
+/// The size of a record as the limit `max_record_bytes` counts it: the payload, plus the metadata
+/// if the metadata exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is not counted as metadata.
 #[inline]
 #[must_use]
 pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
@@ -33,8 +33,8 @@ pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
     Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_META_BYTES as u64))
 }
 
-/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The record's
-/// payload is its value.
+/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The value, in
+/// Kafka's terms, is the record's payload.
 ///
 /// Encoded: [`RecordMeta::MAGIC`], a byte that is 1 for a null value, the timestamp (`i64`,
 /// little-endian), then the key and the headers as in a record of Kafka's format 2.
@@ -46,11 +46,11 @@ pub struct RecordMeta<'a> {
     pub is_null: bool,
     /// `None` for a null key.
     pub key: Option<&'a [u8]>,
-    /// The number of headers and the headers, in Kafka's encoding; see [`RecordMeta::headers`].
+    /// The header count followed by the headers, in Kafka's encoding; see [`RecordMeta::headers`].
     pub encoded_headers: &'a [u8],
 }
 
-/// The name of a record's header, and its value unless that is null.
+/// A record header: its name and its value. A null value is `None`.
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 impl<'a> RecordMeta<'a> {
@@ -121,7 +121,7 @@ pub fn take_varint(from: &mut &[u8]) -> Option<i64> {
     None
 }
 
-/// Appends the length of `bytes` as a varint, -1 for `None`, and the bytes.
+/// Appends the length of `bytes` as a varint, then the bytes. `None` is written as the length -1.
 #[inline]
 pub fn put_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     put_varint(bytes.map_or(-1, |bytes| bytes.len() as i64), out);

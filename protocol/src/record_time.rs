@@ -11,7 +11,8 @@ pub const NO_TIMESTAMP: i64 = -1;
 /// The source of records' timestamps: a topic's `message.timestamp.type`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Clock {
-    /// The producer's timestamp. A record without a [`RecordMeta`] has the time of its append.
+    /// The producer's timestamp. A record without a [`RecordMeta`] uses the time at which it was
+    /// appended instead.
     #[default]
     Producer,
     /// The time of the append.
@@ -21,7 +22,8 @@ pub enum Clock {
 impl Clock {
     /// The timestamp of a record with the metadata `meta`, which was appended at `appended_ms`.
     ///
-    /// The leader calls this for each record, so it does not validate the key and the headers.
+    /// The leader calls this for each record, so for speed the function does not validate the key
+    /// and the headers.
     #[inline]
     #[must_use]
     pub fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {

@@ -1,7 +1,7 @@
 //! Scheduled records: stored now, and appended to their stream when they are due.
 //!
-//! Scheduling is a [line](crate::transactions::Line::Schedule) of a transaction, which makes it
-//! safe to retry.
+//! Records are scheduled as [part](crate::transactions::Line::Schedule) of a transaction, so the
+//! request is safe to retry.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,8 @@ pub const SCHEDULED_MAX: usize = 2_000_000;
 /// create such a name.
 pub const HIDDEN_PREFIX: &str = "/scheduled/";
 
-/// When scheduled records are appended. Made from a [`SystemTime`] or a [`Duration`].
+/// The time at which scheduled records are appended. Converts from a [`SystemTime`] or a
+/// [`Duration`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
     /// At this time, in milliseconds since 1970; immediately if the time has passed.
@@ -44,7 +45,7 @@ fn millis_rounded_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// Where scheduled records go.
+/// The destination of scheduled records: a stream, or the partitions of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
     /// To the named stream.
@@ -76,7 +77,8 @@ pub struct Scheduled {
 }
 
 impl Scheduled {
-    /// Adds `records` to the count. `due_ms` is the earliest due time among them.
+    /// Adds `records` to the number of pending records. `due_ms` is the earliest due time of the
+    /// added records.
     pub fn add(&mut self, records: u64, due_ms: u64) {
         self.records += records;
         self.next_due_ms = Some(self.next_due_ms.map_or(due_ms, |next| next.min(due_ms)));

@@ -11,8 +11,9 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 
-/// Key of a [`Failure`] detail, sent when a node has no saved state of an embedded state machine to
-/// download. The value 0 means that the cluster's nodes embed no state machine at all.
+/// Key of a [`Failure`] detail. A node sends this detail when a client asks for the saved state of
+/// an embedded state machine, and the node has no such state. The value 0 means that the cluster's
+/// nodes embed no state machine at all.
 pub const STATE_MACHINES: &str = "state_machines";
 /// Size of the header of each block in a snapshot transfer: tag, padding, length and CRC32.
 pub const BLOCK_BYTES: usize = 12;
@@ -47,7 +48,8 @@ pub struct SnapshotInfo {
 pub enum SnapshotState {
     /// Durable on a majority. A download by name returns this snapshot.
     Committed,
-    /// Being replicated. It will replace the previous snapshot with the same name.
+    /// The snapshot is still being replicated. Once committed, it replaces the previous snapshot
+    /// with the same name.
     Spreading,
 }
 
@@ -58,7 +60,8 @@ pub struct SnapshotEntry {
     pub info: SnapshotInfo,
     pub state: SnapshotState,
     /// Sorted names of the nodes that store the snapshot durably; `None` if the leader did not
-    /// answer. Not sent with the list: the client asks the leader in a separate request.
+    /// answer. This field is not on the wire: the client fills it in from a separate request to the
+    /// leader.
     #[serde(skip)]
     pub held_by: Option<Vec<String>>,
 }
@@ -66,7 +69,8 @@ pub struct SnapshotEntry {
 /// The first message of a snapshot upload. The client sends the data after [`PutAnswer::Go`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutRequest {
-    /// 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit or `_`.
+    /// The snapshot's name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a
+    /// digit or `_`.
     pub name: String,
     /// The snapshot includes all records before this offset.
     pub offset: u64,
@@ -89,13 +93,15 @@ pub enum PutAnswer {
     Failed(Failure),
 }
 
-/// The client's only message in a snapshot download. It can start at any chunk, to resume.
+/// The client's only message in a snapshot download. The download can start at any chunk, so that
+/// an interrupted download can be resumed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetRequest {
     /// The snapshot's name. The empty name requests the newest saved state of the state machine
     /// that is embedded in the node.
     pub name: String,
-    /// The id of the snapshot whose download is resumed; `None` for the name's current snapshot.
+    /// The id of the snapshot whose download is resumed; `None` requests the current snapshot with
+    /// this name.
     pub id: Option<u64>,
     /// Index of the first 1 MiB chunk to send: 0, unless a download is resumed.
     pub chunk: u64,
@@ -150,7 +156,8 @@ impl BlockHead {
         bytes.len() == self.len() && crc32fast::hash(bytes) == crc
     }
 
-    /// Decodes a header. The length is bounded here, before the caller allocates memory for it.
+    /// Decodes a header. Checks the payload length against a limit, before the caller allocates
+    /// memory for the payload.
     ///
     /// # Errors
     /// The bytes are not a valid header.

@@ -10,27 +10,28 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Stage {
-    /// Leader: from receiving an append until the log entry that batches it is sealed. The append
-    /// waits for the protocol (Raft) thread, then for the previous disk write. Sampled for every
-    /// eighth append.
+    /// Leader: time from receiving an append until the log entry that contains it is complete
+    /// (sealed). The append waits for the Raft thread, then for the previous disk write. Sampled
+    /// for every eighth append.
     Queue = 0,
-    /// Leader: from sealing a log entry until the protocol (Raft) thread learns that it is durable
-    /// on a majority.
+    /// Leader: time from completing (sealing) a log entry until the Raft thread learns that the
+    /// entry is durable on a majority.
     Commit = 1,
-    /// Leader: from the commit until the protocol (Raft) thread has passed the acknowledgements to
-    /// the thread that sends them.
+    /// Leader: time from the commit until the Raft thread has passed the acknowledgements to the
+    /// thread that sends them to clients.
     Answer = 2,
-    /// Leader: from sealing a log entry until the thread that writes the log receives it. Meanwhile
-    /// the protocol (Raft) thread computes the entry's header, and may do other work.
+    /// Leader: time from completing (sealing) a log entry until the log writer thread receives the
+    /// entry. Meanwhile the Raft thread computes the entry's header, and may do other work.
     HandOver = 3,
-    /// Any node: how long an entry waits in the thread that writes the log before its write starts.
+    /// Any node: time that a log entry waits in the log writer thread before the write to disk
+    /// starts.
     LogWait = 4,
     /// Any node: writing an entry to the log file, and syncing it.
     Log = 5,
-    /// Any node: from the end of the fsync until the protocol (Raft) thread learns of it.
+    /// Any node: time from the end of an fsync until the Raft thread is told about it.
     Report = 6,
-    /// Leader: from sealing a log entry until a follower acknowledges it, one sample per follower.
-    /// Includes the network round trip and the follower's disk write.
+    /// Leader: time from completing (sealing) a log entry until a follower acknowledges the entry,
+    /// one sample per follower. Includes the network round trip and the follower's disk write.
     Follower = 7,
 }
 
@@ -68,7 +69,7 @@ impl Stage {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StageTimes {
     /// One histogram per stage, indexed by [`Stage`]. A node of another version may send fewer or
-    /// more.
+    /// more histograms.
     pub spreads: Vec<LatencyHistogram>,
 }
 
@@ -79,7 +80,8 @@ impl StageTimes {
         self.spreads.get(stage as usize).cloned().unwrap_or_default()
     }
 
-    /// The latencies recorded since `earlier`, which must come from the same run of the same node.
+    /// The latencies recorded since `earlier`, which must be a reading from the same process of the
+    /// same node.
     #[must_use]
     pub fn since(&self, earlier: &StageTimes) -> StageTimes {
         let nothing = LatencyHistogram::default();

@@ -1,4 +1,4 @@
-//! Status reports of nodes. In their JSON form, on which scripts rely, every key is always present;
+//! Status reports of nodes. Scripts rely on their JSON form, so every key is always present, and
 //! unknown values are `null`.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use super::NodeValue;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ClusterStatus {
-    /// 32 hexadecimal digits; `None` if no node answered.
+    /// The cluster's id as 32 hexadecimal digits; `None` if no node answered.
     pub cluster_id: Option<String>,
     /// Name of the leader in the newest term that any node reported.
     pub leader: Option<String>,
@@ -20,7 +20,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
 }
 
-/// Status of one node: its own report or, if it did not answer, what the other nodes know about it.
+/// Status of one node. If the node did not answer, it holds only what the other nodes know about
+/// that node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NodeStatus {
@@ -62,9 +63,9 @@ pub struct NodeStatus {
     pub clock_ms: Option<u64>,
     /// The cluster's feature level, according to the node's log.
     pub feature_level: Option<u32>,
-    /// An error message about the node. A reachable node reports here that its peers refuse it, for
-    /// example as a second process with the same identity. For an unreachable node it is the reason
-    /// for a permanent stop, if the node told its peers.
+    /// An error message about the node. For a reachable node it says why peers refuse the node, for
+    /// example because another process has the same identity. For an unreachable node it says why
+    /// the node stopped permanently, if the node told its peers.
     pub trouble: Option<String>,
     /// The first damaged range of the log, when `state` is `recovering` or `damaged`. Not part of
     /// the wire format: the client fetches it with [`Request::Damage`](super::Request::Damage).
@@ -110,25 +111,27 @@ pub struct FollowerLag {
     /// Entries of the leader's log that are not known to be durable on the follower.
     pub lag_entries: u64,
     /// Number of checkpoints (Raft snapshots) that the current leader has sent to this follower,
-    /// because it had already deleted the entries that the follower needed.
+    /// because the leader had already deleted the entries that the follower needed.
     pub checkpoints: u64,
     /// How long the lag has been growing, in milliseconds; 0 if it is not growing.
     pub growing_ms: u64,
 }
 
 impl FollowerLag {
-    /// Whether the follower cannot keep up, as opposed to a temporary lag.
+    /// Whether the follower persistently fails to keep up with the leader, rather than lagging
+    /// temporarily.
     #[must_use]
     pub fn keeps_falling(&self) -> bool {
         self.checkpoints >= FALLS_BEHIND_CHECKPOINTS || self.growing_ms >= FALLS_BEHIND_GROWING_MS
     }
 }
 
-/// A follower that needed this many checkpoints (Raft snapshots) from its leader cannot keep up.
-/// One is normal after a long absence; a second means that it fell behind again.
+/// A follower counts as unable to keep up once its leader has sent it this many checkpoints (Raft
+/// snapshots). One checkpoint is normal after a long absence; a second means that the follower fell
+/// behind again.
 const FALLS_BEHIND_CHECKPOINTS: u64 = 2;
-/// A follower whose lag has grown for this long cannot keep up. The lag after a burst of appends
-/// stops growing sooner.
+/// A follower counts as unable to keep up once its lag has been growing for this long. After a mere
+/// burst of appends, the lag stops growing sooner.
 const FALLS_BEHIND_GROWING_MS: u64 = 10_000;
 
 /// The former name of [`FollowerLag`].
@@ -140,8 +143,8 @@ pub type Behind = FollowerLag;
 pub struct DamagedRange {
     /// Index of the first unreadable entry.
     pub first: u64,
-    /// Index of the last unreadable entry; `None` if unknown. Less than `first` if the damaged
-    /// bytes contain no lost entry.
+    /// Index of the last unreadable entry; `None` if unknown. If the damage affects no entry,
+    /// `last` is less than `first`.
     pub last: Option<u64>,
     pub segment: String,
     /// Offset of the first damaged byte in the segment file.

@@ -15,18 +15,18 @@ pub const STREAM_RETENTION_LEVEL: u32 = 7;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Keep {
-    /// The retention of the whole log applies, unless the stream has a size limit.
+    /// The stream follows the retention of the whole log, unless the stream has its own size limit.
     #[default]
     AsLog,
-    /// No age limit.
+    /// Records are kept without an age limit.
     Forever,
-    /// At least this long. Rounded down to milliseconds.
+    /// Records are kept for at least this long. Rounded down to milliseconds.
     For(Duration),
-    /// Until every cursor of the stream has passed them. A stream without cursors keeps all
-    /// records.
+    /// Records are kept until every cursor of the stream has passed them. A stream without cursors
+    /// keeps all records.
     UntilRead,
-    /// For this long after every cursor of the stream has passed them, and up to a quarter longer.
-    /// Needs feature level 8.
+    /// Records are kept for this long, or up to 25 % longer, after every cursor of the stream has
+    /// passed them. Needs feature level 8.
     AfterRead(Duration),
 }
 
@@ -47,8 +47,8 @@ pub struct StreamChanges {
     pub keep: Option<Keep>,
     /// A new size limit; `Some(None)` removes the limit.
     pub keep_bytes: Option<Option<u64>>,
-    /// A new idle timeout, after which an unused stream is dropped; `Some(None)` for never. It
-    /// replaces a fixed expiry time.
+    /// A new idle timeout, after which an unused stream is deleted. `Some(None)` removes the
+    /// timeout. The timeout replaces a fixed expiry time, if the stream has one.
     pub ttl_seconds: Option<Option<u32>>,
 }
 
@@ -105,13 +105,13 @@ impl Operation for SetStream {
     type Reply = ();
 }
 
-/// Deletes the records of a stream before an offset. The reply is the stream's first offset, which
-/// is higher if more was trimmed before.
+/// Deletes the records of a stream before an offset. The reply is the stream's new first offset,
+/// which is higher than requested if an earlier trim went further.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TrimStream {
-    /// The stream's id. Unlike a name, it keeps a retry from trimming a new stream with the same
-    /// name.
+    /// The stream's id. An id is used instead of a name, so that a retry cannot trim a newer stream
+    /// with the same name.
     pub id: u64,
     pub before: u64,
 }
@@ -146,8 +146,8 @@ impl Operation for DescribeLocalStream {
     type Reply = Option<StreamDetails>;
 }
 
-/// Asks the leader for the oldest record that is still needed, which prevents trimming the log
-/// further. The reply is `None` if that record is not known, or if no stream has been dropped or
+/// Asks the leader for the oldest record that is still needed. That record prevents trimming the
+/// log further. The reply is `None` if the record is not known, or if no stream has been deleted or
 /// trimmed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeFront;

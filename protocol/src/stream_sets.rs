@@ -7,12 +7,13 @@ use super::topics::split_partition;
 /// The lowest feature level at which a node serves subscriptions to sets of streams.
 pub const STREAM_SETS_LEVEL: u32 = 9;
 
-/// The streams of a subscription. Streams that are created later join it.
+/// The set of streams that a subscription reads. Matching streams that are created later are added
+/// to the set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamSet {
     /// All partitions of a topic.
     Topic {
-        /// The name of partition 0.
+        /// The topic's name, which is also the stream name of partition 0.
         name: String,
         /// The stream id of partition 0. It distinguishes the topic from deleted topics of the same
         /// name.
@@ -21,8 +22,8 @@ pub enum StreamSet {
         /// from 0.
         offsets: Vec<u64>,
     },
-    /// All streams with this name prefix that the caller may read. For a fork, the records
-    /// inherited from its source are left out.
+    /// All streams whose names have this prefix and that the caller may read. For a forked stream,
+    /// the records inherited from its source stream are left out.
     Prefix(String),
 }
 

@@ -5,7 +5,7 @@
 //! [`StreamHead`]. Software without support for streams can therefore still read the records.
 //!
 //! The client writes the header. The leader fills in the stream offset and links to two earlier
-//! appends of the stream, so that a reader can find all appends from the newest one.
+//! appends of the stream, so that a reader can walk back from the newest append to any earlier one.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,8 +22,7 @@ pub fn is_of_stream(fence: u64) -> bool {
 
 /// Maximum length of a stream's name, in bytes.
 pub const STREAM_NAME_BYTES_MAX: usize = 512;
-/// Maximum length in bytes of each of these texts of a stream: content type, producer id and
-/// ordering key.
+/// Maximum length in bytes of a stream's content type, of a producer id, and of an ordering key.
 pub const STREAM_TEXT_BYTES_MAX: usize = 256;
 
 /// Whether `name` is valid: 1 to 512 bytes without control characters, and no empty segment, `.` or
@@ -35,8 +34,8 @@ pub fn is_stream_name(name: &str) -> bool {
         && name.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
-/// The producer of an append to a stream, and the append's sequence number. They let the cluster
-/// detect a retried append.
+/// The producer of an append to a stream, and the append's sequence number. Together they let the
+/// cluster detect a retried append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Producer {
     /// Identifies the producer across restarts. The producer chooses it.
@@ -60,7 +59,7 @@ impl Producer {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StreamHead {
     pub name: String,
-    /// Whether the stream is closed after these records.
+    /// Whether this append closes the stream after its records.
     pub closes: bool,
     /// Stream offset of the append's first record. The leader fills it in.
     pub number: u64,
@@ -74,7 +73,8 @@ pub struct StreamHead {
     pub lock: u64,
     /// Set if the append must be deduplicated by its producer's id and sequence number.
     pub producer: Option<Producer>,
-    /// Ordering key: must be greater than that of the previous append. Empty for none.
+    /// Ordering key, which must be greater than the key of the stream's previous append. Empty if
+    /// the append has no key.
     pub order: String,
 }
 
@@ -83,26 +83,27 @@ const CLOSES: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
 const HAS_TIMESTAMP: u8 = 4;
 const NUMBERS_BYTES: usize = 36;
-/// Byte range of the field `lock`. If [`HAS_TIMESTAMP`] is set, it holds the stream's highest
-/// timestamp instead.
+/// Byte range of the field `lock` in the encoded header. If the flag [`HAS_TIMESTAMP`] is set,
+/// these bytes hold the stream's highest record timestamp instead.
 const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
 
 impl StreamHead {
-    /// The append's producer; `None` for a [Kafka producer](Producer::of_kafka), whose state is not
-    /// stored in the stream's table row.
+    /// The append's producer, unless it is a [Kafka producer](Producer::of_kafka). The state of
+    /// Kafka producers is not stored with the stream's metadata.
     #[must_use]
     pub fn named_producer(&self) -> Option<&Producer> {
         self.producer.as_ref().filter(|producer| producer.kafka_id().is_none())
     }
 
-    /// Whether the header at the start of `meta` has a producer. Cheaper than decoding it.
+    /// Whether the header at the start of `meta` has a producer. Cheaper than decoding the whole
+    /// header.
     #[must_use]
     pub fn has_producer(meta: &[u8]) -> bool {
         matches!(meta, [VERSION, flags, ..] if flags & HAS_PRODUCER > 0)
     }
 
     /// Reads the stream's highest record timestamp, up to and including this append, from the
-    /// header at the start of `meta`. `None` if the append was stored below
+    /// header at the start of `meta`. `None` if the append was stored at a feature level below
     /// [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL), or is not stored yet.
     #[inline]
     #[must_use]
@@ -134,7 +135,7 @@ impl StreamHead {
         out
     }
 
-    /// The same header with borrowed texts.
+    /// A view of this header that borrows its strings.
     #[must_use]
     pub fn borrowed(&self) -> StreamHeadRef<'_> {
         let StreamHead { ref name, closes, number, previous, jump, lock, ref producer, ref order } = *self;
@@ -161,7 +162,7 @@ impl StreamHead {
     }
 }
 
-/// A [`StreamHead`] that borrows its texts, so that decoding it allocates nothing.
+/// A [`StreamHead`] that borrows its strings, so that decoding it allocates nothing.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs, reason = "the fields are those of `StreamHead`")]
 pub struct StreamHeadRef<'a> {
@@ -259,23 +260,25 @@ pub struct StreamAttributes {
     pub expires_ms: Option<u64>,
 }
 
-/// Where a forked stream branches off its source stream, whose earlier records it shares.
+/// The offset at which a forked stream branches off its source stream. The fork shares the source's
+/// earlier records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StreamSource {
     pub id: u64,
-    /// The first offset at which the fork differs from its source.
+    /// The first offset at which the forked stream differs from its source stream.
     pub offset: u64,
-    /// Non-zero if the fork branches off inside a record: the fork's record at `offset` is then the
-    /// source's record, truncated to this many bytes.
+    /// Non-zero if the forked stream branches off in the middle of a record. The fork's record at
+    /// `offset` is then the source stream's record, truncated to this many bytes.
     pub bytes: u32,
-    /// Link to the source's last append that the fork shares: the log offset of that append's first
-    /// record, plus 1. 0 if the fork shares nothing.
+    /// Locates the last append that the forked stream shares with its source stream: the log offset
+    /// of that append's first record, plus 1. 0 if the two streams share no records.
     pub place: u64,
 }
 
 impl StreamSource {
-    /// Stream offset of the fork's first own record, after the records shared with its source.
+    /// The stream offset of the first record that a forked stream does not share with its source
+    /// stream.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.offset.saturating_add(u64::from(self.bytes > 0))
@@ -295,16 +298,19 @@ pub struct StreamInfo {
     pub bytes: u64,
     /// Whether the stream accepts no more records.
     pub is_closed: bool,
-    /// Time of the last use, in milliseconds since 1970. Accurate to a tenth of the time to live.
+    /// Time of the stream's last use, in milliseconds since 1970. Accurate to a tenth of the time
+    /// to live.
     pub used_ms: u64,
-    /// Where the stream branches off its source; `None` unless it is a fork.
+    /// Where this stream branches off the stream that it was forked from; `None` if it is not a
+    /// fork.
     pub source: Option<StreamSource>,
-    /// Whether the stream is deleted, and kept only because forks share its records.
+    /// Whether the stream is deleted, and kept only because streams forked from it share its
+    /// records.
     pub is_dropped: bool,
 }
 
-/// The start of a subscription to a stream: as [`Start`](super::feed::Start), with the stream's
-/// offsets.
+/// Where a subscription to a named stream starts. Like [`Start`](super::feed::Start), but offsets
+/// count within the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamStart {
     /// The stream's oldest record that is not trimmed.

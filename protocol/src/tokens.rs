@@ -1,4 +1,4 @@
-//! Operations on access tokens that are restricted to some names.
+//! Operations on access tokens that are restricted to certain streams, keys and locks.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,13 @@ use super::TokenInfo;
 use super::operation::{Operation, Semantics};
 use crate::access::{Role, Scope};
 
-/// [`Request::AddToken`](super::Request::AddToken) with a restriction.
+/// [`Request::AddToken`](super::Request::AddToken) for a token that is restricted to certain
+/// streams, keys and locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct AddRestrictedToken {
     pub token: TokenInfo,
-    /// SHA-256 of the secret.
+    /// SHA-256 of the access token's secret.
     pub digest: [u8; 32],
     pub scope: Scope,
 }
@@ -23,7 +24,7 @@ impl Operation for AddRestrictedToken {
     type Reply = ();
 }
 
-/// Lists the restrictions of all restricted tokens, by the token's name.
+/// Lists the name and the scope of each restricted access token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenScopes;
 

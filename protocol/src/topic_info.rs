@@ -12,7 +12,7 @@ use super::streams::StreamInfo;
 use super::work::Unfinished;
 use crate::access::Role;
 
-/// Describes the partitions of the named topic, all as of the same moment.
+/// Describes the partitions of the named topic, from one consistent view of the cluster's state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribePartitions(pub String);
 
@@ -32,8 +32,8 @@ pub struct PartitionInfo {
     pub next_offset: u64,
     /// The size of all records that were ever appended.
     pub bytes: u64,
-    /// The size of the partition's untrimmed records. Only trims of the partition count, not trims
-    /// of the whole log.
+    /// The size of the partition's untrimmed records. It ignores trims of the whole log, and
+    /// reflects only trims of this partition.
     pub kept_bytes: u64,
 }
 
@@ -61,33 +61,35 @@ impl Operation for ListTopics {
     type Reply = (Vec<TopicInfo>, bool);
 }
 
-/// A topic in a list. Its numbers are sums over all partitions.
+/// Summary of one topic in the reply to `ListTopics`. Its counts and sizes are sums over all
+/// partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TopicInfo {
-    /// The stream of partition 0.
+    /// Metadata of the stream that is partition 0 of the topic.
     pub first: StreamInfo,
     pub retention: StreamRetention,
     pub partitions: u32,
     /// The number of records that were ever appended.
     pub appended: u64,
-    /// The number of untrimmed records. Only trims of the partitions count, not trims of the whole
-    /// log.
+    /// The number of untrimmed records. It ignores trims of the whole log, and reflects only trims
+    /// of the topic's partitions.
     pub kept_records: u64,
-    /// The size of the kept records.
+    /// The total size of the topic's untrimmed records.
     pub kept_bytes: u64,
 }
 
-/// Describes groups, one page at a time. The reply also says whether another page follows.
+/// Describes consumer groups, one page at a time. The reply also says whether another page follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DescribeGroups {
-    /// One group with its [`GroupDetails`]. The page is empty if the group does not consume the
-    /// topic.
+    /// Describes one consumer group, including its [`GroupDetails`]. The page is empty if the group
+    /// does not consume the topic.
     One { topic: String, name: String },
-    /// The groups of a topic whose names sort after `after`, in order of name.
+    /// Lists the consumer groups of a topic, sorted by name, starting after the name `after`.
     List { topic: String, after: String },
-    /// The 256 groups with the largest lag in records, in descending order. Not linearizable.
+    /// Lists the 256 consumer groups with the largest lag in records, in descending order. Not
+    /// linearizable.
     Lagging,
 }
 
@@ -98,38 +100,42 @@ impl Operation for DescribeGroups {
     type Reply = (Vec<GroupInfo>, bool);
 }
 
-/// The state of a group in one topic.
+/// The state of a consumer group in one topic.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct GroupInfo {
     pub name: String,
     pub topic: String,
-    /// `kafka`, `queue` or `cursor`.
+    /// The kind of consumer group: `kafka`, `queue` or `cursor`.
     pub kind: String,
-    /// As in Kafka: `Stable`, `PreparingRebalance`, or `Empty` without members.
+    /// The consumer group's state as Kafka names it: `Stable`, `PreparingRebalance`, or `Empty` if
+    /// the group has no members.
     pub state: String,
-    /// The number of Kafka consumers of the topic, or of workers that hold records.
+    /// The number of the group's members: Kafka consumers of the topic, or queue workers that
+    /// currently hold records.
     pub members: u64,
     /// The number of unacknowledged records. In a partition without a committed offset, all records
     /// count.
     pub lag: u64,
     /// The age of the oldest unacknowledged record.
     pub lag_ms: u64,
-    /// How long the group has had unread records without moving its cursor, in the worst partition.
+    /// How long the consumer group has had unread records without advancing its cursor. The maximum
+    /// over all partitions.
     pub stalled_ms: u64,
-    /// The number of partitions in which the group has no cursor.
+    /// The number of partitions in which the consumer group has no cursor.
     pub uncommitted: u32,
     /// The number of records that were given to workers and are not acknowledged.
     pub unfinished: u64,
-    /// The number of records that were moved to the dead letters.
+    /// The number of records that were moved to the dead-letter stream.
     pub failed: u64,
     /// Whether the work queue of any partition is full, and so delivers no new records.
     pub full: bool,
-    /// The group's members and partitions; `None` in a list of groups.
+    /// The consumer group's members and partitions. `None` when groups are listed rather than
+    /// described singly.
     pub details: Option<GroupDetails>,
 }
 
-/// The members and partitions of a group. Lists of groups leave these out.
+/// The members and partitions of a consumer group. Included only when a single group is described.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct GroupDetails {
@@ -138,21 +144,22 @@ pub struct GroupDetails {
     pub assignments: Vec<Assignment>,
 }
 
-/// A group's position in one partition.
+/// A consumer group's position in one partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct GroupPartition {
     pub partition: u32,
-    /// The first record that is not acknowledged; `None` without a commit.
+    /// The offset of the first unacknowledged record; `None` if the group has committed no offset
+    /// in this partition.
     pub offset: Option<u64>,
     pub next_offset: u64,
     pub lag: u64,
     /// Time since `offset` last changed.
     pub still_ms: Option<u64>,
-    /// The stream that holds the dead letters, if there were any.
+    /// The name of the dead-letter stream, if any record was moved there.
     pub dead_letters: Option<String>,
-    /// The oldest unfinished records. The limit of 256 is divided equally among the partitions that
-    /// have any.
+    /// The oldest records that workers have taken and not acknowledged. At most 256 are listed for
+    /// the whole topic, divided equally among the partitions that have such records.
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -161,7 +168,7 @@ pub struct GroupPartition {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Assignment {
     pub member: String,
-    /// The `group.instance.id` of a static member.
+    /// The `group.instance.id` of a Kafka consumer that uses static membership.
     pub instance: Option<String>,
     pub client_id: String,
     pub host: String,

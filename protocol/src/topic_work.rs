@@ -1,8 +1,8 @@
 //! Topic cursors, which consist of one cursor in each partition, and the work queues built on them.
 //!
 //! In these operations, [`CursorName::stream`] names the topic. A stream without partitions is a
-//! topic with one partition. Workers report with [`FinishWork`](super::work::FinishWork) to the
-//! partition's stream.
+//! topic with one partition. A worker reports its results with a
+//! [`FinishWork`](super::work::FinishWork) that names the partition's stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,9 +36,9 @@ pub fn checked_partition(topic: &str, partition: u32, partitions: u32) -> Result
     Err(Failure::refused(ErrorCode::NotFound, message))
 }
 
-/// Creates a cursor in the partitions that lack it. A wholly new cursor starts at `start`; if some
-/// partition already has the cursor, the others start at offset 0. The reply has the cursor's
-/// offset in each partition, and whether the cursor is wholly new.
+/// Creates a cursor in each partition of a topic that lacks it. If no partition has the cursor yet,
+/// it starts at `start`. Otherwise the added cursors start at offset 0. The reply has the cursor's
+/// offset in each partition, and whether no partition had the cursor before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateTopicCursor {
@@ -55,8 +55,8 @@ impl Operation for CreateTopicCursor {
     type Reply = (Vec<Option<u64>>, bool);
 }
 
-/// An operator's change of a cursor in all partitions at once. The reply has its offset in each
-/// partition that has it.
+/// An administrative change to a topic's cursor, applied in all partitions at once. The reply has
+/// the cursor's offset for each partition in which the cursor exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManageTopicCursor(pub CursorName, pub TopicManagement);
 
@@ -65,7 +65,7 @@ pub struct ManageTopicCursor(pub CursorName, pub TopicManagement);
 pub enum TopicManagement {
     /// Moves or creates the cursor. The position is interpreted like [`CreateTopicCursor::start`].
     Set(StreamStart),
-    /// Deletes the cursor. The reply has its last offsets.
+    /// Deletes the cursor. The reply has the offsets that the cursor had in the partitions.
     Drop,
     /// Redelivers at once all records that are waiting for their retry delay.
     Retry,
@@ -78,12 +78,14 @@ impl Operation for ManageTopicCursor {
     type Reply = Vec<Option<u64>>;
 }
 
-/// Describes one cursor of a topic. The reply is `None` if no partition has it.
+/// Describes one cursor of a topic. The reply is `None` if no partition has the cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DescribeTopicCursor {
-    /// The cursor with this name, including its unfinished records.
+    /// The cursor with this name, including the records that workers have taken and not
+    /// acknowledged.
     Named(CursorName),
-    /// The first cursor whose name sorts after this name. Its unfinished records are left out.
+    /// Describes the next cursor in name order after the given name. The reply omits the records
+    /// that workers have taken and not acknowledged.
     After(CursorName),
 }
 
@@ -94,8 +96,8 @@ impl Operation for DescribeTopicCursor {
     type Reply = Option<TopicCursorInfo>;
 }
 
-/// The state of a cursor in all partitions of a topic. The fields sum up those of
-/// [`CursorInfo`](super::work::CursorInfo).
+/// The state of a cursor in all partitions of a topic. The fields aggregate the per-partition
+/// values of [`CursorInfo`](super::work::CursorInfo).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TopicCursorInfo {
@@ -112,7 +114,8 @@ pub struct TopicCursorInfo {
     pub full: bool,
     /// All partitions, in order.
     pub partitions: Vec<PartitionCursor>,
-    /// Up to 4,096 unfinished records, each with its partition. Empty in a list of cursors.
+    /// Up to 4,096 records that workers have taken and not acknowledged, each with its partition.
+    /// Empty when cursors are listed rather than described singly.
     pub unfinished: Vec<(u32, Unfinished)>,
 }
 
@@ -128,8 +131,9 @@ pub struct PartitionCursor {
     pub failed: u64,
 }
 
-/// Takes records from one partition of a topic, chosen round-robin. Fails with `not_found` if no
-/// partition has the cursor. Otherwise creates the cursor at offset 0 where it is missing.
+/// Takes records for a worker from one partition of a topic, chosen round-robin. Fails with
+/// `not_found` if no partition has the cursor. If only some partitions lack the cursor, it is
+/// created there at offset 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeFromTopic(pub TakeWork);
 
@@ -140,14 +144,15 @@ impl Operation for TakeFromTopic {
     type Reply = TakenFromTopic;
 }
 
-/// Takes records from an ordered queue, in which a partition delivers a record only after all
-/// earlier ones are finished. The first take fixes a cursor as ordered or unordered. A mismatching
-/// take fails with `conflict`, and the detail `ordered` (1 or 0) gives the cursor's mode.
+/// Takes records from an ordered work queue, in which a partition delivers a record only after all
+/// earlier records are finished. The first request for records fixes whether a cursor is ordered. A
+/// later request of the other kind fails with `conflict`, and the detail `ordered` (1 or 0) gives
+/// the cursor's mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakeOrdered {
-    /// Takes from one stream, like [`TakeWork`].
+    /// Takes records from one stream, like [`TakeWork`].
     Stream(TakeWork),
-    /// Takes from any partition of a topic, like [`TakeFromTopic`].
+    /// Takes records from any partition of a topic, like [`TakeFromTopic`].
     Topic(TakeWork),
 }
 
@@ -161,10 +166,12 @@ impl Operation for TakeOrdered {
 /// The reply to [`TakeFromTopic`] and [`TakeOrdered`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenFromTopic {
-    /// The partition of the records; 0 if there are none.
+    /// The partition from which the records were taken; 0 if no records were taken.
     pub partition: u32,
-    /// The records taken. `is_drained` is set only if all partitions are drained.
+    /// The records taken. `is_drained` is set only if every partition is closed and all its records
+    /// are acknowledged.
     pub taken: Taken,
-    /// Whether the queue is full: it delivers no new records until some are finished.
+    /// Whether the work queue has too many unfinished records. It then delivers no new records
+    /// until some are finished.
     pub is_full: bool,
 }

@@ -16,7 +16,7 @@ pub const PARTITIONS_MAX: u32 = 1024;
 /// Maximum size of a topic's settings, names and values together.
 pub const SETTINGS_BYTES_MAX: usize = 4096;
 
-/// Kafka's settings of a topic, by name. The cluster only stores them.
+/// A topic's Kafka configuration, by setting name. The cluster only stores these settings.
 pub type Settings = BTreeMap<String, String>;
 
 /// The name of a partition's stream: `topic` for partition 0, otherwise `topic/partition`.
@@ -33,7 +33,7 @@ pub fn split_partition(name: &str) -> (&str, u32) {
     split.and_then(|(topic, number)| Some((topic, number.parse().ok()?))).unwrap_or((name, 0))
 }
 
-/// Creates a stream together with its partitions, all or none. The reply has the stream's id, and
+/// Creates a stream together with its partitions, atomically. The reply has the stream's id, and
 /// whether this request created it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -54,13 +54,13 @@ impl Operation for CreateTopic {
 /// Changes a topic; `None` leaves a property as it is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeTopic {
-    /// The id of partition 0.
+    /// The stream id of the topic's partition 0.
     pub id: u64,
     /// The new number of partitions, which can only grow.
     pub partitions: Option<u32>,
-    /// Replaces all settings.
+    /// If set, replaces all Kafka settings of the topic.
     pub settings: Option<Settings>,
-    /// Applied to every partition.
+    /// Changes of retention and idle timeout, applied to every partition.
     pub changes: StreamChanges,
 }
 

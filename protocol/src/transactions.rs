@@ -21,11 +21,11 @@ pub const TRANSACTIONS_VERSION: u16 = 3;
 /// The lowest client protocol version whose backups may contain the log entries of Kafka
 /// transactions.
 pub const STAGED_VERSION: u16 = 4;
-/// The first bytes of an entry that changes Kafka's transactional ids.
+/// The first bytes of a log entry that changes the state of Kafka's transactional ids.
 pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
 /// Maximum size of an encoded transaction.
 pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
-/// Maximum number of streams, keys and cursors that one transaction names.
+/// Maximum number of streams, keys and cursors that one transaction may refer to.
 pub const TRANSACTION_NAMES_MAX: usize = 1024;
 
 /// The operation that commits a transaction.
@@ -34,8 +34,8 @@ pub struct Transact {
     /// How the leader recognises a retry.
     pub retry: Retry,
     /// The transaction's changes and conditions, each with a line number for error messages. An
-    /// empty list cancels the transaction: it consumes the sequence number, so that no delayed
-    /// attempt can take effect.
+    /// empty list cancels an earlier attempt: the empty transaction consumes the session's sequence
+    /// number, so that the delayed attempt can no longer take effect.
     pub lines: Vec<(u32, Line)>,
 }
 
@@ -53,14 +53,14 @@ impl Operation for Transact {
 pub enum Retry {
     /// No deduplication: each attempt is a separate transaction.
     Never,
-    /// By a session and its next sequence number. A refused transaction does not consume the
-    /// number.
+    /// Retries are detected by session id and sequence number. A refused transaction does not
+    /// consume its sequence number.
     Session { session: u64, sequence: u64 },
-    /// The caller's idempotency key, and a digest of the request.
+    /// Retries are detected by the caller's idempotency key, together with a digest of the request.
     Key { key: Vec<u8>, digest: u64 },
 }
 
-/// One change or condition. Conditions refer to the state before the transaction.
+/// One change or condition in a transaction. Conditions refer to the state before the transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Line {
@@ -69,26 +69,28 @@ pub enum Line {
     Stream { name: String, records: PackedRecords, expected: Option<u64> },
     /// Changes a key.
     Key(Change),
-    /// Requires a revision of a key; 0 if it must not exist.
+    /// Requires that the key has this revision. A revision of 0 requires that the key does not
+    /// exist.
     Revision { key: String, revision: u64 },
     /// Moves a cursor forward to `offset`. If `expected` is set, the cursor must be at `expected`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
-    /// Acknowledges records of a work queue. Each must still be unfinished and belong to the take
-    /// `hold`.
+    /// Acknowledges records of a work queue. Each record must still be unacknowledged, and be held
+    /// under the delivery id `hold` that the worker got with it.
     Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
     /// Requires that the lock with this fencing token is held.
     Lock(u64),
     /// Schedules at least one record for a stream or topic, which must exist. A transaction has at
-    /// most one such line.
+    /// most one `Schedule`.
     Schedule { name: String, placement: Placement, due: Due, records: PackedRecords },
 }
 
-/// Records in one buffer: the metadata and the payload of each, after their lengths as varints.
+/// Records packed into one buffer. Each record is stored as its metadata and its payload, with
+/// their lengths as varints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedRecords(Vec<u8>);
 
 impl PackedRecords {
-    /// The records of an append.
+    /// Packs the records of one append.
     #[must_use]
     pub fn of(group: &Group) -> PackedRecords {
         let mut records = PackedRecords::default();
@@ -122,7 +124,8 @@ impl PackedRecords {
         self.0.len()
     }
 
-    /// The metadata and the payload of each record; `None` as the last item if one is malformed.
+    /// Iterates over the metadata and the payload of each record. A malformed record yields `None`
+    /// and ends the iteration.
     pub fn iter(&self) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
@@ -145,7 +148,8 @@ pub enum TransactReply {
     Committed(Committed),
     /// An earlier attempt has committed the transaction.
     Repeated(Committed),
-    /// The transaction was cancelled: an empty one has consumed its sequence number.
+    /// The transaction was cancelled: an empty transaction with the same sequence number was
+    /// committed instead.
     Cancelled,
 }
 

@@ -11,15 +11,15 @@ use super::LatencyHistogram;
 /// The answer to [`Request::NodeValues`](super::Request::NodeValues).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeValues {
-    /// Additional fields of [`NodeStatus`](super::NodeStatus), by name. A field whose value the
-    /// node does not know is omitted.
+    /// Additional named fields of [`NodeStatus`](super::NodeStatus). A field whose value the node
+    /// does not know is omitted.
     pub status: Vec<(String, NodeValue)>,
     /// The node's metrics by name, counted since its start.
     pub metrics: Vec<(String, NodeValue)>,
 }
 
-/// Maximum length of each list in [`NodeValues`]. It keeps the plain numbers within a quarter of
-/// the message size limit, which leaves room for histograms.
+/// Maximum length of each list in [`NodeValues`]. At this length, numeric values take at most a
+/// quarter of the message size limit, which leaves room for histograms.
 pub const VALUES_MAX: usize = 256;
 
 /// The value of a metric or of a status field. No variant can be added, because released clients

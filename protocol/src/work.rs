@@ -11,9 +11,10 @@ use crate::access::Role;
 pub const WORK_LEVEL: u32 = 7;
 /// The lowest feature level at which queues can be [ordered](super::topic_work::TakeOrdered).
 pub const ORDERED_LEVEL: u32 = 10;
-/// Maximum number of records in one take, and of offsets in one request.
+/// Maximum number of records that a worker can take with one request, and of offsets in one
+/// request.
 pub const TAKE_MAX: usize = 1000;
-/// Errors and the names of workers are cut to this many bytes.
+/// Error messages and worker names are truncated to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
 /// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
@@ -24,7 +25,7 @@ pub fn dead_letter_stream(stream: &str) -> String {
     if name.len() <= STREAM_NAME_BYTES_MAX {
         return name;
     }
-    // FNV-1a.
+    // The hash function is FNV-1a.
     let hash = stream
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -41,14 +42,16 @@ pub struct CursorName {
     pub name: String,
 }
 
-/// Creates a cursor or moves it forward. The reply is its offset, and whether it is new.
+/// Creates a cursor or moves it forward. The reply has the cursor's offset, and whether this
+/// request created the cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum MoveCursor {
-    /// Creates the cursor at `start`, unless it exists.
+    /// Creates the cursor at `start`, unless the cursor already exists.
     Create { cursor: CursorName, start: StreamStart },
-    /// Moves the cursor forward to `offset`, or creates it there. With `expected`, fails with
-    /// `conflict` unless the cursor is at that offset or at `offset` already.
+    /// Moves the cursor forward to `offset`, or creates the cursor there. If `expected` is set, the
+    /// cursor must be at `expected` or already at `offset`; otherwise the request fails with
+    /// `conflict`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
 }
 
@@ -59,21 +62,22 @@ impl Operation for MoveCursor {
     type Reply = (u64, bool);
 }
 
-/// An operator's change of a cursor. The reply is the cursor's offset.
+/// An administrative change to a cursor. The reply is the cursor's offset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManageCursor(pub CursorName, pub Management);
 
 /// What [`ManageCursor`] does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Management {
-    /// Moves the cursor anywhere, or creates it. Workers lose the records that they hold.
+    /// Moves the cursor forward or back, or creates it. Workers lose the records that they have
+    /// taken.
     Set(StreamStart),
-    /// Deletes the cursor. The reply is its last offset.
+    /// Deletes the cursor. The reply is the offset that the cursor had.
     Drop,
-    /// Moves the records with these offsets to the dead letters, whoever holds them.
+    /// Moves the records with these offsets to the dead-letter stream, even if a worker holds them.
     Skip(Vec<u64>),
     /// Redelivers these records at once, skipping their retry delay. An empty list means all
-    /// waiting records.
+    /// records that wait for a retry.
     Retry(Vec<u64>),
 }
 
@@ -88,9 +92,11 @@ impl Operation for ManageCursor {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DescribeCursors {
-    /// One cursor with its unfinished records; an empty page if it does not exist.
+    /// Describes one cursor, including the records that workers have taken and not acknowledged.
+    /// The reply is empty if the cursor does not exist.
     One(CursorName),
-    /// The cursors of one stream or of all, sorted by stream and name, starting after `after`.
+    /// Lists the cursors of one stream or of all streams, sorted by stream name and cursor name,
+    /// starting after `after`.
     List { stream: Option<String>, after: Option<CursorName> },
     /// The 256 cursors with the largest lag in records, in descending order.
     Lagging,
@@ -109,22 +115,23 @@ impl Operation for DescribeCursors {
 pub struct CursorInfo {
     pub name: String,
     pub stream: String,
-    /// The first record that is not acknowledged.
+    /// The offset of the first record that is not acknowledged.
     pub offset: u64,
     /// The number of records that are not acknowledged.
     pub lag: u64,
-    /// The age of the record at `offset`; 0 without lag.
+    /// The age of the oldest unacknowledged record; 0 if all records are acknowledged.
     pub lag_ms: u64,
     /// Time since `offset` last changed.
     pub still_ms: u64,
-    /// The number of workers that hold records.
+    /// The number of workers that have taken records and not yet finished them.
     pub workers: u64,
-    /// The number of records that were moved to the dead letters.
+    /// The number of records that were moved to the dead-letter stream.
     pub failed: u64,
-    /// Whether the queue delivers no new records: too many are unfinished, or the queue table has
-    /// used up its memory budget.
+    /// Whether the work queue has stopped delivering new records. That happens when too many
+    /// records are unfinished, or when the memory budget for work queues is used up.
     pub full: bool,
-    /// The records that are taken but not acknowledged. Empty in a list of cursors.
+    /// The records that workers have taken and not acknowledged. Empty when cursors are listed
+    /// rather than described singly.
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -133,17 +140,19 @@ pub struct CursorInfo {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Unfinished {
     pub offset: u64,
-    /// `held` by a worker, `waiting` for redelivery, or `failed` and about to become a dead letter.
+    /// The record's state: `held` by a worker, `waiting` for redelivery, or `failed` and about to
+    /// move to the dead-letter stream.
     pub state: String,
-    /// The number of the current or next attempt, from 1.
+    /// The number of the current or next delivery attempt, from 1.
     pub attempt: u32,
-    /// The worker that last took the record: its client's name, and its self-chosen worker name.
+    /// The worker that last took the record: the client's name, and the name that the worker chose
+    /// for itself.
     pub holder: String,
     /// When the last worker took the record, in milliseconds since 1970.
     pub since: u64,
     /// When the worker's lease ends, or when a waiting record is redelivered.
     pub until: u64,
-    /// Why the last attempt failed; empty if none did.
+    /// Why the last attempt to process the record failed; empty if no attempt has failed.
     pub error: String,
 }
 
@@ -154,14 +163,15 @@ pub struct Terms {
     pub max: u32,
     /// How long the records are reserved for the worker: from a second to an hour.
     pub lease_ms: u64,
-    /// After this many failures a record becomes a dead letter.
+    /// After this many failed attempts, a record moves to the dead-letter stream.
     pub attempts: u32,
-    /// The delay after the first failure. It doubles with each further one, up to an hour.
+    /// The redelivery delay after a record's first failure. The delay doubles with each further
+    /// failure, up to an hour.
     pub retry_ms: u64,
     /// The worker's name, which must be different each time the worker starts.
     pub worker: String,
-    /// Sequence number of this take at the worker. A retry with the same non-zero number gets the
-    /// same records again, with a new lease.
+    /// The worker's sequence number for this request. A retry with the same non-zero number gets
+    /// the same records again, with a new lease.
     pub take: u64,
 }
 
@@ -193,7 +203,8 @@ impl Operation for TakeWork {
 /// The reply to [`TakeWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// The id of this take, to be passed in [`FinishWork`]. Later takes get higher ids.
+    /// The id of this delivery of records, which the worker passes in [`FinishWork`]. Later
+    /// deliveries get higher ids.
     pub hold: u64,
     /// The records taken, in offset order; empty if none is available.
     pub records: Vec<WorkRecord>,
@@ -205,7 +216,7 @@ pub struct Taken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct WorkRecord {
-    /// The offset in its stream.
+    /// The record's offset in its stream.
     pub offset: u64,
     /// When the record was appended, in milliseconds since 1970.
     pub timestamp: u64,
@@ -217,15 +228,16 @@ pub struct WorkRecord {
 
 impl WorkRecord {
     /// A unique id of the form `OFFSET-TIMESTAMP`. It is stable across redeliveries, and is not
-    /// reused if the stream is recreated. Store it with the result to handle a record exactly once.
+    /// reused if the stream is recreated. To process each record exactly once, store this id
+    /// together with the result of processing.
     #[must_use]
     pub fn id(&self) -> String {
         format!("{}-{}", self.offset, self.timestamp)
     }
 }
 
-/// Reports the result for records of the take `hold`. An empty list of offsets means all records of
-/// that take.
+/// Reports a worker's result for records that it has taken. `hold` is the id of the delivery in
+/// which it got them. An empty list of offsets means all records of that delivery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FinishWork {
@@ -240,7 +252,7 @@ pub struct FinishWork {
 pub enum Report {
     /// The records were processed.
     Ack,
-    /// The worker needs a new lease of this many milliseconds.
+    /// Extends the worker's lease on the records: the new lease lasts this many milliseconds.
     Extend(u64),
     /// Processing the records failed, for this reason.
     Fail(String),
@@ -258,9 +270,10 @@ impl Operation for FinishWork {
 /// The reply to [`FinishWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// The offsets that the worker still holds.
+    /// The offsets of the records that the worker still holds.
     pub held: Vec<u64>,
-    /// The offsets for which the report was ignored: the record was redelivered to another take, is
-    /// a dead letter, or follows an unfinished record in an ordered queue.
+    /// The offsets of the records for which the worker's report was ignored. Such a record was
+    /// redelivered, was moved to the dead-letter stream, or follows an unfinished record in an
+    /// ordered queue.
     pub foreign: Vec<u64>,
 }

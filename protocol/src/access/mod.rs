@@ -1,4 +1,5 @@
-//! What a client may do: its [`Role`], and the [`Scope`] of names that it is restricted to.
+//! What a client may do: its [`Role`], and the [`Scope`] that restricts it to certain streams, keys
+//! and locks.
 
 mod scope;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::scope::{Access, SCOPE_QUERY_BYTES_MAX, Scope};
 
-/// The permissions of a client. Each role includes the ones before it.
+/// The permissions of a client. Each role includes the permissions of the roles listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// Read and follow the log, ask for status.
@@ -51,7 +52,7 @@ impl std::str::FromStr for Role {
     }
 }
 
-/// Why a certificate, name or role does not yield a valid identity of a node, client or authority.
+/// Why a certificate, a name or a role was rejected as the identity of a node, client or authority.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
@@ -64,25 +65,26 @@ pub enum IdentityError {
     /// The certificate has several `graven://` URIs. Picking one could let a client pass as a node.
     #[error("certificate carries several {SCHEME} names; make one for each with `graven certs`")]
     SeveralUris,
-    /// The certificate's `graven://` URI has a form that this version does not know. Holds the
-    /// start of the URI.
+    /// The certificate's `graven://` URI has a form that this version does not know. The string is
+    /// the beginning of that URI.
     #[error("certificate contains {0:?}, which is not a valid graven identity")]
     Uri(String),
     /// The role in a certificate or on the command line is unknown to this version.
     #[error("{0:?} is not a role; the roles are read, append and admin")]
     Role(String),
-    /// A client's certificate was required, but a node or an authority presented its own.
+    /// A client certificate was required, but the certificate belongs to a node or an authority.
     #[error("{0} is on the port for clients; use a client's certificate, made with `graven certs client`")]
     NotAClient(String),
-    /// The name of a node or client is not valid. Holds its first 40 characters.
+    /// The name of a node or client is not valid. The string is the first 40 characters of the
+    /// name.
     #[error(
         "{0:?} is not a valid name; use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, '-' and '_', beginning and ending with a letter or digit"
     )]
     Name(String),
 }
 
-/// The start of the URI that names the holder of a certificate.
+/// The scheme of the URI that identifies a certificate's holder.
 pub const SCHEME: &str = "graven://";
-/// Maximum length of a node or client name. With prefixes and suffixes it must still fit into a DNS
-/// label (63 bytes) and a Unix socket path (108 bytes).
+/// Maximum length of a node or client name. With prefixes and suffixes the name must still fit into
+/// a DNS label (63 bytes) and a Unix socket path (108 bytes).
 pub const NAME_BYTES_MAX: usize = 40;

@@ -4,16 +4,16 @@ use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
 
-/// The names that a restricted caller may use, for streams, keys, locks and elections alike.
+/// The names of the streams, keys, locks and elections that a restricted caller may use.
 ///
 /// A prefix that ends with `/` covers all names that begin with it, and a final `*` is a wildcard
 /// for the rest of a name. Any other prefix is a single name. A scope only takes rights away: the
 /// caller's role still applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
-    /// Prefixes that the caller may read and change.
+    /// Name prefixes of the streams, keys and locks that the caller may read and change.
     pub only: Vec<String>,
-    /// Prefixes that the caller may read.
+    /// Name prefixes of the streams, keys and locks that the caller may only read.
     pub read: Vec<String>,
     /// Names of the cursors that the caller may use in the streams listed in `read`. A name may end
     /// with `*`.
@@ -29,7 +29,8 @@ pub enum Access {
 }
 
 impl Scope {
-    /// Checks the limits, which keep a scope small enough for a certificate.
+    /// Checks the scope against its size limits, which keep it small enough to fit into a
+    /// certificate.
     ///
     /// # Errors
     /// A sentence about the limit that is exceeded.
@@ -74,14 +75,14 @@ impl Scope {
         [name, source, topic].into_iter().any(|name| self.allows(name, access))
     }
 
-    /// The access to a stream that the caller needs in order to use the stream's cursor `name`.
+    /// The access that a caller needs to a stream in order to use that stream's cursor `name`.
     #[must_use]
     pub fn access_for_cursor(&self, name: &str) -> Access {
         if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }
     }
 
-    /// The key ranges that a listing of `prefix` must scan to find every name that this scope may
-    /// read. Each range is given as a prefix; they are sorted and do not overlap.
+    /// The key prefixes to scan when this scope lists the keys under `prefix`. They cover every key
+    /// that the scope may read, are sorted, and do not overlap.
     #[must_use]
     pub fn ranges<'a>(&'a self, prefix: &'a str) -> Vec<&'a str> {
         let narrower = |own: &'a String| {
@@ -115,8 +116,8 @@ impl Scope {
         pairs.collect::<Vec<_>>().join("&")
     }
 
-    /// Decodes the output of [`Scope::to_query`]; `None` for any other text, so that a restriction
-    /// that a later version adds is never ignored.
+    /// Decodes the output of [`Scope::to_query`]. Returns `None` for any other text, so that an
+    /// unknown restriction from a later version is never silently ignored.
     #[must_use]
     pub fn from_query(query: &str) -> Option<Scope> {
         let mut scope = Scope::default();
