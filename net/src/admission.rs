@@ -40,7 +40,7 @@ pub(crate) struct HandshakeLimits {
     pub(crate) slots: usize,
     /// Sustained rate of new handshakes, once the burst allowance is used up.
     pub(crate) per_second: u32,
-    /// Number of handshakes that may begin at once after a quiet time. All clients reconnect
+    /// Number of handshakes that may begin at once after an idle period. All clients reconnect
     /// together when a node restarts.
     pub(crate) burst: u32,
 }
@@ -50,19 +50,20 @@ pub(crate) struct HandshakeLimits {
 pub(crate) struct Admission {
     limits: HandshakeLimits,
     state: Mutex<State>,
-    /// The scheduled start of the most recent handshake. Handshakes queue for this lock, and the
-    /// one that holds it starts next.
+    /// The scheduled start time of the most recent handshake. Handshakes queue for this mutex, and
+    /// the handshake that holds it starts next.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// The handshakes that hold a slot, oldest first.
+    /// The handshakes that are queued or running, oldest first.
     pending: Vec<Pending>,
     next: u64,
     all: TokenBucket,
-    /// Per-source rate limits. A source address is hashed, with a random key, to two of these
-    /// buckets and may draw from either. Two sources rarely share both.
+    /// Token buckets for the per-source rate limit. Each source address is hashed, with a random
+    /// key, to two buckets, and may take a token from either. Two sources rarely share both
+    /// buckets.
     cells: Vec<TokenBucket>,
     hasher: RandomState,
 }
@@ -76,8 +77,8 @@ struct Pending {
     evicted: Arc<Notify>,
 }
 
-/// The origin of a handshake, at the granularity at which addresses are assigned: an IPv4 host, or
-/// an IPv6 /64 network.
+/// The source of a handshake, for rate limiting: an IPv4 address, or an IPv6 /64 network, which is
+/// what one host is usually assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Source {
     V4([u8; 4]),
@@ -99,7 +100,8 @@ impl Source {
 /// What to do with the first packet of a handshake.
 #[derive(Debug)]
 pub(crate) enum Decision {
-    /// Run the handshake. It counts against the limit until the slot is dropped.
+    /// Run the handshake. It counts against the limit on concurrent handshakes until the
+    /// `HandshakeSlot` is dropped.
     Accept(HandshakeSlot),
     /// Answer with a QUIC Retry, which makes the sender prove its address.
     Retry,
@@ -145,7 +147,7 @@ impl Admission {
         Decision::Accept(HandshakeSlot { admission: self.clone(), number, evicted })
     }
 
-    /// Waits until the handshakes that are queued now have begun.
+    /// Waits until all handshakes that are currently queued have begun.
     pub(crate) async fn wait_for_queued(&self) {
         drop(self.queue.lock().await);
     }
@@ -162,7 +164,8 @@ impl Admission {
 }
 
 impl State {
-    /// Frees the slot of the oldest handshake of the source that holds the most slots.
+    /// Makes room for a new handshake: finds the source address with the most handshakes in
+    /// progress, and aborts its oldest handshake.
     ///
     /// Handshakes that still wait in the queue, or that began less than [`HANDSHAKE_TIME`] ago,
     /// keep their slots: if each newcomer evicted a handshake that is almost complete, none would
@@ -183,7 +186,7 @@ impl State {
     }
 }
 
-/// A handshake's slot, freed when dropped.
+/// A permit for one concurrent handshake, released when dropped.
 #[derive(Debug)]
 pub(crate) struct HandshakeSlot {
     admission: Arc<Admission>,
@@ -200,8 +203,8 @@ impl HandshakeSlot {
         let mut last = self.admission.queue.lock().await;
         // Yields to running handshakes, so that an overloaded thread starts fewer new ones.
         tokio::task::yield_now().await;
-        // tokio's timers have a resolution of one millisecond: a handshake that needs no delay must
-        // not wait for one.
+        // Sleeps only if the start time is in the future. tokio's timers have a resolution of one
+        // millisecond, so even a zero sleep would delay the handshake.
         let due = last.map(|last| last + INTERVAL).filter(|due| due.elapsed() <= TIMER_SLACK);
         if let Some(due) = due.filter(|due| *due > Instant::now()) {
             tokio::time::sleep_until(due.into()).await;
@@ -218,7 +221,7 @@ impl HandshakeSlot {
         }
     }
 
-    /// Resolves when the slot was given to another handshake.
+    /// Resolves when this handshake is evicted to make room for another handshake.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
     }
@@ -230,10 +233,11 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// Mean time between the starts of two handshakes. A handshake takes 0.5 ms and locks its QUIC
-/// endpoint for part of that, so the gap leaves time for established connections.
+/// Mean time between the starts of two handshakes. A handshake takes 0.5 ms and holds the QUIC
+/// endpoint's lock for part of that time. The gap lets established connections use the endpoint.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// If the timer fires late by at most this much, the following handshakes start sooner to catch up.
+/// If the timer that spaces out handshakes fires late by at most this much, the following
+/// handshakes start sooner to catch up.
 const TIMER_SLACK: Duration = Duration::from_millis(8);
 /// How long a running handshake is protected from eviction. An honest client completes its
 /// handshake in this time, even over a slow network.
@@ -291,7 +295,8 @@ mod tests {
         let newcomer = begin(&admission, 3, true, now);
         assert_eq!(greedy.iter().map(is_evicted).collect::<Vec<_>>(), [true, false, false, false, false, false, false]);
         assert!(!is_evicted(&honest) && !is_evicted(&newcomer));
-        // When the host with the most slots begins another handshake, it evicts one of its own.
+        // When the host with the most handshakes begins another, one of that host's own handshakes
+        // is evicted.
         let _again = begin(&admission, 2, true, now);
         assert!(is_evicted(&greedy[1]) && !is_evicted(&honest));
         assert_eq!(admission.pending(), 8);

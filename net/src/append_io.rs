@@ -1,10 +1,10 @@
 //! The two directions of an append stream, over QUIC or over TCP.
 //!
-//! A client with a connection of its own sends one packet for each append and receives one for each
-//! answer, so handling packets is most of its cost. TCP packets cost less, because the kernel does
-//! the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client that
-//! appends moves its append stream to a TCP connection to the same port number. All other traffic
-//! stays on QUIC, and so do appends where a firewall blocks TCP.
+//! A client that does not share its connection sends one packet per append and receives one packet
+//! per answer, so packet handling dominates the cost of an append. TCP packets cost less, because
+//! the kernel does the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client
+//! that appends moves its append stream to a TCP connection to the same port number. All other
+//! traffic stays on QUIC, and so do appends where a firewall blocks TCP.
 
 use std::future::poll_fn;
 use std::io;
@@ -81,7 +81,7 @@ impl StreamWriter for quinn::SendStream {
 #[derive(Debug)]
 pub(crate) struct TcpReader {
     stream: ReadHalf<TlsStream<TcpStream>>,
-    /// Bytes read since the task last had to wait.
+    /// Bytes read since the reading task last yielded to other tasks.
     turn_bytes: usize,
 }
 
@@ -95,9 +95,9 @@ pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpR
 
 /// Disables Nagle's algorithm and enables keep-alive probes.
 ///
-/// With `TCP_USER_TIMEOUT` set, Linux ignores the probe count: once the timeout has passed in
-/// silence, one unanswered probe closes the connection. So probing starts early enough for several
-/// probes to fit into the timeout.
+/// With `TCP_USER_TIMEOUT` set, Linux ignores the probe count: once nothing has arrived for that
+/// timeout, a single unanswered probe closes the connection. So probing starts early enough for
+/// several probes to fit into the timeout.
 pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -153,7 +153,7 @@ impl StreamWriter for TcpWriter {
 
     #[cfg(feature = "peer")]
     fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
-        // Never resolves: over TCP the task that reads the connection notices its end.
+        // Never resolves: over TCP, the reading task detects that the connection has ended.
         std::future::pending()
     }
 

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use tokio::sync::Notify;
 
-/// A limit on the sum of all [`Charge`]s that exist.
+/// A memory budget: a limit on the total bytes of all live [`Charge`]s.
 #[derive(Debug)]
 pub struct ByteBudget {
     limit: usize,
     used: AtomicUsize,
-    /// Number of tasks in [`ByteBudget::wait_for`]. A task counts itself before it checks `used`,
-    /// and a release lowers `used` before it reads this, so at least one of them sees the other.
+    /// Number of tasks waiting in [`ByteBudget::wait_for`]. A waiter increments this counter before
+    /// it checks `used`. A release lowers `used` before it reads this counter. So no wake-up is
+    /// lost.
     waiting: AtomicUsize,
     freed: Notify,
 }
@@ -32,8 +33,8 @@ impl ByteBudget {
         self.used.load(SeqCst)
     }
 
-    /// Waits until `bytes` fit into the budget. A charge above the whole budget passes when nothing
-    /// else is held.
+    /// Waits until `bytes` fit into the budget, and reserves them. A request larger than the whole
+    /// budget succeeds once no other bytes are reserved.
     pub(crate) async fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
         let fits = |used| used == 0 || used + bytes <= self.limit;
         loop {
@@ -44,12 +45,13 @@ impl ByteBudget {
         }
     }
 
-    /// Charges `bytes` unless the limit is already reached. The charge may end above the limit.
+    /// Reserves `bytes`, unless the budget is already used up. The reservation may take the total
+    /// above the limit.
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         self.charge_if(bytes, |used| used < self.limit)
     }
 
-    /// Resolves when the budget is below its limit.
+    /// Resolves when the reserved bytes are below the budget's limit.
     pub async fn room(&self) {
         self.wait_for(|used| used < self.limit).await;
     }
@@ -91,7 +93,8 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Moves `bytes` of this charge, or all that is left, into a charge of their own.
+    /// Splits `bytes` off this charge into a new `Charge`. If this charge is smaller, all of it is
+    /// moved.
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Charge {
         let bytes = bytes.min(self.bytes);

@@ -1,9 +1,10 @@
-//! A queue of received bytes that keeps the chunks they arrived in, without joining them.
+//! A queue of received bytes. It stores them in the chunks in which they arrived, without
+//! concatenating the chunks.
 //!
 //! A chunk keeps its whole receive buffer alive: the datagram, and on most systems a batch of
-//! datagrams of up to 64 KiB. A sender of tiny chunks could make a node hold one batch for each.
+//! datagrams of up to 64 KiB. A sender of tiny chunks could make a node hold 64 KiB for each chunk.
 //! Chunks below [`KEEP_FROM_BYTES`] are therefore copied together, so that the memory held stays
-//! within what was charged for the bytes.
+//! close to the number of queued bytes.
 
 use std::collections::VecDeque;
 
@@ -86,7 +87,8 @@ impl ChunkQueue {
         while !piece.is_empty() {
             let room = self.tail.capacity() - self.tail.len();
             if room == 0 {
-                // Copy buffers grow by doubling, starting at the size of the chunk to copy.
+                // Each new buffer for small chunks is twice as large as the previous one, and at
+                // least as large as the chunk to copy.
                 let next = (self.tail.len() * 2).clamp(piece.len(), COPY_BUFFER_BYTES);
                 self.flush();
                 self.tail = BytesMut::with_capacity(next);
@@ -107,9 +109,9 @@ impl ChunkQueue {
     }
 }
 
-/// Received chunks of at least this size are kept without a copy; smaller ones are copied together.
-/// The copy costs less than keeping their receive buffers alive, and no more than forwarding them
-/// one by one (`docs/decisions/transport.md`).
+/// Received chunks of at least this size are queued without a copy. Smaller chunks are copied into
+/// a shared buffer. Copying them costs less than keeping their receive buffers alive, and no more
+/// than forwarding them one by one (`docs/decisions/transport.md`).
 pub(crate) const KEEP_FROM_BYTES: usize = 4 << 10;
 /// Maximum size of a buffer into which small chunks are copied. It bounds the memory that one small
 /// append can keep alive.
@@ -118,7 +120,7 @@ const COPY_BUFFER_BYTES: usize = 32 << 10;
 /// Builds the body of a log entry from `chunks`, which hold `items` records. Copies the chunks into
 /// one buffer if the records are many and small.
 ///
-/// Reading the records of a split body costs about `items * chunks.len()` nanoseconds. Copying
+/// Reading the records from separate chunks costs about `items * chunks.len()` nanoseconds. Copying
 /// costs about one nanosecond per ten bytes. The cheaper way is chosen.
 pub(crate) fn body_for(chunks: Vec<Bytes>, items: usize) -> Body {
     let len: usize = chunks.iter().map(Bytes::len).sum();

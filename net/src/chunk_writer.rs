@@ -47,8 +47,8 @@ impl ChunkBuffer {
     fn flush(&mut self) {
         if !self.small.is_empty() {
             let chunk = self.small.split();
-            // A small chunk is copied out of the large buffer. Otherwise it would keep the whole
-            // buffer allocated until it is acknowledged.
+            // A small chunk is copied out of the large buffer. Otherwise the whole buffer would
+            // stay allocated until the receiver acknowledges the chunk.
             let is_wasteful = chunk.len() * 2 < WRITE_CHUNK_BYTES;
             self.chunks.push(if is_wasteful { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() });
         }
@@ -92,8 +92,8 @@ pub(crate) enum ChunkWriteError {
     Stalled(Duration),
 }
 
-/// Chunks below this size are copied. Measured: 1,420-byte chunks cost 10 to 20 % less CPU as
-/// copies, 6,431-byte chunks 13 % more.
+/// Chunks below this size are copied into a shared buffer before they are written. In measurements,
+/// copying saved 10 to 20 % CPU for 1,420-byte chunks, and cost 13 % more for 6,431-byte chunks.
 const COPY_BELOW_BYTES: usize = 4 << 10;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Assembles the status of a cluster from the reports of its nodes. Clients use it for `graven
-//! status`, and nodes for `/v1/status`.
+//! Assembles the status of a cluster from the reports of its nodes. Clients use this module for
+//! `graven status`, and nodes use it for `/v1/status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ pub fn assemble(
         let known = |name: &str| cluster.address(name);
         let best =
             reports.values().flatten().filter(|report| report.leader.is_some()).max_by_key(|report| report.status.term);
-        // Only the leader certainly knows the current members. A removed node may not even know of
-        // its removal.
+        // Only the leader's member list is certain to be current. A removed node may not even know
+        // that it was removed.
         let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
         let is_member: Option<BTreeSet<String>> =
             by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
@@ -72,7 +72,8 @@ pub fn assemble(
     })
 }
 
-/// Asks a node for its report, its damage and its newer status fields.
+/// Asks a node for its status report, for the damaged range of its log if any, and for the status
+/// fields added in later versions.
 ///
 /// # Errors
 /// A message for the user that says why the node did not answer.
@@ -104,7 +105,8 @@ async fn followers_of(cluster: &dyn Nodes, leader: &str) -> Vec<(u64, FollowerLa
     }
 }
 
-/// Sets `trouble` for each unreachable node that told its peers why it stopped permanently.
+/// Sets the status field `trouble` of each unreachable node that has stopped permanently, to the
+/// reason that the node gave its peers.
 async fn add_stop_reasons(cluster: &dyn Nodes, nodes: &mut BTreeMap<String, NodeStatus>) {
     if nodes.values().all(|node| node.reachable) {
         return;

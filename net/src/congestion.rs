@@ -6,7 +6,8 @@
 //! caught up at only 5 MB/s for ten seconds (`docs/decisions/transport.md`).
 //!
 //! The first acknowledgements also measure the round trip. A large initial congestion window is
-//! safe only within a data centre, so a distant client gets the small one of RFC 9002, 7.2.
+//! safe only within a data centre, so a distant client gets the small initial window of RFC 9002,
+//! 7.2.
 
 use std::{
     any::Any,
@@ -38,7 +39,7 @@ fn cubic_config(window: u64) -> Arc<CubicConfig> {
 }
 
 impl CubicFactory {
-    /// `window` is the initial congestion window in bytes. `distant`, if set, replaces it on
+    /// `window` is the initial congestion window in bytes. `distant`, if set, replaces `window` on
     /// connections whose round trip is at least [`DISTANT_RTT`].
     pub(crate) fn new(window: u64, distant: Option<u64>) -> Self {
         Self { config: cubic_config(window), distant }
@@ -64,8 +65,8 @@ struct CubicAfterFirstAck {
     /// `None` once the round trip is known.
     distant: Option<u64>,
     mtu: u16,
-    /// When the first acknowledgement arrived. Only the few packets of the handshake were sent
-    /// before it.
+    /// When the first acknowledgement arrived. Only a few handshake packets were sent before that
+    /// time.
     first_ack: Option<Instant>,
     min_rtt: Duration,
 }
@@ -79,7 +80,7 @@ impl Controller for CubicAfterFirstAck {
         self.min_rtt = rtt.min();
         // Choose the initial congestion window at the second acknowledgement: at the first, quinn
         // has not measured the round trip yet. Only the small hello messages are sent between the
-        // two.
+        // two acknowledgements.
         if *self.first_ack.get_or_insert(now) != now
             && let Some(window) = self.distant.take()
             && self.min_rtt >= DISTANT_RTT
@@ -126,7 +127,7 @@ impl Controller for CubicAfterFirstAck {
     }
 }
 
-/// A round trip of at least this length is taken to mean another data centre.
+/// A remote host counts as being in another data centre if the round trip is at least this long.
 const DISTANT_RTT: Duration = Duration::from_millis(5);
 
 #[cfg(test)]

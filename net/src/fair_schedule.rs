@@ -22,14 +22,16 @@ use std::time::{Duration, Instant};
 
 use crate::lock::lock;
 
-/// A single permit that tasks with slow polls take in turn, so that they do not delay quick tasks.
+/// A semaphore with a single permit. Tasks whose polls are slow must take the permit in turn, so
+/// that they do not delay quick tasks.
 #[derive(Debug, Default)]
 pub(crate) struct FairSchedule(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     permit: Permit,
-    /// The id and waker of each task that waits for the permit. At most one for each connection.
+    /// The id and waker of each task that waits for the permit. Each connection has at most one
+    /// entry.
     waiting: VecDeque<(u64, Waker)>,
     last_number: u64,
 }
@@ -38,9 +40,9 @@ struct State {
 enum Permit {
     #[default]
     Free,
-    /// A task has used the permit. It is released once all other ready tasks have run.
+    /// A task has taken the permit. The permit is released once all other ready tasks have run.
     Taken,
-    /// Reserved for the task with this id, which has been woken to take the permit.
+    /// The permit is reserved for the task with this id, which has been woken to take it.
     Given(u64),
 }
 
@@ -87,15 +89,18 @@ impl Wake for FairSchedule {
     }
 }
 
-/// Wraps a task for fair scheduling. If a poll takes longer than [`LONG`], and so did one of the
-/// three polls before it, the task must acquire its [`FairSchedule`]'s permit before its next poll.
+/// Wraps a task for fair scheduling. A poll is long if it takes more than [`LONG`]. If the last
+/// poll was long, and so was one of the three polls before it, the task must acquire the permit of
+/// its [`FairSchedule`] before its next poll.
 pub(crate) struct FairTask {
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
     schedule: Arc<FairSchedule>,
     number: u64,
-    /// One bit for each recent poll, set if it was long. The lowest bit is the last poll.
+    /// One bit for each recent poll of the task, set if that poll was slow. The lowest bit is the
+    /// most recent poll.
     long_polls: u8,
-    /// Number of long polls that are still exempt from fair scheduling, because the task is new.
+    /// How many more slow polls this task may make before fair scheduling applies to it. New tasks
+    /// are exempt at first.
     free_polls: u8,
 }
 
@@ -118,9 +123,10 @@ impl Future for FairTask {
             return Poll::Pending;
         }
         if in_turn {
-            // Schedule the release of the permit. `yield_now` wakes this waker after all other
-            // ready tasks have run and the socket was polled, and waking it releases the permit.
-            // This comes before the task is polled, so that a panic cannot leak the permit.
+            // Schedule the release of the permit. `permit` is a waker that releases the permit when
+            // woken. `yield_now` wakes it after all other ready tasks have run and the socket was
+            // polled. This is done before the task is polled, so that a panic cannot leak the
+            // permit.
             let permit = Waker::from(self.schedule.clone());
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&permit));
         }
@@ -142,8 +148,9 @@ impl Drop for FairTask {
 /// A poll of a connection's task that takes longer than this counts as long. Handling one append
 /// takes 10 to 20 us; sending a full batch of packets takes 60 us and more.
 const LONG: Duration = Duration::from_micros(40);
-/// Number of a new task's long polls that are exempt from fair scheduling. On a slow host this
-/// covers connection setup, opening a session, and the appends before a client moves to TCP.
+/// How many slow polls a new task may make before fair scheduling applies to it. Even on a slow
+/// host this covers connection setup, opening a session, and the appends before a client switches
+/// to TCP.
 const FREE_POLLS: u8 = 64;
 
 #[cfg(test)]
@@ -170,8 +177,8 @@ mod tests {
         assert_eq!(done.load(Ordering::Relaxed), usize::from(FREE_POLLS) + 2);
     }
 
-    /// Simulates a CPU-heavy task: `times` times, it spins for longer than [`LONG`], increments
-    /// `done` and yields.
+    /// Simulates a CPU-heavy task. In each of `times` iterations, it spins for longer than
+    /// [`LONG`], increments `done` and yields.
     async fn work(times: usize, done: Arc<AtomicUsize>) {
         for _ in 0..times {
             let begun = Instant::now();
@@ -194,7 +201,7 @@ mod tests {
             tasks.spawn(aged(&schedule, Box::pin(work(10, done.clone()))));
         }
         let mut most = 0;
-        // A task counts as long-running only after its second run.
+        // A task is throttled only after its second slow poll.
         while done.load(Ordering::Relaxed) < 100 {
             tokio::task::yield_now().await;
         }

@@ -60,15 +60,15 @@ pub fn client_request(bytes: &[u8]) {
         Some(StreamKind::Backup) => assert_round_trip::<MAX_REQUEST_BYTES, BackupRequest>(rest),
         Some(StreamKind::Keys) => drop(prefixed_message::<MAX_REQUEST_BYTES, KeyRequest>(rest)),
         Some(StreamKind::Operation) => drop(rest.get(4..).and_then(graven_protocol::operation::open)),
-        // A forwarded stream contains a stream of another kind.
+        // A forwarded stream wraps a stream of another kind.
         Some(StreamKind::Forward) if rest.first() != Some(kind) => client_request(rest),
         // The body of a `Call` stream is opaque to this crate: the embedding program decodes it.
         Some(StreamKind::Forward | StreamKind::Leader | StreamKind::Call) | None => {}
     }
 }
 
-/// Fuzz target for a client's append stream. The first byte sets the size of the pieces in which
-/// the rest arrives.
+/// Fuzz target for a client's append stream. The first byte is a chunk size; the remaining bytes
+/// are fed to the decoder in chunks of that size.
 pub fn client_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     groups(rest, *cut);
@@ -143,8 +143,8 @@ pub fn peer_control(mut bytes: &[u8]) {
     }
 }
 
-/// Fuzz target for a stream of Raft appends from a peer. The first byte sets the size of the pieces
-/// in which the rest arrives.
+/// Fuzz target for a stream of Raft appends from a peer. The first byte is a chunk size; the
+/// remaining bytes are fed to the decoder in chunks of that size.
 pub fn peer_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     let mut reader = ChunkReader::new(Memory(pieces(rest, *cut)));
@@ -169,7 +169,8 @@ pub fn peer_append(bytes: &[u8]) {
 /// A fuzz target, which must accept any bytes.
 pub type Target = fn(&[u8]);
 
-/// All fuzz targets, each with the name under which [`seeds`] returns its valid inputs.
+/// All fuzz targets with their names. [`seeds`] takes such a name, and returns valid inputs for
+/// that target.
 pub const TARGETS: [(&str, Target); 8] = [
     ("client_request", client_request),
     ("client_append", client_append),
@@ -203,8 +204,8 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     }
 }
 
-/// Asserts that a decoded value, encoded again, decodes to the same value. The bytes may differ: a
-/// value can have several encodings, of which [`wire::encode`] writes the shortest.
+/// Asserts that encoding and decoding a value gives the same value again. The bytes are not
+/// compared: a value can have several encodings, and [`wire::encode`] writes the shortest.
 pub(crate) fn assert_round_trip<const LIMIT: usize, T: DeserializeOwned + Serialize + PartialEq + Debug>(bytes: &[u8]) {
     let Ok(value) = wire::decode::<LIMIT, T>(bytes) else { return };
     let again = wire::encode::<LIMIT>(&value);
@@ -499,7 +500,7 @@ mod tests {
         }
     }
 
-    /// Picks one of `seeds` and mutates it a few times, pseudo-randomly by `round`. A mutation
+    /// Picks one of `seeds` and mutates it a few times, with `round` as the random seed. A mutation
     /// flips a bit, replaces a byte, writes a huge length, truncates the input or repeats its end.
     fn changed(seeds: &[Vec<u8>], round: u64) -> Vec<u8> {
         let mut state = round.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

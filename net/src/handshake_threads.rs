@@ -24,14 +24,15 @@ use crate::runtime::EndpointRuntime;
 type Task = BoxFuture<'static, ()>;
 
 tokio::task_local! {
-    /// Set during [`HandshakeThreads::accept`]. Receives the task that quinn spawns.
+    /// Set only while [`HandshakeThreads::accept`] runs. Captures the connection task that quinn
+    /// spawns during that call.
     static SPAWNED: Cell<Option<Task>>;
 }
 
 /// The threads for the handshakes of one listener. They end when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct HandshakeThreads {
-    /// `None` only during the drop.
+    /// The runtime of the handshake threads. `None` only while this struct is being dropped.
     threads: Option<Runtime>,
     /// The runtime that serves established connections.
     listener: Handle,
@@ -83,15 +84,16 @@ impl HandshakeThreads {
 
 impl Drop for HandshakeThreads {
     fn drop(&mut self) {
-        // A plain drop would block, which tokio forbids in a task.
+        // Dropping the runtime normally would block, which tokio forbids inside a task.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }
     }
 }
 
-/// A connection's task during its handshake. On drop it moves to the listener's runtime, also after
-/// a failure: the task still has to close the connection.
+/// quinn's task for a connection, while it is polled on a handshake thread. On drop, the task moves
+/// to the listener's runtime. It moves even after a failed handshake, because it still has to close
+/// the connection.
 struct BorrowedTask<'a> {
     task: Option<Task>,
     threads: &'a HandshakeThreads,
@@ -99,7 +101,8 @@ struct BorrowedTask<'a> {
 
 impl BorrowedTask<'_> {
     fn poll(&mut self, context: &mut Context<'_>) {
-        // The task is taken out while it is polled, so that it is not polled again after a panic.
+        // The task is moved out of `self.task` while it is polled, so that it is not polled again
+        // after a panic.
         if let Some(mut task) = self.task.take()
             && task.as_mut().poll(context).is_pending()
         {
@@ -127,7 +130,8 @@ pub(crate) fn intercept(task: Task) -> Option<Task> {
     None
 }
 
-/// The timer for a connection in [`HandshakeThreads::accept`]; `None` for any other connection.
+/// Creates a timer that can move between runtimes, if called from within
+/// [`HandshakeThreads::accept`]. Returns `None` otherwise.
 pub(crate) fn movable_timer(at: Instant) -> Option<Pin<Box<dyn AsyncTimer>>> {
     is_in_handshake().then(|| Box::pin(MovableTimer { sleep: Box::pin(sleep_until(at.into())), has_moved: false }) as _)
 }

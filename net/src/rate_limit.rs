@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::lock::lock;
 
-/// A token bucket: `per_second` events a second, and up to `burst` at once after a quiet time.
+/// A token bucket that allows `per_second` events a second, and up to `burst` events at once after
+/// an idle period.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenBucket {
     per_second: f64,
@@ -20,7 +21,8 @@ impl TokenBucket {
         TokenBucket { per_second: f64::from(per_second), burst, level: burst, at: now }
     }
 
-    /// Refills the bucket for the time that has passed, and returns whether it holds a token.
+    /// Refills the bucket for the time that has passed, and returns whether the bucket now holds a
+    /// token.
     pub(crate) fn has_one(&mut self, now: Instant) -> bool {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
         self.level = (self.level + passed * self.per_second).min(self.burst);
@@ -37,8 +39,8 @@ impl TokenBucket {
     }
 
     /// Takes `count` tokens even if the bucket has fewer, for events that have already happened.
-    /// The debt is capped at one second's worth of tokens, because every user of the bucket must
-    /// wait until it is repaid.
+    /// The balance may go negative, but by at most one second's worth of tokens, because all users
+    /// of the bucket must wait until it is positive again.
     pub(crate) fn force_take(&mut self, count: u32, now: Instant) {
         self.has_one(now);
         self.level = (self.level - f64::from(count)).max(-self.per_second);
@@ -61,12 +63,13 @@ impl TokenBucket {
     }
 }
 
-/// A limit in bytes a second. Transfers that must stay below it together share one instance.
+/// A rate limit in bytes per second. Transfers that share one instance stay below the limit
+/// together.
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,
-    /// The time at which all bytes counted so far are paid for at the configured rate. The next
-    /// caller waits until then.
+    /// The time at which the bytes counted so far would have been transferred at the configured
+    /// rate. The next caller waits until then.
     busy_until: Mutex<Instant>,
 }
 
@@ -105,11 +108,12 @@ impl RateLimit {
     }
 }
 
-/// Longest delay that one call causes. A mistaken rate of a few bytes a second must not hold up a
-/// shutdown.
+/// Maximum delay that the rate limit imposes for one call. A rate misconfigured to a few bytes a
+/// second must not hold up a shutdown.
 const COST_MAX: Duration = Duration::from_secs(60);
 
-/// Limits log lines that remote hosts can cause: a burst, then one a second.
+/// Rate limit for log lines that remote hosts can cause. It allows an initial burst, then one line
+/// a second.
 #[derive(Debug)]
 pub(crate) struct LogLimiter(Mutex<(TokenBucket, u64)>);
 
@@ -120,7 +124,8 @@ impl Default for LogLimiter {
 }
 
 impl LogLimiter {
-    /// Whether to write a line. `Some` holds the number of lines suppressed since the last one.
+    /// Returns `None` if the log line must be suppressed. Otherwise returns the number of lines
+    /// suppressed since the last logged line.
     pub(crate) fn allow(&self) -> Option<u64> {
         let (bucket, suppressed) = &mut *lock(&self.0);
         if bucket.take(Instant::now()) {
@@ -131,8 +136,8 @@ impl LogLimiter {
     }
 }
 
-/// Sustained rate of log lines that remote hosts can cause. The first few tell an operator what is
-/// wrong; repetitions must not fill the disk.
+/// Sustained rate of log lines that remote hosts can cause. The first few lines tell an operator
+/// what is wrong; repetitions must not fill the disk.
 const LINES_PER_SECOND: u32 = 1;
 const LINES_AT_ONCE: u32 = 20;
 

@@ -19,7 +19,7 @@ const ALPN_RAW: &[u8] = b"graven-raw/1";
 /// Maximum size of a message that the round-trip benchmark echoes. Larger messages would measure
 /// copying, not network latency.
 pub const ECHO_BYTES_MAX: usize = 1 << 10;
-/// A measurement without progress for this long has failed.
+/// A benchmark fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(10);
 
 /// Request code. A request to the benchmark listener is one code byte, then a byte count as a
@@ -28,22 +28,23 @@ const ECHO: u8 = 1;
 const DISCARD: u8 = 2;
 const GENERATE: u8 = 3;
 
-/// Selects whose QUIC settings a benchmark connection uses: those of peers or those of clients.
+/// Selects the QUIC settings of a benchmark connection: the settings for peers, or the settings for
+/// clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
-    /// The connections on which nodes send appends to each other.
+    /// The QUIC settings of the connections on which nodes send Raft appends to each other.
     Peer,
-    /// The connections between a client and a node.
+    /// The QUIC settings of the connections between a client and a node.
     Client,
 }
 
-/// Settings of a benchmark connection. Both sides must use the same.
+/// Settings of a benchmark connection. Both sides must use the same settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct RawSettings {
     pub lane: Lane,
     pub mtu: Mtu,
-    /// Maximum bytes in flight. QUIC's flow-control windows are sized for it.
+    /// Maximum bytes in flight. QUIC's flow-control windows are sized to match.
     pub window_bytes: u64,
 }
 
@@ -105,8 +106,8 @@ impl RawListener {
 }
 
 impl RawListener {
-    /// Accepts the next connection and returns its first stream, once bytes have arrived on it. The
-    /// connection stays open until both halves of the stream are dropped.
+    /// Accepts the next connection and returns its first stream, once bytes have arrived on that
+    /// stream. The connection stays open until both halves of the stream are dropped.
     ///
     /// # Errors
     /// The connection is lost, or this listener was closed.
@@ -310,7 +311,7 @@ impl RawConnection {
         Ok(begin.elapsed())
     }
 
-    /// The largest datagrams that path discovery has found to work so far, in bytes.
+    /// The largest datagram size, in bytes, that path MTU discovery has confirmed so far.
     #[must_use]
     pub fn datagram_bytes(&self) -> u16 {
         self.connection.stats().path.current_mtu

@@ -1,4 +1,5 @@
-//! Reads the replies to calls, operations and key requests, for clients and for nodes that forward.
+//! Reads a node's replies to calls, operations and key requests. Used by clients, and by nodes that
+//! forward such requests.
 
 use bytes::Bytes;
 use graven_protocol::MAX_MESSAGE_BYTES;
@@ -9,8 +10,8 @@ use quinn::RecvStream;
 
 use crate::wire::{self, ReadMessageError};
 
-/// Sends a call or an operation, and returns the node's reply with the answer that follows it. The
-/// caller has already written the stream's first byte, its
+/// Sends a call or an operation. Returns the node's `CallReply`, and the answer bytes that follow
+/// the reply. The caller has already written the stream's first byte, its
 /// [`StreamKind`](graven_protocol::StreamKind).
 ///
 /// # Errors
@@ -33,14 +34,15 @@ pub(crate) async fn exchange(
     Ok((reply, answer.into()))
 }
 
-/// A [`KeyReply`] as read from the stream. An item comes with the value that followed it.
+/// A [`KeyReply`] as read from the stream. A `KeyReply::Item` is returned together with the key's
+/// value, which follows it on the wire.
 #[derive(Debug)]
 pub(crate) enum Received {
     Item(KeyChange),
     Other(KeyReply),
 }
 
-/// Reads the next [`KeyReply`] and, if it is an item, the value that follows it.
+/// Reads the next [`KeyReply`]. For a `KeyReply::Item`, also reads the key's value that follows.
 ///
 /// # Errors
 /// The stream ended or was lost, or the reply is malformed.

@@ -29,21 +29,22 @@ use crate::handshake_threads;
 use crate::lock::lock;
 use crate::socket::QuicSocket;
 
-/// quinn's runtime for one endpoint. It runs on tokio, and tracks the endpoint's tasks and socket
-/// so that a shutdown can free the port.
+/// The `quinn::Runtime` of one QUIC endpoint. It runs on tokio, and tracks the endpoint's tasks and
+/// socket so that a shutdown can free the port.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointRuntime {
     tasks: Mutex<JoinSet<()>>,
-    /// A channel that closes when the UDP socket is closed, because the socket owns its sender.
+    /// A channel that signals when the UDP socket is closed. The socket owns the channel's sender,
+    /// so both are dropped together.
     socket: Mutex<Option<watch::Receiver<()>>>,
-    /// One schedule for each thread, used in turn, so that a busy connection does not delay the
-    /// others. Empty if the connections' tasks are not scheduled fairly.
+    /// One `FairSchedule` for each thread, which keeps a busy connection from delaying the others.
+    /// New tasks are assigned to the schedules round-robin. Empty if fair scheduling is off.
     #[cfg(feature = "peer")]
     schedules: Mutex<VecDeque<Arc<FairSchedule>>>,
 }
 
 impl EndpointRuntime {
-    /// A runtime under which connections with much to send do not delay those with little: see
+    /// A runtime with fair scheduling, so that busy connections do not delay quiet ones: see
     /// [`crate::fair_schedule`].
     #[cfg(feature = "peer")]
     pub(crate) fn fair() -> EndpointRuntime {
@@ -60,13 +61,13 @@ impl EndpointRuntime {
         Some(next)
     }
 
-    /// Spawns a task of quinn on the current tokio runtime.
+    /// Spawns one of quinn's tasks on the current tokio runtime.
     pub(crate) fn spawn_here(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let mut tasks = self.tasks();
-        // Reaps finished tasks: each connection has one.
+        // Reaps finished tasks. Every closed connection leaves one behind.
         while tasks.try_join_next().is_some() {}
-        // quinn first spawns the endpoint's own task. That task reads packets for all connections,
-        // so it is exempt from fair scheduling.
+        // The first task that quinn spawns is the endpoint's driver. That task reads packets for
+        // all connections, so it is exempt from fair scheduling.
         #[cfg(feature = "peer")]
         if !tasks.is_empty()
             && let Some(schedule) = self.next_schedule()
@@ -136,7 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// A stream on another runtime holds the socket until that runtime drops its tasks.
+    /// A QUIC stream owned by a task on another tokio runtime keeps the socket open until that
+    /// runtime drops its tasks.
     #[tokio::test]
     async fn shutdown_waits_for_the_last_holder_of_the_socket() {
         let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

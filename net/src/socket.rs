@@ -1,9 +1,9 @@
-//! Opens the sockets of all ports, and implements quinn's UDP socket on tokio.
+//! Opens the node's and the client's sockets, and implements quinn's UDP socket on tokio.
 //!
 //! [`QuicSocket`] saves one system call for each wake-up. quinn's own socket reads until a read
-//! finds nothing, so half of its reads are wasted. [`QuicSocket`] stops after a read that returned
-//! fewer packets than there was room for. It also splits outgoing batches that are too large for
-//! one system call.
+//! finds nothing, so half of its reads are wasted. [`QuicSocket`] stops after a read that did not
+//! fill all its packet buffers. It also splits outgoing batches that are too large for one system
+//! call.
 
 use std::fmt;
 use std::future::Future;
@@ -32,7 +32,7 @@ pub struct BoundSocket {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SocketBuffers {
-    /// The size requested for each direction.
+    /// The size requested for both the receive buffer and the send buffer.
     pub wanted: usize,
     pub receive: usize,
     pub send: usize,
@@ -61,8 +61,8 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
         if is_ipv6_wildcard(address) {
             socket.set_only_v6(false)?;
         }
-        // Errors are ignored, because the granted sizes are read back afterwards. For too large a
-        // request, Linux silently grants its maximum, and other systems return an error.
+        // Errors are ignored, because the granted sizes are read back afterwards. If the requested
+        // size is too large, Linux silently grants its maximum, and other systems return an error.
         let _refused_receive = socket.set_recv_buffer_size(buffer_bytes);
         let _refused_send = socket.set_send_buffer_size(buffer_bytes);
         socket.bind(&address.into())?;
@@ -140,10 +140,10 @@ pub(crate) fn datagram_max(receive_buffer: usize) -> u16 {
 pub(crate) struct QuicSocket {
     io: UdpSocket,
     state: UdpSocketState,
-    /// The largest datagram that the endpoint of this socket accepts.
+    /// The largest datagram that the QUIC endpoint on this socket accepts.
     datagram_max: u16,
-    /// Closing this channel signals that the port is free. Declared after `io`, so that it is
-    /// dropped after the socket.
+    /// Closing this channel signals that the port is free. This field is declared after `io`, so
+    /// that it is dropped after the socket.
     _open: watch::Sender<()>,
 }
 
@@ -168,9 +168,9 @@ impl AsyncUdpSocket for QuicSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let contents = transmit.contents;
         let datagram = transmit.segment_size.unwrap_or(contents.len()).max(1);
-        // Split the batch into parts that fit into one system call. Only large loopback datagrams
-        // need several parts. On loopback a send never blocks halfway through a batch, so quinn
-        // never retries parts that were already sent.
+        // Split the batch into parts that fit into one system call. Only batches of large loopback
+        // datagrams need several parts. On loopback a send never blocks halfway through a batch, so
+        // quinn never retries parts that were already sent.
         for contents in contents.chunks((SEND_MAX / datagram).max(1) * datagram) {
             let part = Transmit { contents, ..transmit.clone() };
             self.io.try_io(Interest::WRITABLE, || self.state.send((&self.io).into(), &part))?;
@@ -193,10 +193,10 @@ impl AsyncUdpSocket for QuicSocket {
                 if count == buffers.len().min(BATCH_SIZE) || is_burst || !cfg!(target_os = "linux") {
                     return Ok(count);
                 }
-                // On Linux, a read that returns fewer packets than there was room for has emptied
-                // the socket. Report `WouldBlock`, so that tokio waits for readiness instead of
-                // reading again. A socket error could also cut a read short, but unconnected
-                // sockets report none.
+                // On Linux, a read that does not fill all its packet buffers has emptied the
+                // socket. Report `WouldBlock`, so that tokio waits for readiness instead of reading
+                // again. A socket error could also cut a read short, but unconnected sockets report
+                // none.
                 last = count;
                 Err(ErrorKind::WouldBlock.into())
             });
@@ -221,26 +221,27 @@ impl AsyncUdpSocket for QuicSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        // quinn sizes each read buffer as this count times the largest accepted datagram. The
-        // kernel coalesces (GRO) at most 64 KiB of datagrams into one read, so a larger count would
-        // only waste memory.
+        // quinn multiplies the returned segment count by the largest accepted datagram to size each
+        // read buffer. The kernel coalesces (GRO) at most 64 KiB of datagrams into one read, so a
+        // larger count would only waste memory.
         self.state.gro_segments().min(usize::from(UDP_PAYLOAD_MAX.div_ceil(self.datagram_max)))
     }
 }
 
-/// The largest UDP payload sent over loopback: a maximal IP packet, less room for its headers.
+/// The largest UDP payload sent over loopback: the maximum size of an IP packet, minus room for
+/// headers.
 pub const MTU_MAX: u16 = 65_000;
 /// The largest UDP payload that IP allows.
 pub(crate) const UDP_PAYLOAD_MAX: u16 = 65_527;
-/// The largest UDP payload sent between hosts. quinn sends up to ten datagrams at once, and ten of
-/// this size fit into one system call. If a batch took two calls, the socket could fill up between
-/// them.
+/// The largest UDP payload sent between hosts. quinn sends up to ten datagrams at once, and ten
+/// datagrams of this size fit into one system call. If a batch took two calls, the socket could
+/// fill up between them.
 pub const MTU_MAX_BETWEEN_HOSTS: u16 = 6500;
-/// Minimum socket receive buffer for accepting datagrams of [`MTU_MAX`] bytes. It holds bursts from
-/// a few senders, each of which sends ten or more datagrams at once.
+/// Minimum socket receive buffer for accepting datagrams of [`MTU_MAX`] bytes. A buffer of this
+/// size holds bursts from a few senders, each of which sends ten or more datagrams at once.
 const ROOM_FOR_LARGE: usize = 2 << 20;
-/// Requested size of socket buffers. It holds what all peers send in a few round trips. With the
-/// Linux default of 208 KiB, even a single burst loses packets.
+/// Requested size of socket buffers. A buffer of this size holds what all peers send in a few round
+/// trips. With the Linux default of 208 KiB, even a single burst loses packets.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Maximum bytes sent with one system call. With segmentation offload the kernel first treats a
 /// batch as one datagram, so the batch must fit into an IP packet.
@@ -289,7 +290,8 @@ mod tests {
         let mut metas = [RecvMeta::default(); ROOM];
         socket.poll_recv(cx, &mut buffers, &mut metas).map(|read| {
             let count = read.expect("cannot read from loopback");
-            // The system may join packets that arrived together.
+            // The kernel may coalesce datagrams that arrived together, so the datagrams in each
+            // buffer are counted.
             metas[..count].iter().map(|meta| meta.len.div_ceil(meta.stride)).sum()
         })
     }
@@ -342,8 +344,9 @@ mod tests {
         drop((client, accepted));
     }
 
-    /// A packet that arrives between the reader's last read and its wait for readiness must wake
-    /// it. The test's sender never retransmits, so a missed wake-up makes the test time out.
+    /// A packet must wake the reader even if it arrives after the reader's last read and before the
+    /// reader waits for readiness. The test's sender never retransmits, so a missed wake-up makes
+    /// the test time out.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_packet_after_a_short_read_wakes_the_reader() {
         let receiver = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -388,15 +391,15 @@ mod tests {
         sender.send(&[7; 32]).unwrap();
         assert_eq!(poll_fn(|cx| poll_once(&*socket, cx)).await, 1);
         sender.send(&[7; 32]).unwrap();
-        // The short read has cleared tokio's readiness flag. So this poll is pending without a
-        // system call, although a packet is waiting.
+        // The previous read did not fill its buffers, which cleared tokio's readiness flag. So this
+        // poll returns `Pending` without a system call, although a packet is waiting.
         assert!(poll_fn(|cx| Poll::Ready(poll_once(&*socket, cx))).await.is_pending());
         assert_eq!(direct.peek(&mut [0; 64]).unwrap(), 32);
         assert_eq!(poll_fn(|cx| poll_once(&*socket, cx)).await, 1);
     }
 
     /// The kernel coalesces datagrams into reads of up to 64 KiB. A smaller read buffer would
-    /// truncate them; a much larger one wastes memory, because quinn allocates 32 buffers.
+    /// truncate such reads. A much larger buffer wastes memory, because quinn allocates 32 buffers.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_read_has_room_for_coalesced_datagrams() {
@@ -409,7 +412,7 @@ mod tests {
     }
 
     /// quinn sends up to ten datagrams in one batch. With large loopback datagrams the batch
-    /// exceeds what one system call takes, so without splitting it would be dropped every time.
+    /// exceeds what one system call takes, so the whole batch would be dropped unless it is split.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_batch_beyond_one_system_call_is_split() {

@@ -1,4 +1,5 @@
-//! Spawns tokio tasks without compiling tokio's task machinery again for each of them.
+//! Spawns tokio tasks in a way that keeps the binary small, by instantiating tokio's generic task
+//! code only once.
 //!
 //! `tokio::spawn` is instantiated four times for every type of future, at about 3 KB each. The
 //! functions here box the work and its result, so that all tasks share one instance.
@@ -21,7 +22,8 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     JoinHandle(spawn_blocking_erased(Box::new(move || Box::new(work()))), PhantomData)
 }
 
-/// Boxes a future, for a `JoinSet` or a runtime that would otherwise be instantiated for its type.
+/// Boxes a future, so that a `JoinSet` or a runtime is not instantiated again for this future's
+/// type.
 pub fn boxed<'a, T>(future: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     Box::pin(future)
 }
@@ -55,7 +57,7 @@ impl<T: Send + 'static> Future for Erasing<T> {
 pub struct JoinHandle<T>(tokio::task::JoinHandle<Erased>, PhantomData<fn() -> T>);
 
 impl<T> JoinHandle<T> {
-    /// Cancels the task, unless it is blocking work that has started.
+    /// Cancels the task. A blocking task that has already started cannot be cancelled.
     pub fn abort(&self) {
         self.0.abort();
     }

@@ -42,7 +42,7 @@ pub fn json_line(line: &[u8]) -> Option<&[u8]> {
     Some(without_mark(line)).filter(|json| !json.trim_ascii().is_empty())
 }
 
-/// Advice for text that could not be parsed, if its encoding is the cause.
+/// Returns advice for the user if a file failed to parse because of its text encoding.
 #[must_use]
 pub fn encoding_problem(bytes: &[u8]) -> Option<String> {
     wide_encoding(bytes).map(|encoding| format!("it looks like {encoding}; save it as UTF-8"))
@@ -67,7 +67,7 @@ pub fn linked_paths(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::iter::successors(Some(path.to_owned()), next).take(LINKS_MAX)
 }
 
-/// Bound on a chain of symbolic links, the same as Linux's. It ends cycles.
+/// Maximum length of a chain of symbolic links, the same as in Linux. The limit also stops cycles.
 const LINKS_MAX: usize = 40;
 
 #[cfg(test)]

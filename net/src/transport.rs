@@ -22,8 +22,9 @@ pub use crate::socket::{
 /// Upper bound on the size of the UDP datagrams that this side sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mtu {
-    /// As large as the path allows: known from the system on loopback, found by probing elsewhere.
-    /// At most [`MTU_MAX_BETWEEN_HOSTS`]; on Linux up to [`MTU_MAX`] for bulk data over loopback.
+    /// Datagrams are as large as the network path allows. On loopback the system reports that size;
+    /// elsewhere path MTU discovery finds it. The limit is [`MTU_MAX_BETWEEN_HOSTS`], or
+    /// [`MTU_MAX`] for bulk data over loopback on Linux.
     #[default]
     Auto,
     /// At most this many bytes of UDP payload. Values below 1200 or above the limit of `Auto` are
@@ -41,8 +42,8 @@ impl Mtu {
     }
 }
 
-/// QUIC settings of one connection. Start from the constructor for the kind of connection and
-/// change single fields.
+/// QUIC settings of one connection. Each kind of connection has a constructor; callers then adjust
+/// individual fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
     /// Upper bound for path MTU discovery.
@@ -52,12 +53,14 @@ pub struct Profile {
     pub window_bytes: u64,
     /// The connection is lost after this time without a packet.
     pub idle_timeout: Duration,
-    /// An idle connection sends a packet this often; `None` leaves that to the other side.
+    /// Interval of keep-alive packets on an idle connection. With `None`, only the other side sends
+    /// keep-alives.
     pub keep_alive: Option<Duration>,
-    /// Longest delay of the other side's acknowledgements; `None`: QUIC's default of 25 ms. A short
-    /// delay frees the sender's window sooner.
+    /// Maximum time for which the other side may delay its acknowledgements. `None` means QUIC's
+    /// default of 25 ms. A short delay frees the sender's window sooner.
     pub ack_delay: Option<Duration>,
-    /// Limits on concurrent streams that the other side opens. At the limit, opening another waits.
+    /// Limits on concurrent streams that the other side opens. At the limit, the other side must
+    /// wait before it opens another stream.
     pub streams: Streams,
     /// Initial congestion window in bytes if the round trip shows that the other side is in another
     /// data centre. `None`: the window does not depend on the round trip.
@@ -108,32 +111,34 @@ impl Profile {
         }
     }
 
-    /// Send window: bytes of the whole connection that may be sent and not acknowledged.
+    /// The connection's send window: the maximum number of sent and unacknowledged bytes, over all
+    /// streams.
     #[must_use]
     pub(crate) fn send_window_bytes(&self) -> u64 {
         let window = self.window_bytes.max(WINDOW_MIN);
         // quinn counts a written chunk against the send window until all of it is acknowledged. So
-        // allow `window` bytes in flight, as many again whose acknowledgements are on the way, and
-        // one partly acknowledged chunk.
+        // the send window has room for `window` bytes in flight, another `window` bytes whose
+        // acknowledgements are on the way, and one partly acknowledged chunk.
         window.saturating_mul(2).saturating_add(WRITE_CHUNK_BYTES as u64)
     }
 
-    /// Bytes of one stream that may be sent and not acknowledged, when both sides have this
-    /// profile.
+    /// The maximum number of sent and unacknowledged bytes on one stream, if both sides use these
+    /// settings.
     #[cfg(feature = "peer")]
     #[must_use]
     pub(crate) fn stream_bytes(&self) -> u64 {
         self.window_bytes.max(WINDOW_MIN).saturating_add(RECEIVE_RESERVE).saturating_add(WRITE_CHUNK_BYTES as u64)
     }
 
-    /// Receive window: bytes of the whole connection that may be received and not read.
+    /// The connection's receive window: the maximum number of received and unread bytes, over all
+    /// streams.
     #[must_use]
     pub(crate) fn receive_window_bytes(&self) -> u64 {
         self.window_bytes.max(WINDOW_MIN).saturating_mul(2).saturating_add(RECEIVE_RESERVE)
     }
 
-    /// Builds quinn's configuration for a connection with `remote`. The address only tells whether
-    /// the path is loopback, so a listener passes its own.
+    /// Builds quinn's configuration for a connection with `remote`. `remote` is used only to detect
+    /// a loopback path, so a listener can pass its own address.
     #[must_use]
     pub fn build(&self, remote: IpAddr) -> Arc<TransportConfig> {
         self.build_for(MTU_MAX_BETWEEN_HOSTS, loopback_payload(remote))
@@ -183,9 +188,10 @@ impl Profile {
 ///
 /// Asking the system avoids MTU probes, which cost the receiver 0.5 ms each at this size.
 ///
-/// A receiver with a small socket buffer accepts only small datagrams. It runs on this host, so the
-/// result is capped by the buffer that this process is granted. The cap matters because quinn sizes
-/// its congestion window by the initial MTU, and does not shrink it later.
+/// A receiver with a small socket buffer accepts only small datagrams. On loopback the receiver
+/// runs on this host, so its buffer is assumed to be as large as this process's, and the result is
+/// capped accordingly. The cap matters because quinn sizes its congestion window by the initial
+/// MTU, and does not shrink it later.
 #[cfg(target_os = "linux")]
 fn loopback_payload(remote: IpAddr) -> Option<u16> {
     use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
@@ -222,7 +228,8 @@ fn wildcard_of(address: IpAddr) -> IpAddr {
 /// Settings of an endpoint: the largest datagram that it accepts, and the key for stateless resets.
 ///
 /// Bursts of loopback-sized datagrams can exceed the receive buffer that Linux grants by default,
-/// and packets that do not fit are lost. So only an endpoint with large `buffers` accepts them.
+/// and packets that do not fit are lost. So only an endpoint with large `buffers` accepts such
+/// datagrams.
 ///
 /// With a `reset_key` that survives restarts, a restarted process can send valid stateless resets
 /// for the connections of its predecessor. The other sides then reconnect without waiting for the
@@ -233,11 +240,12 @@ pub fn endpoint(buffers: SocketBuffers, reset_key: Option<&ResetKey>) -> Endpoin
         Some(key) => {
             let mut config = EndpointConfig::new(Arc::new(*key));
             // quinn sends a stateless reset only for connection ids that it could have generated.
-            // So the id generator is keyed in the same way after every restart.
+            // So the connection id generator must get the same key after every restart.
             let seal = key.connection_id_seal();
             config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(seal)));
-            // By default quinn sends 50 resets a second, and further clients would wait for their
-            // idle timeout. A reset is smaller than the packet that it answers.
+            // By default quinn sends at most 50 stateless resets a second, and the remaining
+            // clients would have to wait for their idle timeout. Lifting the limit is safe, because
+            // a reset is smaller than the packet that it answers.
             config.min_reset_interval(Duration::ZERO);
             config
         }
@@ -245,7 +253,7 @@ pub fn endpoint(buffers: SocketBuffers, reset_key: Option<&ResetKey>) -> Endpoin
     };
     let largest = datagram_max(buffers.receive);
     if config.max_udp_payload_size(largest).is_err() {
-        // quinn refuses only sizes below 1200.
+        // quinn refuses only datagram sizes below 1200, so this error should not occur.
         tracing::error!(largest, "quinn refused the datagram size; the default is used");
     }
     config
@@ -293,7 +301,7 @@ impl quinn_proto::crypto::HmacKey for ResetKey {
     }
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), quinn_proto::crypto::CryptoError> {
-        // Compares all bytes, so that the time taken does not depend on how many are right.
+        // Compares in constant time, so that timing does not reveal how many bytes match.
         let tag = self.tag(data).ok_or(quinn_proto::crypto::CryptoError)?;
         let differs = tag.as_ref().iter().zip(signature).fold(0, |acc, (a, b)| acc | (a ^ b));
         if differs == 0 && tag.as_ref().len() == signature.len() {
@@ -304,7 +312,8 @@ impl quinn_proto::crypto::HmacKey for ResetKey {
     }
 }
 
-/// An endpoint that only dials, on a new socket of the address family of `address`.
+/// Creates a client-only QUIC endpoint on a new socket. The socket has the same address family as
+/// `address`.
 ///
 /// # Errors
 /// The system's error.
@@ -316,27 +325,30 @@ pub(crate) fn dialling(address: std::net::SocketAddr) -> std::io::Result<quinn::
 
 /// The smallest datagram size that QUIC allows.
 const MTU_MIN: u16 = 1200;
-/// Size of the first packets on an unknown path. Every path on the internet and in data centres
-/// carries it.
+/// Size of the first datagrams on a network path whose MTU is unknown. Every path on the internet
+/// and in data centres supports this size.
 const MTU_INITIAL: u16 = 1200;
 /// Largest chunk handed to quinn. quinn keeps a chunk until all of it is acknowledged, and searches
-/// its chunks linearly for every packet: much larger and much smaller chunks cost more.
+/// its chunks linearly for every packet: much larger chunks waste send window, and much smaller
+/// chunks waste CPU time.
 pub const WRITE_CHUNK_BYTES: usize = 64 << 10;
 /// Largest flow-control window, used for distant hosts. It allows 80 MB/s at a round trip of 50 ms.
-/// A leader never has more than this uncommitted, so a larger window would only help followers that
-/// catch up.
+/// A leader never has more than this many uncommitted bytes, so a larger window would only help
+/// followers that catch up.
 pub const WINDOW_BYTES_MAX: u64 = 4 << 20;
-/// Bandwidth-delay product from which it pays to reconnect with larger flow-control windows. It
-/// corresponds to a round trip of 5 ms.
+/// If a path's bandwidth-delay product is at least this large, reconnecting with larger
+/// flow-control windows is worthwhile. The value corresponds to a round trip of 5 ms.
 pub(crate) const LONG_PATH_BYTES: u64 = 1 << 20;
-/// A subscriber that has received this many bytes without reaching the end of the log is catching
-/// up. If its node is far away, it then reconnects with larger flow-control windows.
+/// A subscriber counts as catching up once it has received this many bytes without reaching the end
+/// of the log. If the serving node is far away, the subscriber then reconnects with larger
+/// flow-control windows.
 pub(crate) const CATCH_UP_BYTES: usize = 4 << 20;
 /// Round trip assumed before the first measurement. A lost handshake packet is retransmitted after
 /// three times this value. With quinn's default of 333 ms, a restarted node would wait a second for
 /// its peers.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
-/// Initial congestion window towards distant clients, whose network is not known (RFC 9002, 7.2).
+/// Initial congestion window for distant clients. It is the conservative default, because their
+/// network's capacity is unknown (RFC 9002, 7.2).
 const DISTANT_CONGESTION_WINDOW: u64 = 14_720;
 /// Initial congestion window in bytes. The network within a cluster can take a burst of this size.
 const INITIAL_CONGESTION_WINDOW: u64 = 256 << 10;
@@ -348,19 +360,20 @@ const RECEIVE_RESERVE: u64 = 256 << 10;
 /// own timeouts are shorter.
 const PEER_IDLE: Duration = Duration::from_secs(3);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Stream limits between nodes. Raft traffic uses one unidirectional stream, or two while a reset
-/// stream is replaced. Bidirectional streams carry the opening handshake and client traffic that a
-/// follower forwards to the leader: one stream for a client's appends, and one for each request.
+/// Stream limits between nodes. Raft traffic uses one unidirectional stream, or briefly two when
+/// that stream is reset and replaced. Bidirectional streams carry the opening handshake and client
+/// traffic that a follower forwards to the leader: one stream for a client's appends, and one for
+/// each request.
 const PEER_STREAMS: Streams = Streams { bidirectional: 64, unidirectional: 4 };
 const CLIENT_IDLE: Duration = Duration::from_secs(5);
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_millis(1500);
-/// A receiver acknowledges after this many packets, and at once after a gap. QUIC's default, every
-/// second packet, costs more: each acknowledgement wakes the sender, which then scans its packets
-/// in flight.
+/// A receiver acknowledges after this many packets, and at once after a gap. QUIC's default, an
+/// acknowledgement for every second packet, costs more: each acknowledgement wakes the sender,
+/// which then scans its packets in flight.
 const ACK_EVERY: u32 = 10;
-/// Maximum acknowledgement delay for bulk data between nodes. It also delays the retransmission of
-/// a lost last packet. With 2 ms, every small append got its own acknowledgement, which cost a
-/// packet, a timer and two wake-ups.
+/// Maximum acknowledgement delay for bulk data between nodes. A longer delay also slows the
+/// retransmission of a lost final packet. With 2 ms, every small append got its own
+/// acknowledgement, which cost a packet, a timer and two wake-ups.
 const BULK_ACK_DELAY: Duration = Duration::from_millis(8);
 /// Maximum time for which a client delays its acknowledgements. It is short because on a bad
 /// network fewer than [`ACK_EVERY`] packets may be in flight, and then every round trip includes

@@ -31,11 +31,11 @@ use crate::{peer, wire};
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct BulkConfig {
-    /// The serving node's `HOST:PORT` for clients. Fetches use that port, not the one for peers.
+    /// The serving node's `HOST:PORT` for clients. Fetches use the client port, not the peer port.
     pub address: String,
     /// The name that the node's certificate must carry.
     pub name: String,
-    /// The serving node's id. Connecting fails if the node that answers reports another.
+    /// The serving node's id. Connecting fails if the node at `address` reports a different id.
     pub node: u64,
     /// This node's own identity, which the serving node checks against its membership.
     pub local: BulkIdentity,
@@ -80,7 +80,7 @@ pub enum BulkError {
     Unwelcome { name: String, address: String, reason: String },
     #[error("node {name} refused the request: {refusal}")]
     Refused { name: String, refusal: Refusal },
-    /// The node's answer is incomplete, or not what was requested. The invalid part was not passed
+    /// The node's answer is incomplete, or not what was requested. The invalid data was not passed
     /// to the caller.
     #[error("node {name} sent an invalid answer: {reason}")]
     Malformed { name: String, reason: String },
@@ -109,7 +109,7 @@ impl BulkClient {
     /// Dropping the future closes the connection.
     pub async fn connect(config: BulkConfig, tls: &TlsIdentity) -> Result<BulkClient, BulkError> {
         let failed = |reason: String| Dial::Unreachable(reason).named(&config);
-        // Fails before dialling if the certificate cannot be used.
+        // Fails before dialling if this node's own certificate cannot be used.
         crypto(tls).map_err(|cause| cause.named(&config))?;
         let addresses = tokio::time::timeout(config.dial_timeout, tokio::net::lookup_host(&config.address)).await;
         let addresses = addresses.map_err(|_| failed("its name was not resolved in time".to_owned()))?;
@@ -145,9 +145,9 @@ impl BulkClient {
         Ok(FrameStream { blocks, next: wanted.first, last: wanted.last, chain: None })
     }
 
-    /// Requests the newest checkpoint. To continue an interrupted fetch, pass that checkpoint's
-    /// metadata and the number of bytes received as `resume`. If the node serves the same
-    /// checkpoint again, it sends only the rest.
+    /// Requests the newest checkpoint. To resume an interrupted fetch, set `resume` to the metadata
+    /// of the partly received checkpoint and the number of bytes received. If the node still serves
+    /// that checkpoint, it sends only the remaining bytes.
     ///
     /// # Errors
     /// As [`CheckpointStream::next`].
@@ -330,7 +330,8 @@ impl CheckpointStream {
         self.size
     }
 
-    /// The byte offset in the file of the next piece. It starts at 0 unless the fetch was resumed.
+    /// The byte offset in the checkpoint file at which the next received piece starts. Initially 0,
+    /// unless the fetch was resumed.
     #[must_use]
     pub fn at(&self) -> u64 {
         self.at
@@ -369,8 +370,8 @@ pub struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// The snapshot's metadata: the header and footer of its file. It identifies the snapshot when
-    /// a fetch is resumed.
+    /// The snapshot's metadata: the header and footer of its file. The metadata identifies the
+    /// snapshot when a fetch is resumed.
     #[must_use]
     pub fn head(&self) -> &Bytes {
         &self.head
@@ -416,8 +417,8 @@ struct Blocks {
     name: Arc<str>,
     address: Arc<str>,
     receive: RecvStream,
-    /// Received bytes that were not returned yet: at most one block of the answer, plus whatever
-    /// arrived together with its last bytes.
+    /// Bytes that were received and not yet returned to the caller. Holds at most one block of the
+    /// node's answer, plus any later bytes that arrived in the same read.
     buffer: BytesMut,
     ended: bool,
     rate_limit: Arc<RateLimit>,
@@ -427,8 +428,8 @@ struct Blocks {
 }
 
 impl Blocks {
-    /// Waits for the next tagged block of the node's answer; `None` after the last one and after an
-    /// error. Cancel-safe.
+    /// Waits for the next block of the node's answer, and returns its type and content. `None`
+    /// after the last block, and after an error. Cancel-safe.
     async fn next(&mut self) -> Result<Option<(Tag, Bytes)>, BulkError> {
         if self.ended {
             return Ok(None);
@@ -441,9 +442,9 @@ impl Blocks {
                     let block = self.buffer.split_to(BLOCK_HEAD_BYTES + len).freeze();
                     return self.take(tag, block.slice(BLOCK_HEAD_BYTES..));
                 }
-                // Reserve room for the whole block now, to avoid repeated copies; its length was
-                // checked against a limit. The extra receive window is for bytes of later blocks
-                // that arrive in the same read.
+                // Reserve room for the whole block now, to avoid repeated copies. The block's
+                // length was checked against a limit. One receive window is added for bytes of
+                // later blocks that arrive in the same read.
                 self.buffer.reserve(BLOCK_HEAD_BYTES + len - self.buffer.len() + STREAM_WINDOW_BYTES as usize);
             }
             self.fill().await?;
@@ -491,8 +492,7 @@ impl Blocks {
         BulkError::Unreachable { name: self.name.to_string(), address: self.address.to_string(), reason }
     }
 
-    /// Stops reading the node's answer because it violates the protocol, and returns the error for
-    /// that.
+    /// Stops reading an answer that violates the protocol, and returns the error to report.
     fn malformed(&mut self, reason: &str) -> BulkError {
         self.ended = true;
         // Fails only when the stream is closed already.
@@ -547,8 +547,9 @@ fn quic_config(
     (profile.streams.bidirectional, profile.streams.unidirectional) = (0, 0);
     let mut transport = profile.build(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
-        // The connection's receive window covers all streams at once, so that an unread stream
-        // cannot block the others. One extra stream is counted for a `Busy` refusal.
+        // The connection's receive window is the sum of all stream windows, so that an unread
+        // stream cannot block the others. The sum includes one extra stream, on which the node can
+        // send a `Busy` refusal.
         transport.stream_receive_window(var_int(window)).receive_window(var_int(window * (STREAMS_MAX as u64 + 1)));
     }
     quic.transport_config(transport);
@@ -571,7 +572,8 @@ async fn dial_with_fitting_window(
         return Ok((endpoint, near));
     }
     let far = dial(config, &endpoint, quic_config(config, tls, window, address.ip())?, address);
-    // If the connection with the larger window fails, keep `near`: it works, only more slowly.
+    // If the second connection, with larger windows, fails, keep the first one (`near`). It works,
+    // only more slowly.
     let Ok(Ok(far)) = tokio::time::timeout(config.dial_timeout / 2, far).await else { return Ok((endpoint, near)) };
     near.close(CLOSE_DONE.into(), b"dialled again with a larger window");
     Ok((endpoint, far))
@@ -609,12 +611,12 @@ async fn exchange_hellos(config: &BulkConfig, connection: &quinn::Connection) ->
     Ok(wire::read_prefixed::<HELLO_BYTES_MAX, _>(&mut receive).await?)
 }
 
-/// The most addresses of one host name that are tried.
+/// Maximum number of IP addresses tried for one host name.
 const ADDRESSES_MAX: usize = 8;
 /// Flow-control window for the sending direction, which carries only small requests.
 const REQUEST_WINDOW_BYTES: u64 = 64 << 10;
 /// Receive window of each stream from a nearby node: several times the bandwidth-delay product
 /// within a data centre. All streams of a connection together buffer at most 2.5 MiB.
 const STREAM_WINDOW_BYTES: u64 = 512 << 10;
-/// Chunks taken from quinn at once. Each comes from one datagram.
+/// Maximum number of chunks per read from a QUIC stream. Each chunk comes from one datagram.
 const READ_CHUNKS: usize = 32;

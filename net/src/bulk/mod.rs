@@ -1,9 +1,9 @@
 //! The bulk protocol: fetching log entries (frames), checkpoints and snapshots from another node.
 //!
-//! A node uses it to repair its log, or to obtain one. These fetches do not use the connections
-//! between peers, because gigabytes must not delay a heartbeat, and because a node without a
-//! complete log has no such connections. They use the listener for clients, under a protocol name
-//! of their own ([`ALPN_BULK`]), and only nodes may connect.
+//! A node uses this protocol to repair its log, or to get a first copy of the log. These fetches do
+//! not use the connections between peers, because gigabytes must not delay a heartbeat, and because
+//! a node without a complete log has no such connections. They use the listener for clients, under
+//! a protocol name of their own ([`ALPN_BULK`]), and only nodes may connect.
 //!
 //! - [`BulkSource`] is the data that a node serves. The listener calls it on threads that may wait
 //!   for a disk.
@@ -41,8 +41,8 @@ pub(crate) mod wire;
 
 /// The data that a node serves to other nodes. The methods may wait for a disk.
 pub trait BulkSource: Send + Sync + 'static {
-    /// The serving node's own identity, to check that a fetching node has reached the node that it
-    /// wanted.
+    /// The serving node's own identity. It is used to check that a fetching node has reached the
+    /// intended node.
     fn local(&self) -> BulkIdentity;
 
     /// The current members, who are allowed to fetch. Nodes that joined too recently to appear in
@@ -65,8 +65,8 @@ pub trait BulkSource: Send + Sync + 'static {
         Err(Refusal::NoCheckpoint)
     }
 
-    /// Opens a checkpoint for a request whose metadata field is `place`. If `place` encodes a log
-    /// index, the checkpoint must be at that index or a later one.
+    /// Opens a checkpoint for a request. `place` is the request's metadata field. If that field
+    /// encodes a log index, the checkpoint must be at that index or a later one.
     ///
     /// # Errors
     /// As [`BulkSource::checkpoint`].
@@ -83,9 +83,8 @@ pub trait BulkSource: Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// Opens a snapshot that matches `wanted`. If the fetching node has already received part of a
-    /// snapshot, `begun` holds that snapshot's metadata, and that snapshot is preferred. Otherwise
-    /// `begun` is empty.
+    /// Opens a snapshot that matches `wanted`. `begun` is the metadata of a snapshot that the
+    /// fetching node has partly received, or is empty. The partly received snapshot is preferred.
     ///
     /// # Errors
     /// No snapshot matches.
@@ -103,11 +102,12 @@ pub trait BulkSource: Send + Sync + 'static {
 /// An open checkpoint file. It stays readable until it is dropped, even after a newer checkpoint
 /// has replaced it.
 pub trait CheckpointReader: Send + 'static {
-    /// Metadata of the checkpoint, for the node that installs it. At most [`META_BYTES_MAX`] bytes,
-    /// and different for each checkpoint.
+    /// Metadata of the checkpoint, for the node that installs the checkpoint. It has at most
+    /// [`META_BYTES_MAX`] bytes, and differs between checkpoints.
     fn meta(&self) -> &[u8];
 
-    /// The size of the file in bytes. The server sends it ahead of the content.
+    /// The size of the checkpoint file in bytes. The server sends the size before the file's
+    /// content.
     fn size(&self) -> u64;
 
     /// Fills `into` with the bytes from `at` on. The range must lie within
@@ -121,8 +121,8 @@ pub trait CheckpointReader: Send + 'static {
 /// An open snapshot file. It stays readable until it is dropped, even if the snapshot is deleted
 /// meanwhile.
 pub trait SnapshotReader: Send + 'static {
-    /// Metadata of the snapshot, for the node that receives it. At most [`SNAPSHOT_HEAD_BYTES_MAX`]
-    /// bytes, and different for each snapshot.
+    /// Metadata of the snapshot, for the node that receives the snapshot. It has at most
+    /// [`SNAPSHOT_HEAD_BYTES_MAX`] bytes, and differs between snapshots.
     fn head(&self) -> &[u8];
 
     /// The number of chunks in the snapshot. They are numbered from 0.
@@ -158,30 +158,31 @@ pub struct FrameRange {
     pub only: FrameFilter,
 }
 
-/// Which of its log entries (frames) the serving node may send in answer to a request.
+/// Selects which log entries (frames) the serving node may send in answer to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FrameFilter {
     /// Only entries that are committed and on stable storage.
     Committed,
-    /// Any entry on stable storage, committed or not. For a fetching node that knows the hash-chain
-    /// values before and after the range, and so can itself reject entries that are not the
+    /// Any log entry on stable storage, committed or not. The fetching node must know the
+    /// hash-chain values before and after the range, so that it can verify that the entries are the
     /// committed ones.
     Durable,
-    /// For checking whether two logs have diverged: any entry on stable storage, even from a node
-    /// that suspects its own log. The requester only compares the entries and never stores them.
+    /// Any log entry on stable storage, even if the serving node suspects that its own log is
+    /// wrong. Used to check whether two logs have diverged: the requester only compares the
+    /// entries, and never stores them.
     Compared,
 }
 
-/// Selects the snapshot to fetch: one that a client has stored, or one of an embedded state
-/// machine.
+/// Selects the snapshot to fetch: a named snapshot that a client has uploaded, or a snapshot of an
+/// embedded state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotWanted {
-    /// The snapshot with this id, among those that clients have stored under a name.
+    /// The named snapshot with this id. Named snapshots are uploaded by clients.
     Id(u64),
     /// The newest snapshot of the state machine embedded in the node, if it is at log offset
     /// `offset` or later.
     Own {
-        /// The lowest log offset at which a snapshot is of use to the fetching node.
+        /// The fetching node needs a snapshot at this log offset or a later one.
         offset: u64,
     },
 }
@@ -232,8 +233,8 @@ pub enum Refusal {
     },
 }
 
-/// Maximum number of connections that a node serves at one time. Enough for six peers with an old
-/// and a new connection each after a restart, plus a few joining nodes.
+/// Maximum number of bulk connections that a node serves at one time. Enough for six restarted
+/// peers, each with an old and a new connection, plus a few joining nodes.
 pub const CONNECTIONS_MAX: usize = 16;
 /// Maximum number of concurrent requests on one connection. Further requests are refused as
 /// [`Refusal::Busy`].
@@ -242,14 +243,14 @@ pub const STREAMS_MAX: usize = 4;
 /// thread, and small compared with QUIC's send window.
 pub const BATCH_BYTES: usize = 256 << 10;
 /// The server aborts a fetch whose receiver accepts less than 64 KiB in this time. This frees the
-/// memory held for it.
+/// memory held for the fetch.
 pub const WRITE_STALL: Duration = Duration::from_secs(30);
-/// Maximum size of a checkpoint's metadata. Ample room for the membership, the position of the
-/// table of client sessions, and a few numbers.
+/// Maximum size of a checkpoint's metadata. The metadata holds only the membership and a few
+/// numbers, so this is ample.
 pub const META_BYTES_MAX: usize = 64 << 10;
-/// Limit of a snapshot's metadata: its header and footer.
+/// Maximum size of a snapshot's metadata: the header and footer of its file.
 pub const SNAPSHOT_HEAD_BYTES_MAX: usize = 1024;
-/// Limit of a snapshot chunk with its header.
+/// Maximum size of a snapshot chunk, including the chunk's header.
 pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = (1 << 20) + 64;
 /// Maximum number of snapshots in the list that a node returns. A cluster has far fewer.
 pub const SNAPSHOTS_MAX: usize = 4096;

@@ -17,12 +17,13 @@ use tokio::time::{Instant, timeout};
 /// Makes the snapshot transfers from this node take turns, so that only one sends at full speed.
 #[derive(Debug)]
 pub(super) struct SerialTransfers {
-    /// Held by the transfer that sends at full speed.
+    /// Held by the one snapshot transfer that may currently send at full speed.
     active: Mutex<()>,
-    /// A transfer gives up its turn to the next one when sending a chunk takes longer than this.
+    /// If sending one chunk takes longer than this, the active snapshot transfer lets the next
+    /// waiting transfer become active.
     stall: Duration,
-    /// A transfer that waits for its turn still sends one chunk after this time, so that its
-    /// receiver does not time out.
+    /// A snapshot transfer that waits for another transfer still sends one chunk at this interval,
+    /// so that its receiver does not time out.
     wait_max: Duration,
 }
 
@@ -38,7 +39,7 @@ impl SerialTransfers {
     }
 }
 
-/// The transfer of one snapshot. Dropping it passes the turn to the next waiting transfer.
+/// The transfer of one snapshot. Dropping it lets the next waiting transfer send at full speed.
 #[derive(Debug)]
 pub(super) struct Transfer<'a> {
     all: &'a SerialTransfers,
@@ -49,8 +50,8 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Sends a chunk by running `send`, once it is this transfer's turn or it has waited for
-    /// `wait_max`.
+    /// Sends a chunk by running `send`. First waits until no other transfer is active, but at most
+    /// for `wait_max`.
     ///
     /// # Cancel safety
     /// Cancel-safe if `send` is.
@@ -78,17 +79,17 @@ impl Transfer<'_> {
     }
 }
 
-/// A snapshot transfer loses its turn when one chunk takes this long. Even a busy disk reads a
-/// chunk faster.
+/// If one chunk takes this long, the active snapshot transfer yields to the next waiting transfer.
+/// Even a busy disk reads a chunk faster.
 const STALL: Duration = Duration::from_secs(1);
-/// Longest pause between two chunks of a transfer that waits for its turn. Well below the
-/// receiver's timeout.
+/// Longest pause between two chunks of a snapshot transfer that waits for another transfer. Well
+/// below the receiver's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// A transfer that averages more than this per 1 MiB chunk (under 20 MB/s) need not take turns with
-/// others. Several such transfers hardly slow down appends.
+/// A snapshot transfer that averages more than this time per 1 MiB chunk (under 20 MB/s) may run
+/// concurrently with other transfers. Even several such slow transfers hardly delay appends.
 const SLOW: Duration = Duration::from_millis(50);
-/// Number of chunks sent before a transfer's speed is judged. The first few mostly measure the
-/// connection's slow start.
+/// Number of chunks that a snapshot transfer sends before its speed is judged. The first few chunks
+/// mostly measure the connection's slow start.
 const CHUNKS_MEASURED: u32 = 8;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The serving side: decides which nodes may fetch, and answers their requests.
+//! The serving side of the bulk protocol: decides which nodes may fetch, and answers their
+//! requests.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -85,16 +86,16 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
         }
     }
     tracing::debug!(from = %verified.identity, "node connected for a fetch");
-    // The send window is the bandwidth-delay product plus a quarter, because quinn counts a chunk
-    // until all of it is acknowledged.
+    // The send window is the bandwidth-delay product plus a quarter, because quinn counts a written
+    // chunk against the window until the whole chunk is acknowledged.
     let path = bandwidth_delay_bytes(min_rtt(&connection));
     connection.set_send_window(SEND_WINDOW_BYTES.max(path + path / 4));
     let mut draining = bulk.draining.clone();
     tokio::select! {
         () = accept_streams(&bulk, &connection) => {}
         _ = draining.wait_for(|draining| *draining) => {
-            // Fetches in progress are cut off. The fetching node gets the rest from another node,
-            // or from this one after its restart.
+            // Fetches in progress are aborted. The fetching node gets the remaining data from
+            // another node, or from this node after its restart.
             connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
         }
     }
@@ -123,8 +124,8 @@ async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified)
     admitted.map_err(|refusal| refusal.to_string())
 }
 
-/// Checks that the sender of `hello` may fetch. It must be a member, or have joined too recently to
-/// appear in this node's log.
+/// Checks that the sender of `hello` may fetch. The sender must be a member according to this
+/// node's log, or a new member that the log does not list yet.
 pub(crate) fn admit(
     hello: &Hello,
     verified: &Verified,
@@ -138,8 +139,8 @@ pub(crate) fn admit(
 
 async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
     let slots = Arc::new(Semaphore::new(STREAMS_MAX));
-    // One task for each request; QUIC's stream limit bounds their number. Dropping the set aborts
-    // them.
+    // Each request runs in its own task, and QUIC's stream limit bounds the number of tasks.
+    // Dropping the `JoinSet` aborts the tasks.
     let mut streams = JoinSet::new();
     loop {
         tokio::select! {
@@ -270,8 +271,9 @@ async fn send_snapshot_list(bulk: &Bulk, send: &mut SendStream) -> Result<Option
     Ok(None)
 }
 
-/// Sends a snapshot's metadata, then up to `max_chunks` chunks. If `head` matches the metadata, the
-/// transfer resumes at index `chunk`; otherwise it starts at 0.
+/// Sends a snapshot's metadata, then up to `max_chunks` chunks. `head` is the metadata of a
+/// snapshot that the receiver has partly fetched. If that is the same snapshot, the transfer
+/// resumes at index `chunk`; otherwise it starts at 0.
 async fn send_snapshot(
     bulk: &Bulk,
     send: &mut SendStream,
@@ -311,7 +313,7 @@ async fn send_snapshot(
     Ok(None)
 }
 
-/// Reads a chunk on a thread that may wait for a disk.
+/// Reads a snapshot chunk on a blocking thread.
 fn read_chunk(reader: &Arc<Mutex<Box<dyn SnapshotReader>>>, number: u64) -> JoinHandle<Result<Bytes, Refusal>> {
     let reader = reader.clone();
     task::spawn_blocking(move || {

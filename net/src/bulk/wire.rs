@@ -37,19 +37,19 @@ pub(crate) struct Welcome {
     pub(crate) incarnation: u128,
 }
 
-/// A fetch request, one for each stream. New variants go at the end, because the encoding numbers
-/// them by position.
+/// A fetch request, one for each stream. New variants go at the end, because a variant's position
+/// is its number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Requests log entries (frames): at least one, and about `max_bytes` in all.
     Frames { wanted: FrameRange, max_bytes: u64 },
-    /// Requests the newest checkpoint. If its metadata equals `meta`, the transfer resumes at byte
-    /// `at`; otherwise it starts at 0.
+    /// Requests the newest checkpoint. If that checkpoint's metadata equals `meta`, the transfer
+    /// resumes at byte `at`; otherwise it starts at byte 0.
     Checkpoint { meta: Vec<u8>, at: u64 },
     /// Requests the metadata of all snapshots on the node.
     Snapshots,
-    /// Requests at most `max_chunks` chunks of a snapshot. If its metadata equals `head`, the
-    /// transfer resumes at index `chunk`; otherwise it starts at 0.
+    /// Requests at most `max_chunks` chunks of a snapshot. If the snapshot's metadata equals
+    /// `head`, the transfer resumes at index `chunk`; otherwise it starts at 0.
     Snapshot { wanted: SnapshotWanted, head: Vec<u8>, chunk: u64, max_chunks: u64 },
     /// Requests bytes of an archive file. The answer has one chunk, or none.
     Archive(ArchiveRange),
@@ -140,7 +140,7 @@ pub(crate) fn decode_block_head(bytes: [u8; BLOCK_HEAD_BYTES]) -> Result<(Tag, u
 /// The block that ends an answer with a refusal.
 pub(crate) fn refusal_block(refusal: &Refusal) -> Vec<u8> {
     let refusal = match refusal {
-        // The text may quote the request, so it is cut to fit into the block.
+        // The refusal's text may quote the request, so the text is truncated to fit into a block.
         Refusal::Malformed(words) => Refusal::Malformed(words.chars().take(QUOTE_CHARS_MAX).collect()),
         other => other.clone(),
     };
@@ -148,13 +148,14 @@ pub(crate) fn refusal_block(refusal: &Refusal) -> Vec<u8> {
 }
 
 pub(crate) const BLOCK_HEAD_BYTES: usize = 5;
-/// Maximum encoded request: the metadata of a checkpoint to resume, plus a few numbers.
+/// Maximum size of an encoded request: the metadata of a checkpoint to resume, plus a few numbers.
 pub(crate) const REQUEST_BYTES_MAX: usize = META_BYTES_MAX + 64;
 pub(crate) const REFUSAL_BYTES_MAX: usize = 1024;
-/// Maximum encoded [`CheckpointHead`]: the checkpoint's metadata, its length prefix and two
-/// numbers.
+/// Maximum size of an encoded [`CheckpointHead`]: the checkpoint's metadata, its length prefix and
+/// two numbers.
 pub(crate) const CHECKPOINT_HEAD_BYTES_MAX: usize = META_BYTES_MAX + 32;
-/// Maximum encoded [`SnapshotHead`]: the snapshot's metadata, its length prefix and two numbers.
+/// Maximum size of an encoded [`SnapshotHead`]: the snapshot's metadata, its length prefix and two
+/// numbers.
 pub(crate) const SNAPSHOT_BLOCK_BYTES_MAX: usize = SNAPSHOT_HEAD_BYTES_MAX + 32;
 const QUOTE_CHARS_MAX: usize = 200;
 

@@ -14,7 +14,7 @@ use super::session::{Conditions, Session, Waiter, is_log_condition};
 use super::streams::StreamMark;
 use super::{AppendError, Appender, Client, Inner, unexpected};
 
-/// Conditions under which the leader accepts an append. The default has none.
+/// Conditions under which the leader accepts an append. The default sets no conditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendOptions {
     /// Append only if the first record gets this offset. Otherwise the append fails with `conflict`
@@ -24,13 +24,13 @@ pub struct AppendOptions {
     pub fence: Option<u64>,
 }
 
-/// An append session that concurrent `append` calls share. They queue on the mutex around it, which
-/// keeps them in order.
+/// An append session that concurrent `append` calls share. The calls queue on a mutex that guards
+/// the session, which keeps their appends in order.
 #[derive(Debug, Default)]
 pub(super) struct SharedSession {
     session: Option<Arc<Session>>,
-    /// When and why the last attempt to open a session failed. Calls that were already queued then
-    /// return that failure instead of trying again.
+    /// When and why the last attempt to open a session failed. `append` calls that were already
+    /// waiting at that time return the same failure instead of trying again.
     failed: Option<(Instant, Failure)>,
 }
 
@@ -88,7 +88,8 @@ impl Inner {
                 Ok(session)
             }
             Ok(other) => Err(unexpected(&other)),
-            // Reported as refused, even if the session may have been opened: no records were sent.
+            // The append is reported as refused: no records were sent, even though the session may
+            // have been opened.
             Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
         }
     }
@@ -109,9 +110,9 @@ impl Inner {
         check_large_meta(level)
     }
 
-    /// Returns the session in `shared`, and replaces it first if it is missing or has failed.
-    /// `called` is when the caller started to wait: a failure to open a session since then is
-    /// returned as is.
+    /// Returns the append session in `shared`. Opens a new session first if there is none, or if it
+    /// has failed. `called` is when the caller started to wait. If an attempt to open a session has
+    /// failed since then, that failure is returned without another attempt.
     async fn shared_session(&self, shared: &mut SharedSession, called: Instant) -> Result<Arc<Session>, Failure> {
         if let Some(session) = &shared.session {
             if session.is_open() {
@@ -177,7 +178,7 @@ impl Inner {
         }
         match self.append_together(&self.of_streams, batch.copy(), conditions).await {
             // The refusal may be caused by an earlier append to another stream, which closed the
-            // shared session. Retrying this append alone gives its own result.
+            // shared session. This append is retried alone, to learn whether it is refused itself.
             Err(failure) if is_log_condition(failure.code) && failure.outcome == Outcome::Refused => {
                 self.append_alone(batch, conditions).await
             }

@@ -32,7 +32,8 @@ pub(super) struct Sessions {
     unsent: Mutex<VecDeque<Arc<Session>>>,
     /// Wakes the sending task when a session has unsent appends.
     work: Notify,
-    /// Set when a session is being opened, so that the stream is ready for its first append.
+    /// Set while a session is being opened. The sending task then opens the append stream early,
+    /// before the session's first append.
     is_expected: AtomicBool,
     /// Wakes the task that checks timeouts, which sleeps while no append is in flight.
     in_flight: Notify,
@@ -48,7 +49,7 @@ impl Sessions {
         sessions.insert(session.id(), session.clone());
     }
 
-    /// Makes the sending task open its stream now, although there is no append yet.
+    /// Makes the sending task open the append stream now, although no append is queued yet.
     pub(super) fn expect_appends(&self) {
         self.is_expected.store(true, Ordering::Relaxed);
         self.work.notify_one();
@@ -58,14 +59,16 @@ impl Sessions {
         lock(&self.by_id).remove(&session.id());
     }
 
-    /// Queues a session that has unsent appends, and wakes the sending and the timeout task.
+    /// Queues a session that has unsent appends, and wakes both the sending task and the task that
+    /// checks timeouts.
     pub(super) fn announce(&self, session: &Arc<Session>) {
         lock(&self.unsent).push_back(session.clone());
         self.work.notify_one();
         self.in_flight.notify_one();
     }
 
-    /// Fills `out` with about [`WRITE_BYTES`] of unsent appends, round-robin over the sessions.
+    /// Fills `out` with about [`WRITE_BYTES`] of unsent appends, taken from the sessions in
+    /// round-robin order.
     fn collect(&self, out: &mut ChunkBuffer) {
         let mut budget = WRITE_BYTES;
         while budget > 0 {
@@ -120,8 +123,8 @@ pub(super) async fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) {
     );
 }
 
-/// Opens a replacement for each session that the cluster expired while it was idle, and moves the
-/// session's appends to it.
+/// Replaces each idle session that the cluster has expired, and moves its pending appends to the
+/// new session.
 async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     loop {
         let Some(session) = lock(&sessions.expired).pop() else {
@@ -150,11 +153,12 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
 }
 
 async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
-    // A TCP connection that is ready to take over the appends, and the QUIC link to the same node.
+    // A TCP connection that is ready to take over the appends, and the QUIC connection to the same
+    // node.
     let mut over_tcp = None;
     loop {
-        // The previous stream, if any, is gone. All unanswered appends must be resent on the next
-        // one.
+        // The previous append stream, if any, is gone. All unanswered appends must be resent on the
+        // next stream.
         sessions.rewind();
         while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
             sessions.work.notified().await;
@@ -164,7 +168,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             continue;
         }
         let Ok(link) = pool.leader_link().await else {
-            // No leader is known yet, as always at a client's start.
+            // No leader is known yet. That is normal when a client starts.
             pool.pause().await;
             if pool.view().borrow().leader.is_some() {
                 sessions.expect_appends();
@@ -211,16 +215,17 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     }
 }
 
-/// Why the client stopped using an append stream, which decides how it continues.
+/// Why the client stopped using an append stream. The reason decides what the client does next.
 enum End {
-    /// There is a better stream to open: another node leads now, or the leader can be reached
-    /// directly instead of through a follower.
+    /// The client should open a new append stream: another node leads now, or the leader can be
+    /// reached directly instead of through a follower.
     Superseded,
     /// A TCP connection to the leader is ready to take over, and all sent appends are answered.
     SwitchToTcp(Box<(TcpWriter, TcpReader)>),
     Lost,
     NotLeader(LeaderView),
-    /// The node refused an append temporarily. All unanswered appends are resent on a new stream.
+    /// The node refused an append for a temporary reason. All unanswered appends are resent on a
+    /// new stream.
     Resend,
     /// The node refused the whole stream, which fails all sessions.
     Refused(Failure),
@@ -232,12 +237,12 @@ enum Transport {
     Tcp,
 }
 
-/// Waits for sustained appends, then connects to the leader over TCP, and retries until that
-/// succeeds. Never resolves if `link` goes through a follower.
+/// Waits until the client appends at a sustained rate. Then connects to the leader over TCP, and
+/// retries until that succeeds. Never resolves if `link` reaches the leader through a follower.
 async fn connect_tcp(pool: &ConnectionPool, link: &Link, progress: &Progress) -> (TcpWriter, TcpReader) {
     if link.is_forwarded {
-        // The link goes through a follower, so a direct TCP connection to the leader is unlikely to
-        // work.
+        // The client reaches the leader only through a follower, so a direct TCP connection is
+        // unlikely to work.
         return std::future::pending().await;
     }
     progress.sustained().await;
@@ -264,8 +269,9 @@ fn tcp_delay(losses: u32) -> Duration {
     TCP_DELAY.saturating_mul(4_u32.saturating_pow(losses)).min(TCP_DELAY_MAX)
 }
 
-/// Sends appends and reads answers on one stream until it ends. Over QUIC, once a TCP connection is
-/// ready, waits for the outstanding answers and then hands over to it.
+/// Sends appends and reads answers on one append stream until the stream ends. If the stream uses
+/// QUIC and a TCP connection becomes ready, waits for the outstanding answers and then switches to
+/// TCP.
 async fn serve(
     pool: &ConnectionPool,
     sessions: &Sessions,
@@ -379,8 +385,8 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     end
 }
 
-/// Resolves when there is a new leader, and the former leader at `link` has stopped answering
-/// appends.
+/// Resolves when there is a new leader, and the former leader, to which `link` connects, has
+/// stopped answering appends.
 async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
     pool.other_leader(link).await;
     let left = || SILENT_LEADER_TIMEOUT.checked_sub(progress.answers().last_at.elapsed());
@@ -404,8 +410,8 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
             (since, doubts_left) = (answered_at, standby::doubts_allowed());
             continue;
         }
-        // Any answer resets the count of inconclusive probes, so a slow but responsive leader is
-        // not abandoned.
+        // Any answer to an append resets the count of inconclusive liveness probes, so a slow but
+        // responsive leader is not abandoned.
         if sessions.has_sent() && pool.is_in_doubt(link).await {
             doubts_left = doubts_left.saturating_sub(1);
             if doubts_left == 0 {
@@ -420,7 +426,8 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
 #[derive(Debug)]
 struct Progress {
     answers: Mutex<Answers>,
-    /// Notified when answers have arrived. It has a single waiter: the switch to TCP.
+    /// Notified when answers have arrived. Only the code that switches from QUIC to TCP waits for
+    /// it.
     arrived: Notify,
     /// Notified when appends are written.
     sent: Notify,
@@ -451,7 +458,7 @@ impl Progress {
         *lock(&self.answers)
     }
 
-    /// Resolves when [`SUSTAINED_APPENDS`] were answered within [`SUSTAINED_WITHIN`].
+    /// Resolves when [`SUSTAINED_APPENDS`] appends were answered within [`SUSTAINED_WITHIN`].
     async fn sustained(&self) {
         let mut first = self.answers();
         loop {
@@ -467,7 +474,8 @@ impl Progress {
 }
 
 /// Number of appends within [`SUSTAINED_WITHIN`] after which a client switches to TCP. Such a
-/// client is likely to continue, and about forty appends over TCP pay for the handshake.
+/// client is likely to keep appending, and after about forty appends TCP has saved more than its
+/// handshake cost.
 const SUSTAINED_APPENDS: usize = 16;
 const SUSTAINED_WITHIN: Duration = Duration::from_secs(4);
 /// Maximum random delay of the first TCP dial, so that clients do not dial at the same moment.
@@ -479,11 +487,12 @@ const WRITE_BYTES: usize = 256 << 10;
 const CHUNKS_PER_READ: usize = 16;
 /// First backoff after a failed TCP dial or a postponed switch to TCP.
 const TCP_DELAY: Duration = Duration::from_millis(200);
-/// How long sending pauses for outstanding answers before a switch to TCP is postponed. Long enough
-/// for a few fsyncs.
+/// Before a switch to TCP, the client stops sending and waits this long for outstanding answers. If
+/// they take longer, the switch is postponed. Long enough for a few fsyncs.
 const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Maximum backoff between attempts to dial TCP. Losing a TCP connection that lasted longer than
-/// this restarts the backoff.
+/// Maximum backoff between attempts to dial TCP. The backoff is reset if a TCP connection lasted
+/// longer than this.
 const TCP_DELAY_MAX: Duration = Duration::from_secs(60);
-/// Checks for timed-out appends per timeout: an append fails at most a twentieth late.
+/// How many times per timeout period the client checks for timed-out appends. A timeout is
+/// therefore detected at most 5 % late.
 const EXPIRE_CHECKS: u32 = 20;

@@ -116,7 +116,7 @@ impl Appender {
 
     /// Splits the appender, so that one task can send while another one reads all acknowledgements.
     ///
-    /// The sender waits while more than 1024 acknowledgements are unread.
+    /// The sending half waits while more than 1024 acknowledgements are unread.
     #[must_use]
     pub fn split(self) -> (AppendSender, AckStream) {
         let session = self.sending.session.clone();
@@ -149,8 +149,9 @@ impl AppendSender {
         self.sending.send(batch, options).await
     }
 
-    /// Sends a batch to `stream` instead of the appender's own destination. The batches of all
-    /// streams share one order, and one failure closes the appender for all.
+    /// Sends a batch to the named stream `stream`, instead of the stream or log for which the
+    /// appender was opened. Batches stay in order across all streams, and one failure closes the
+    /// whole appender.
     ///
     /// # Errors
     /// As [`Appender::send`].
@@ -191,7 +192,8 @@ impl AckStream {
 
 impl Drop for AckStream {
     fn drop(&mut self) {
-        // Nobody reads acknowledgements any more, so they must not block the sender.
+        // Nobody reads acknowledgements any more, so unread acknowledgements must not block the
+        // sender.
         self.session.set_unread(Unread::DropOldest);
     }
 }

@@ -1,4 +1,5 @@
-//! Downloads the whole log from any node, and continues at another one if that fails.
+//! Downloads the whole log from any node. If that node fails, the download continues at another
+//! node.
 //!
 //! Each log entry is verified: its checksums, its index, and its hash chain to the previous entry,
 //! also after a change of nodes. The first entry's chain can only be verified against the
@@ -38,7 +39,8 @@ pub struct BackupStream {
     /// The node that was tried last. A reconnect prefers any other node.
     avoid: Option<String>,
     source: Option<String>,
-    /// Why the last stream was lost. Returned to the user if no other node sends entries in time.
+    /// Why the last download stream was lost. This error is returned to the user if no other node
+    /// sends entries in time.
     last_error: Option<Failure>,
     notices: Vec<String>,
 }
@@ -46,8 +48,8 @@ pub struct BackupStream {
 impl Client {
     /// Downloads the log from `node`, or from any node, up to the last entry committed at the time
     /// of the call. The backup contains every append acknowledged before the call, the cluster's
-    /// internal entries, and a checkpoint of the state before its first entry. It lacks archived
-    /// records, which `graven backup` copies afterwards.
+    /// internal entries, and a checkpoint of the state before its first entry. The backup does not
+    /// include archived records; `graven backup` copies those afterwards.
     ///
     /// Needs the role admin: the backup contains sessions, with which appends could be forged.
     ///
@@ -91,7 +93,7 @@ impl BackupStream {
         &self.checkpoint
     }
 
-    /// The name of the node that has answered last.
+    /// The name of the node that most recently served this backup.
     #[must_use]
     pub fn source(&self) -> Option<&str> {
         self.source.as_deref()
@@ -125,15 +127,15 @@ impl BackupStream {
     /// Not cancel-safe.
     pub async fn extend(&mut self) -> Result<(), RequestError> {
         self.progress = Instant::now();
-        // Starts a new backup only to learn the log's current end from its header. Its stream is
-        // discarded, because it would repeat the log from the start.
+        // Requests a second backup only to read the log's current end from its header. The second
+        // backup's data is discarded, because it would repeat the log from the start.
         let begun = self.connect(BackupRequest::Begin).await;
         self.reader = None;
         self.progress = Instant::now();
         match begun {
             Ok((head, _)) if head.cluster == self.head.cluster => {
-                // The end never moves back: a node that could not confirm its commit index with a
-                // majority may report a shorter log than the backup has.
+                // The backup's last index never decreases. A node that could not confirm its commit
+                // index with a majority may report a shorter log than the backup already has.
                 if head.last > self.head.last {
                     self.head =
                         BackupHead { first: self.head.first, checkpoint_bytes: self.head.checkpoint_bytes, ..head };
@@ -191,7 +193,8 @@ impl BackupStream {
         }
     }
 
-    /// Takes the messages for the user about nodes that were lost since the last call.
+    /// Returns and clears the pending messages for the user. Each reports a node that was lost
+    /// during the backup.
     pub fn take_notices(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notices)
     }
@@ -211,7 +214,8 @@ impl BackupStream {
         failure.into()
     }
 
-    /// Requests the backup, with retries until the timeout. Returns its header and the checkpoint.
+    /// Requests the backup, with retries until the timeout. Returns the backup's header and the
+    /// checkpoint.
     fn connect(&mut self, request: BackupRequest) -> BoxFuture<'_, Result<(BackupHead, Bytes), Failure>> {
         Box::pin(async move {
             let pool = self.inner.pool.clone();
@@ -238,8 +242,8 @@ impl BackupStream {
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
-            // Treated as temporary, because another node may accept the client's certificate. The
-            // retry loop gives up once no node does.
+            // The refusal is treated as temporary, because another node may accept the client's
+            // certificate. The retry loop gives up once every node has failed.
             ErrorCode::Unauthenticated if self.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
@@ -268,8 +272,8 @@ impl BackupStream {
         // The cast is lossless: `checkpoint_bytes` was checked to be at most
         // `CHECKPOINT_BYTES_MAX`.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
-        // This node has accepted the backup and retains its log for it, so a reconnect should not
-        // avoid this node.
+        // This node has accepted the backup and retains the log entries that the backup needs, so a
+        // reconnect should not avoid this node.
         (self.source, self.reader) = (self.avoid.take(), Some(reader));
         Ok((head, checkpoint))
     }
@@ -318,5 +322,5 @@ async fn frame(reader: &mut Reader, next: u64, prev: Option<Chain>) -> Result<Fr
     Ok(frame)
 }
 
-/// Maximum number of unread messages about lost nodes. Further ones are dropped.
+/// Maximum number of buffered user messages about lost nodes. Further messages are dropped.
 const NOTICES_MAX: usize = 16;

@@ -19,7 +19,7 @@ pub struct Batch {
     /// metadata.
     first_meta: usize,
     /// Index and error of the first record that did not fit. Collecting records into a batch cannot
-    /// fail, so the append reports the error later.
+    /// fail, so the error is reported later, when the batch is appended.
     overflow: Option<(u32, RecordError)>,
 }
 
@@ -30,8 +30,8 @@ impl Batch {
         Batch::default()
     }
 
-    /// Whether `bytes` can be added to the first record's metadata, for the header of a named
-    /// stream.
+    /// Whether the first record's metadata has room for `bytes` more, which the header of a named
+    /// stream needs.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES
     }
@@ -58,8 +58,9 @@ impl Batch {
         self.push_with_meta(meta, payload)
     }
 
-    /// Adds a record with `meta`, such as that of a record which was read. Metadata above 64 KiB
-    /// counts towards the record's size limit, and needs feature level 9.
+    /// Adds a record with the metadata `meta`, for example metadata copied from a record that was
+    /// read. Metadata above 64 KiB needs feature level 9, and counts towards the record's size
+    /// limit.
     ///
     /// # Errors
     /// As [`Batch::push`].
@@ -134,7 +135,8 @@ impl Batch {
         batch
     }
 
-    /// Adds a record. If the record does not fit, the error is saved and the append reports it.
+    /// Adds a record. If the record does not fit, the error is saved and reported when the batch is
+    /// appended.
     pub(super) fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)

@@ -1,4 +1,5 @@
-//! Operations, and calls to the program that embeds the nodes. Both use the same framing.
+//! Sends operations (named requests) to nodes, and calls to the application that embeds the nodes.
+//! Both use the same framing.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ impl Client {
         Ok(self.inner.run(operation).await?)
     }
 
-    /// Sends an operation that only reads to the named node, once. Public only for the `graven`
+    /// Sends a read-only operation to the named node, without retries. Public only for the `graven`
     /// command.
     ///
     /// # Errors
@@ -46,7 +47,7 @@ impl Client {
     }
 
     /// Gets the signed receipt for an acknowledged append to the log, or to the named stream.
-    /// `graven verify` checks its JSON. Needs the role append.
+    /// `graven verify` checks a receipt that was saved as JSON. Needs the role append.
     ///
     /// # Errors
     /// `too_large` for more than 16,384 records; `trimmed`; `unavailable` or `timeout` when there
@@ -56,9 +57,9 @@ impl Client {
         self.run(&IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records }).await
     }
 
-    /// Calls the program that embeds the nodes of the cluster, on the leader, and returns its
-    /// answer. The program receives the name in the caller's certificate. Needs the role append.
-    /// Request and answer have at most 1 MiB.
+    /// Sends a request to the application that embeds the cluster's nodes, and returns the
+    /// application's answer. The request runs on the leader. The application receives the name in
+    /// the caller's certificate. Needs the role append. Request and answer have at most 1 MiB each.
     ///
     /// ```no_run
     /// # use graven_net::client::Client;
@@ -92,7 +93,7 @@ impl Client {
 }
 
 impl Inner {
-    /// Sends an operation to the leader, and retries it as far as its [`Semantics`] allow.
+    /// Sends an operation to the leader, and retries if the operation's [`Semantics`] allow that.
     pub(super) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
         operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
     }
@@ -128,12 +129,13 @@ impl Inner {
 
 fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'static, Result<Reply<Bytes>, String>> {
     Box::pin(async move {
-        // Checked before sending, because an older node closes the connection when it sees an
-        // unknown kind of stream.
+        // The node's feature level is checked before sending, because an older node closes the
+        // connection when it sees an unknown kind of stream.
         if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
-            // An operation does not fail with `unavailable`, which would be retried until the
-            // timeout: its caller may have a fallback for old nodes.
+            // For an operation, the error code is not `unavailable`, because that code would be
+            // retried until the timeout. The caller may have a fallback for old nodes, and should
+            // get to use it at once.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }
@@ -150,7 +152,8 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
     })
 }
 
-/// Key of the failure detail that holds the feature level of a node too old for operations.
+/// Key of a failure detail that is set when a node is too old to support operations. The value is
+/// that node's feature level.
 const OLD_LEVEL: &str = "feature_level";
 
 /// Maps the error "the leader is too old for operations" to `None`, and passes other results

@@ -16,7 +16,7 @@ use crate::transport::Mtu;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ClientConfig {
-    /// `HOST:PORT` by node name. Some of the nodes suffice: the client discovers the others.
+    /// `HOST:PORT` by node name. The list need not be complete: the client discovers the others.
     pub endpoints: BTreeMap<String, String>,
     /// Path of the certificate of the cluster's CA, against which nodes are verified.
     pub ca: PathBuf,
@@ -24,8 +24,8 @@ pub struct ClientConfig {
     pub key: PathBuf,
     /// How long a call may go without progress before it fails. Default: 10 s.
     pub timeout: Duration,
-    /// The client's own limit on the size of a record. It applies only if it is below the cluster's
-    /// limit, which by default it is not.
+    /// The client's own limit on the size of a record. The lower of this limit and the cluster's
+    /// limit applies. By default the cluster's limit is the one in effect.
     pub max_record_bytes: usize,
     /// Maximum size of an appender's unacknowledged records. Default: 4 MiB.
     pub window_bytes: usize,
@@ -50,8 +50,8 @@ impl ClientConfig {
     }
 
     /// Reads a `client.toml`. Relative paths in it are resolved against the file's directory. If
-    /// `path` is a symbolic link, the directories of the link and of its target are both
-    /// candidates, and the one with more of the certificate and key files is used.
+    /// `path` is a symbolic link, they are resolved against the link's directory or the target's
+    /// directory, whichever contains more of the certificate and key files.
     ///
     /// # Errors
     /// The file cannot be read, is not valid TOML, has an unknown or missing key, or names no valid
@@ -106,7 +106,8 @@ impl File {
             files.into_iter().filter(|file| !dir.join(file).exists()).count()
         };
         let directories = text_file::linked_paths(path).filter_map(|path| path.parent().map(Path::to_owned));
-        // In a tie, the link's directory wins over its target's.
+        // If both directories have equally many of the files, the symbolic link's directory is
+        // preferred to its target's.
         directories.min_by_key(missing).unwrap_or_default()
     }
 }
@@ -136,8 +137,8 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Always [`ErrorCode::Config`]. It lets callers handle this error like the client's other
-    /// errors.
+    /// Always [`ErrorCode::Config`]. This method lets callers handle this error like the client's
+    /// other errors.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         ErrorCode::Config
@@ -191,7 +192,8 @@ mod tests {
             at(place).join("c.key").canonicalize().ok()
         };
         assert_eq!(found(), None);
-        // A stray file from another cluster beside the link must not decide the directory.
+        // Another cluster's `ca.crt` next to the symbolic link must not make the link's directory
+        // win.
         std::fs::write(at("user/ca.crt"), "").unwrap();
         for place in ["cluster", "system", "user"] {
             let key = put(place);

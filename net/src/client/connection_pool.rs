@@ -1,8 +1,8 @@
 //! The client's connection pool, with the known nodes and the current leader.
 //!
-//! A client keeps connections to the leader and to one more node, which announces the new leader if
-//! the old one fails. The client discovers nodes from its configuration, from leader announcements
-//! and from status reports.
+//! A client keeps connections to the leader and to one more node, so that it learns of the new
+//! leader if the old leader fails. The client discovers nodes from its configuration, from leader
+//! announcements and from status reports.
 //!
 //! A handshake costs a node as much as fifty appends, so the client dials one node at a time
 //! ([`super::search`]), and opens the second connection late ([`super::standby`]).
@@ -35,13 +35,14 @@ pub(super) struct ConnectionPool {
     mtu: Mtu,
     pub(super) timeout: Duration,
     pub(super) nodes: Mutex<KnownNodes>,
-    /// The leader in the highest known term.
+    /// The leader of the highest term that any node has announced.
     view: watch::Sender<LeaderView>,
     /// Notified when a connection is made or lost, or a node is discovered.
     pub(super) changed: Notify,
     pub(super) standby: Standby,
     closed: AtomicBool,
-    /// The cluster's limit for the size of a record, as announced by the last connected node.
+    /// The cluster's limit for the size of a record, as announced by the most recently connected
+    /// node.
     record_limit: AtomicU32,
 }
 
@@ -77,8 +78,8 @@ impl ConnectionPool {
         lock(&self.nodes).keys().cloned().collect()
     }
 
-    /// A node's primary address: the one in the configuration, or else the first that was
-    /// discovered.
+    /// A node's primary address: its configured address, or else the first address that another
+    /// node reported for it.
     pub(super) fn address(&self, name: &str) -> Option<String> {
         lock(&self.nodes).get(name).map(|node| node.address.clone())
     }
@@ -124,7 +125,7 @@ impl ConnectionPool {
         });
     }
 
-    /// Resolves when the known leader is another node than the one that `link` leads to.
+    /// Resolves when the client learns of a leader other than the node of `link`.
     pub(super) async fn superseded(&self, link: &Link) {
         tokio::select! {
             () = self.other_leader(link) => {}
@@ -132,8 +133,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Like [`ConnectionPool::superseded`], but does not probe the node: the caller checks its
-    /// liveness.
+    /// Like [`ConnectionPool::superseded`], but sends no liveness probes. The caller must check
+    /// that the node is alive.
     pub(super) async fn other_leader(&self, link: &Link) {
         let mut views = self.view();
         // The wait fails only if the pool is dropped, which cannot happen while `self` is borrowed.
@@ -172,7 +173,8 @@ impl ConnectionPool {
             let begun = Instant::now();
             let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
             let mut nodes = lock(&self.nodes);
-            // The lock was released during the dial, so the node may have been evicted meanwhile.
+            // The mutex was released during the dial, so the node may have been evicted from the
+            // known nodes meanwhile.
             let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
             node.is_silent = false;
             match dialled {
@@ -180,8 +182,9 @@ impl ConnectionPool {
                     self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
                     let link = Arc::new(link);
                     (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
-                    // The wait is extended by the dial's duration, because a node that was slow to
-                    // connect is also slow to announce the leader.
+                    // The wait for the node's leader announcement is extended by the dial's
+                    // duration, because a node that was slow to connect is also slow to announce
+                    // the leader.
                     let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
                     (node.attempts, node.announcement_due) = (0, Instant::now() + wait);
                     drop(nodes);
@@ -191,8 +194,8 @@ impl ConnectionPool {
                     Ok(link)
                 }
                 Err(failure) => {
-                    // No backoff if the next attempt uses the node's alternative address: it may
-                    // have moved there.
+                    // No backoff if the next attempt uses the node's alternative address: the node
+                    // may have moved to that address.
                     let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
                     let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
                     node.next_try = Instant::now() + wait;
@@ -221,8 +224,8 @@ impl ConnectionPool {
         Box::pin(async move {
             let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
             let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, (&link.name, &link.address), window).await?;
-            // Shares the original link's view of the leader: nobody reads announcements on the new
-            // connection.
+            // The new `Link` shares the original link's `view` of the leader, because nobody reads
+            // leader announcements on the new connection.
             Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
         })
     }
@@ -236,15 +239,16 @@ impl ConnectionPool {
         }
     }
 
-    /// A connection to the leader, through a follower if it cannot be reached directly. If a new
-    /// leader is announced during the dial, switches to it.
+    /// Returns a connection to the leader, or to a follower that forwards if the leader cannot be
+    /// reached directly. If a new leader is announced during the dial, connects to the new leader
+    /// instead.
     pub(super) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let mut views = self.view();
             loop {
                 let leader = views.borrow_and_update().leader.clone();
-                // If the leader is unreachable and no connected node names it as leader, it has
-                // probably been replaced.
+                // Ignores a leader that is unreachable and that no connected node names as leader.
+                // Such a leader has probably been replaced.
                 let Some(leader) = leader.filter(|name| !self.is_failing(name) || self.is_announced(name)) else {
                     // The `maintain` task dials one node after another, until one of them announces
                     // a leader.
@@ -277,8 +281,8 @@ impl ConnectionPool {
         lock(&self.nodes).get(name).is_some_and(|node| node.live().is_none() && node.failure.is_some())
     }
 
-    /// A connection to a follower that forwards streams to `leader`. Followers may reach a leader
-    /// that this client cannot.
+    /// A connection to a follower that forwards streams to `leader`. A follower may be able to
+    /// reach the leader even if this client cannot.
     async fn link_through_follower(&self, leader: &str) -> Option<Arc<Link>> {
         let follows = |link: &Arc<Link>| link.name != leader && link.view.borrow().leader.as_deref() == Some(leader);
         let followers: Vec<Arc<Link>> = lock(&self.nodes).values().filter_map(Node::live).filter(follows).collect();
@@ -290,8 +294,8 @@ impl ConnectionPool {
         None
     }
 
-    /// For a link that goes through a follower: resolves when the leader can be reached directly
-    /// again. Never resolves for a direct link.
+    /// If `link` reaches the leader through a follower, resolves when the leader can be reached
+    /// directly again. Never resolves if `link` is a direct connection.
     pub(super) async fn leader_reachable(&self, link: &Link) {
         if !link.is_forwarded {
             std::future::pending::<()>().await;
@@ -301,8 +305,8 @@ impl ConnectionPool {
         }
     }
 
-    /// A connection to any node, preferably to one that knows the newest term. The node `avoid` is
-    /// only a last resort.
+    /// A connection to any node, preferably to one that knows the newest term. The node named
+    /// `avoid` is used only if no other is available.
     pub(super) async fn any_link(self: &Arc<Self>, avoid: Option<&str>) -> Result<Arc<Link>, Failure> {
         self.any_link_except(|name| avoid == Some(name)).await
     }
@@ -344,15 +348,15 @@ impl ConnectionPool {
         self.fatal_failure().or_else(|| self.leader_refused(LEADER_REFUSED).filter(|_| !self.has_forwarding_node()))
     }
 
-    /// Whether a connected node may forward streams to the leader. A node that was not asked yet
-    /// counts as able to.
+    /// Whether some connected node can forward streams to the leader. A node that has not been
+    /// asked yet is assumed to support forwarding.
     fn has_forwarding_node(&self) -> bool {
         let forwards = |link: Arc<Link>| link.can_forward.get().copied().unwrap_or(true);
         lock(&self.nodes).values().filter_map(Node::live).any(forwards)
     }
 
-    /// The last failure to dial the leader, if all its addresses have been failing with certificate
-    /// errors for at least the duration `least`.
+    /// Returns the last error from dialling the leader, if all of the leader's addresses have
+    /// failed with certificate errors for at least `least`.
     fn leader_refused(&self, least: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
@@ -437,8 +441,8 @@ impl ConnectionPool {
         })
     }
 
-    /// Resolves shortly after the node of `link` is replaced as leader. Callers race it against the
-    /// answer, to give up on a former leader.
+    /// Resolves shortly after the node of `link` is replaced as leader. Callers await this together
+    /// with the node's answer, so that they stop waiting for a former leader.
     pub(super) async fn superseded_while_silent(&self, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
         tokio::select! {
@@ -447,9 +451,9 @@ impl ConnectionPool {
         }
     }
 
-    /// Awaits `answer` from the node of `link`. Gives up if the node misses a leader change, which
-    /// suggests that it is dead: its connection would look open for seconds. Keeps waiting if the
-    /// user has `chosen` the node.
+    /// Awaits `answer` from the node of `link`. Gives up if that node fails to announce a leader
+    /// change that other nodes announced. Such a node is probably dead, although its connection
+    /// looks open for seconds. Never gives up if the user selected the node (`chosen`).
     pub(super) async fn unless_left_behind<T>(
         &self,
         link: &Link,
@@ -465,8 +469,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Resolves when the node of `link` has stayed in an older term than the known leader's for a
-    /// while. Such a node is dead or partitioned.
+    /// Resolves when the node of `link` has remained for a while in an older term than the known
+    /// leader. Such a node is dead or partitioned.
     async fn missed_leader_change(&self, link: &Link) {
         let mut views = self.view();
         let is_behind = |view: &LeaderView| view.leader.is_some() && view.term > link.view.borrow().term;
@@ -495,8 +499,8 @@ impl ConnectionPool {
         let _ = tokio::time::timeout(Duration::from_millis(rand::random_range(20..50)), views.changed()).await;
     }
 
-    /// Sleeps before a retry. Fails instead if retrying is useless, or with `too_late()` if
-    /// `deadline` has passed.
+    /// Sleeps before a retry. Returns an error instead if retrying is useless. Returns `too_late()`
+    /// if `deadline` has passed.
     pub(super) async fn before_retry(
         &self,
         deadline: Instant,
@@ -512,15 +516,16 @@ impl ConnectionPool {
         Ok(())
     }
 
-    /// The failure "no node {did} within N s", where `did` is for example "sent its log".
+    /// Builds a failure with the message "no node {did} within N s". `did` is for example "sent its
+    /// log".
     pub(super) fn no_node(&self, did: &str, last_error: Option<String>) -> Failure {
         let waited = self.timeout.as_secs_f32();
         let cause = last_error.unwrap_or_else(|| self.connection_errors());
         Failure::refused(ErrorCode::Unavailable, format!("no node {did} within {waited} s: {cause}"))
     }
 
-    /// The failure of a request that timed out. `asked` says whether a node may have received it,
-    /// which makes the outcome unknown.
+    /// The failure of a request that timed out. `asked` says whether a node may have received the
+    /// request, which makes the outcome unknown.
     pub(super) fn timed_out(&self, asked: bool) -> Failure {
         let waited = self.timeout.as_secs_f32();
         if asked {
@@ -586,8 +591,8 @@ impl ConnectionPool {
         let LeaderView { leader, term, .. } = self.view.borrow().clone();
         let (current, mut dead) = (self.links_in_term(term), self.disconnected());
         // A connection to the leader suffices only if the leader itself confirms that it leads.
-        // Otherwise all nodes are dialled, because the connected ones may be outdated, partitioned,
-        // or not members.
+        // Otherwise all nodes are dialled, because the connected nodes may be outdated,
+        // partitioned, or no longer members.
         let is_sure = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
         let needs_standby = self.standby.update(current);
         let is_enough = dead.is_empty() || (is_sure && !needs_standby);
@@ -610,7 +615,7 @@ impl ConnectionPool {
         lock(&self.nodes).iter().filter(|(_, node)| node.live().is_none()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether a node was connected a moment ago, and has not yet said who leads.
+    /// Whether a node was connected a moment ago, and has not yet said which node is the leader.
     fn awaits_announcement(&self) -> bool {
         let is_silent = |link: Arc<Link>| link.view.borrow().leader.is_none();
         let is_new = |node: &&Node| Instant::now() < node.announcement_due;
@@ -648,10 +653,10 @@ async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
             link.view.send_replace(view.clone());
             let known = pool.upgrade()?;
             known.merge_view(&view);
-            // Wakes `maintain`, which dials more nodes if the leader has stepped down.
+            // Wakes the `maintain` task, which dials more nodes if the leader has stepped down.
             known.changed.notify_one();
-            // Nodes also announce the leader after each membership change, so the members may be
-            // new.
+            // Nodes also send a leader announcement after each membership change, so the member
+            // list is refreshed now.
             task::spawn(discover_members(pool.clone(), link.clone()));
         }
     };
@@ -672,7 +677,8 @@ async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>
         return;
     }
     tokio::time::sleep(Duration::from_millis(rand::random_range(20..200))).await;
-    // Cleared before the request is sent, so that a membership change during it triggers another.
+    // The flag is cleared before the member list is requested. If the membership changes while that
+    // request is in flight, a second request is then sent.
     link.asking_members.store(false, Ordering::Release);
     let answer = tokio::time::timeout(MEMBERS_TIMEOUT, link.unary(&Request::NodeStatus)).await;
     let (Some(pool), Ok(Ok(Response::NodeStatus(report)))) = (pool.upgrade(), answer) else { return };
@@ -701,27 +707,30 @@ fn backoff(failures: u32) -> Duration {
     base.mul_f32(rand::random_range(0.5..1.5))
 }
 
-/// How long a client waits for a new connection to announce a leader, before it dials more nodes.
-/// An election usually ends in this time.
+/// How long a client waits for a newly connected node to announce a leader, before the client dials
+/// more nodes. An election usually ends in this time.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum extension of [`ANNOUNCEMENT_TIMEOUT`] after a slow dial.
 const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for a leader, before it checks whether waiting is useless.
+/// How long a request waits for a leader to become known, before the client checks for errors that
+/// make further waiting useless.
 const LEADER_WAIT: Duration = Duration::from_millis(100);
-/// How often the certificate files are checked for changes; as on nodes.
+/// How often the client checks its certificate files for changes. Nodes use the same interval.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// The default size limit for a record, assumed until a node has announced the actual one.
+/// The default size limit for a record, assumed until a node has announced the cluster's actual
+/// limit.
 const DEFAULT_RECORD_LIMIT: u32 = 1 << 20;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long a client still waits for a node's answer when it knows that another node leads.
+/// How long a client keeps waiting for a former leader's answer, after it has learned of a new
+/// leader.
 pub(super) const SILENT_LEADER_TIMEOUT: Duration = Duration::from_millis(100);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a client that reaches the leader through a follower checks whether a direct connection
 /// works again.
 const DIRECT_INTERVAL: Duration = Duration::from_millis(500);
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
-/// How long handshakes with the leader must fail with certificate errors before requests fail. A
-/// leader whose certificate expires loses its peers within a second, and this leaves them time to
-/// elect another.
+/// How long handshakes with the leader must fail with certificate errors before requests fail. When
+/// a leader's certificate expires, its peers disconnect within a second. This delay gives them time
+/// to elect a new leader.
 const LEADER_REFUSED: Duration = Duration::from_secs(3);

@@ -5,8 +5,8 @@ use graven_protocol::{Request, Response};
 use super::error::RequestError;
 use super::{Client, unexpected};
 
-/// A named position in the log, stored by the cluster: the offset of the next record that its
-/// consumer needs.
+/// A named position in the log, stored by the cluster. It is the offset of the next record that the
+/// cursor's consumer needs.
 ///
 /// A cursor is as durable as the log. It does not prevent trims, and a trim does not move it. A
 /// subscription that starts at a trimmed offset ends with `trimmed`, or begins with
@@ -57,10 +57,10 @@ impl Cursor {
         }
     }
 
-    /// Moves the cursor forward to `offset`, or creates it. Never moves it back, so it is safe to
-    /// repeat. Returns the cursor's offset, which may be higher than `offset`, once that is
-    /// committed and fsynced on a majority. Needs only the role read, so that every reader can
-    /// store its position.
+    /// Moves the cursor forward to `offset`, or creates it. The cursor never moves back, so the
+    /// call is safe to repeat. Returns the cursor's offset, which may be higher than `offset`, once
+    /// the move is committed and fsynced on a majority. Needs only the role read, so that every
+    /// reader can store its position.
     ///
     /// # Errors
     /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`;
@@ -88,8 +88,8 @@ impl Cursor {
         moved(self.client.inner.pool.ask_leader_once(&request).await?)
     }
 
-    /// Removes the cursor. Returns its last offset; `None` when there was no such cursor. Needs the
-    /// role admin.
+    /// Removes the cursor. Returns the offset that the cursor had; `None` when there was no such
+    /// cursor. Needs the role admin.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader; `usage` for an invalid name;
@@ -98,8 +98,8 @@ impl Cursor {
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the removal.
     pub async fn remove(&self) -> Result<Option<u64>, RequestError> {
-        // Not retried after a lost answer: a retry could delete a cursor that was created again
-        // since.
+        // Not retried after a lost answer: a retry could delete a cursor that another client has
+        // recreated in the meantime.
         let request = Request::DropCursor { name: self.name.clone() };
         match self.client.inner.pool.ask_leader_once(&request).await? {
             Response::CursorDropped { offset } => Ok(offset),
@@ -120,7 +120,8 @@ fn moved(response: Response) -> Result<u64, RequestError> {
 }
 
 impl Client {
-    /// The cursor of this name, which need not exist yet. Sends no request.
+    /// Returns a handle to the cursor with this name. The cursor need not exist yet. Sends no
+    /// request.
     #[must_use]
     pub fn cursor(&self, name: impl Into<String>) -> Cursor {
         Cursor { client: self.clone(), name: name.into() }

@@ -1,4 +1,4 @@
-//! Connects to one node, exchanges hellos, and classifies failures.
+//! Connects to one node, exchanges the protocol's hello messages, and classifies failures.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
 use crate::wire;
 
-/// A QUIC connection to a node, after the TLS handshake and the exchange of hellos.
+/// A QUIC connection to a node, after the TLS handshake and the exchange of hello messages.
 pub(super) struct Link {
     pub(super) name: String,
     pub(super) address: String,
@@ -32,15 +32,16 @@ pub(super) struct Link {
     pub(super) view: watch::Sender<LeaderView>,
     pub(super) max_record_bytes: u32,
     pub(super) feature_level: u32,
-    /// Whether a request for the cluster's members is already scheduled, which avoids duplicates.
+    /// Whether a request for the member list is already scheduled on this connection. Prevents
+    /// duplicate requests.
     pub(super) asking_members: AtomicBool,
-    /// Whether the node forwards streams to the leader. Unset until the node was asked.
+    /// Whether the node forwards streams to the leader. Unset until the client has asked the node.
     pub(super) can_forward: OnceCell<bool>,
-    /// Number of TCP append connections to this node that were lost in a row. It sets the backoff
-    /// before the next one.
+    /// Number of TCP append connections to this node that were lost in a row. It determines the
+    /// backoff before the next TCP dial.
     pub(super) tcp_losses: AtomicU32,
-    /// Whether `name` is a leader that is reached indirectly. `connection` then goes to a follower,
-    /// which relays each stream.
+    /// Whether this link reaches the leader `name` through a follower. `connection` then goes to
+    /// that follower, which relays each stream.
     pub(super) is_forwarded: bool,
 }
 
@@ -51,21 +52,22 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
-    /// The node's socket address. An IPv4-mapped IPv6 address, as the dual-stack QUIC socket
-    /// reports it, is converted back to IPv4: another socket may not reach the mapped form.
+    /// The node's socket address. The dual-stack QUIC socket reports IPv4 nodes as IPv4-mapped IPv6
+    /// addresses. Those are converted back to IPv4, because other sockets may not be able to use
+    /// the mapped form.
     pub(super) fn remote(&self) -> SocketAddr {
         let remote = self.connection.remote_address();
         SocketAddr::new(remote.ip().to_canonical(), remote.port())
     }
 
-    /// Twice the smoothed round trip, which includes the queues of a busy node. It is added to
-    /// timeouts, so that they grow with distance and load.
+    /// Extra time to add to timeouts, so that they grow with distance and load. It is twice the
+    /// smoothed round-trip time, which includes queueing in a busy node.
     pub(super) fn slack(&self) -> Duration {
         2 * self.connection.rtt()
     }
 
-    /// Resolves when this client has closed the connection. An append stream over TCP must end with
-    /// it.
+    /// Resolves when this client has closed the QUIC connection. The TCP append stream to the same
+    /// node must then be closed, too.
     pub(super) async fn closed_here(&self) {
         if self.connection.closed().await != ConnectionError::LocallyClosed {
             std::future::pending::<()>().await;
@@ -73,13 +75,13 @@ impl Link {
     }
 
     /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
-    /// cover it.
+    /// are large enough for the path.
     pub(super) fn long_path_bytes(&self) -> Option<u64> {
         Some(bandwidth_delay_bytes(min_rtt(&self.connection))).filter(|bytes| *bytes >= LONG_PATH_BYTES)
     }
 
-    /// Makes a link to `leader` that reuses this follower's connection. The follower relays its
-    /// streams.
+    /// Makes a `Link` to `leader` that reuses the connection to this follower. The follower relays
+    /// the link's streams to the leader.
     pub(super) fn forwarding_to(&self, leader: &str) -> Link {
         Link {
             name: leader.to_owned(),
@@ -184,8 +186,8 @@ pub(super) async fn dial(
                 });
             }
             Ok((_, welcome)) => failure = unavailable(&format!("the node there is called {}", welcome.name)),
-            // A certificate error is only remembered: the host name's other addresses may still
-            // succeed.
+            // A certificate error is saved and not returned yet, because the host name's other
+            // addresses may still succeed.
             Err(DialError::Unauthenticated(sentence)) => {
                 let message = format!("node {name} at {address}: {sentence}");
                 failure = Failure::refused(ErrorCode::Unauthenticated, message).with("node", name);
@@ -201,7 +203,7 @@ pub(super) async fn dial(
 }
 
 /// Converts a problem with the client's own certificate files into a failure. An expired or wrongly
-/// signed certificate is `unauthenticated`, as if a node had refused it.
+/// signed certificate is `unauthenticated`, as if a node had refused the certificate.
 pub(super) fn tls_failure(cause: TlsError) -> Failure {
     let code = match cause {
         TlsError::Expired { .. } | TlsError::NotYetValid { .. } | TlsError::NotSigned { .. } => {
@@ -266,16 +268,17 @@ async fn greet(
         match answer.await {
             Ok(HelloReply::Welcome(welcome)) => Ok((connection, welcome)),
             Ok(HelloReply::Refused(failure)) => Err(DialError::Refused(failure)),
-            // Looks at the close reason for a refused certificate. In TLS 1.3 the client's
-            // handshake completes before the node has verified the client, so the refusal shows up
-            // only now.
+            // Checks whether the close reason says that the node refused the client's certificate.
+            // In TLS 1.3 the client's handshake completes before the node has verified the client,
+            // so such a refusal shows up only here.
             Err(cause) => Err(connection.close_reason().map_or(DialError::Other(cause), |cause| DialError::of(&cause))),
         }
     };
     let patience = async {
         tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
         let address = address.to_string();
-        // Probes twice, in case the node is just starting or the first datagram is lost.
+        // Sends up to two liveness probes, in case the node is just starting or the first probe is
+        // lost.
         for _ in 0..2 {
             let until = tokio::time::Instant::now() + PROBE_TIME / 2;
             if tokio::time::timeout_at(until, probe::answers(&address)).await == Ok(true) {
@@ -325,8 +328,8 @@ pub(super) async fn exchange<T: serde::de::DeserializeOwned>(
     wire::decode::<MAX_MESSAGE_BYTES, T>(&answer).map_err(|cause| cause.to_string())
 }
 
-/// Resets the stream on drop. By default quinn would finish it, and the node would mistake a partly
-/// written request for a complete one.
+/// Resets the QUIC send stream on drop. By default quinn would finish the stream, and the node
+/// would mistake a partly written request for a complete one.
 struct ResetOnDrop(quinn::SendStream);
 
 impl Drop for ResetOnDrop {
@@ -338,14 +341,14 @@ impl Drop for ResetOnDrop {
 
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The final part of [`DIAL_TIMEOUT`], during which the node is probed to tell whether it is busy
-/// or dead.
+/// The last part of [`DIAL_TIMEOUT`]. During this time the client probes the node, to tell a busy
+/// node from a dead one.
 const PROBE_TIME: Duration = Duration::from_millis(800);
-/// Timeout of a dial to a node that is alive, but has other handshakes queued. It equals the time
-/// after which a node discards a queued handshake, so no node works for a client that has left.
+/// Timeout of a dial to a node that is alive, but has other handshakes queued. Nodes discard a
+/// queued handshake after the same time, so they waste no work on a client that has given up.
 const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one host name.
 pub(super) const ADDRESSES_MAX: usize = 8;
-/// Default receive window of each stream, enough for a nearby node. A larger one would slow down
+/// Default receive window of each stream, enough for a nearby node. A larger window would slow down
 /// quinn, whose work per packet grows with the number of packets in flight.
 pub(super) const CONNECTION_WINDOW_BYTES: u64 = 1 << 20;

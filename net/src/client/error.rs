@@ -11,13 +11,15 @@ macro_rules! operation_error {
         pub struct $name(Box<Failure>);
 
         impl $name {
-            /// The kind of error, for programs to match on. The message is meant for people.
+            /// The kind of error, for programs to match on. The error's message is meant only for
+            /// people.
             #[must_use]
             pub fn code(&self) -> ErrorCode {
                 self.0.code
             }
 
-            /// Whether the operation certainly did not take effect, or may have.
+            /// Whether the failed operation certainly had no effect (*refused*), or may have taken
+            /// effect (*unknown*).
             #[must_use]
             pub fn outcome(&self) -> Outcome {
                 self.0.outcome
@@ -53,7 +55,8 @@ operation_error! {
     AppendError
 }
 operation_error! {
-    /// A subscription could not be opened. Errors after its start are a [`StreamError`].
+    /// A subscription could not be opened. Errors of a running subscription are reported as a
+    /// [`StreamError`].
     SubscribeError
 }
 operation_error! {

@@ -48,8 +48,8 @@ impl If {
 pub struct KeyList {
     /// The keys with their values and revisions, sorted by key.
     pub keys: Vec<KeyChange>,
-    /// The list reflects every change up to this revision. Pass it to [`Client::watch`] to get the
-    /// later changes.
+    /// The list reflects every change up to this revision. Pass the revision to [`Client::watch`]
+    /// to get the later changes.
     pub revision: u64,
 }
 
@@ -143,12 +143,14 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn keys_revision(&self) -> Result<u64, RequestError> {
-        // The empty key never exists, so the answer contains only the revision.
+        // Reads the empty key, which never exists. The answer therefore contains only the store's
+        // current revision.
         Ok(self.inner.read_keys(KeyRange::Key(String::new())).await?.revision)
     }
 
     /// Watches keys with a prefix: returns all changes after `revision`, in order and without gaps,
-    /// until the watch is dropped. Continues at another node when one fails. Needs the role read.
+    /// until the watch is dropped. The watch continues at another node if its node fails. Needs the
+    /// role read.
     ///
     /// ```no_run
     /// # use graven_net::client::Client;
@@ -277,8 +279,9 @@ async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result
         match next_reply(pool, link, &mut recv).await? {
             Received::Item(change) => keys.push(change),
             Received::Other(KeyReply::UpTo { revision, more }) => {
-                // Keeps the first page's revision, because only that holds for all pages. A watch
-                // from it may repeat changes that later pages already show, but misses none.
+                // Keeps the first page's revision, because later pages are at least that new. A
+                // watch from this revision may repeat changes that later pages already show, but
+                // misses no change.
                 let revision = *first.get_or_insert(revision);
                 if !more {
                     return Ok(KeyList { keys, revision });
@@ -289,7 +292,8 @@ async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result
     }
 }
 
-/// Reads the node's next reply. A [`KeyReply::Failed`], a lost stream and a silent node are errors.
+/// Reads the node's next reply. Returns an error for a [`KeyReply::Failed`], for a lost stream, and
+/// if the node stays silent.
 async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvStream) -> Result<Received, Failure> {
     let reply = async { pool.unless_left_behind(link, None, read_reply(recv)).await? };
     match timeout(SILENCE_TIMEOUT, reply).await {
@@ -334,8 +338,8 @@ impl Drop for KeyWatch {
     }
 }
 
-/// What a watch needs to resume at another node: its prefix, and the last revision that it has
-/// seen.
+/// The state that a key watch needs to resume at another node: the watched prefix, and the last
+/// revision seen.
 struct Position {
     prefix: String,
     after: u64,

@@ -1,8 +1,8 @@
 //! The nodes that a client knows: the configured ones, and those that other nodes reported.
 //!
-//! Over the years, all nodes may be replaced by ones with new names. When the list is full, the
-//! node that was reported least recently is evicted. Configured nodes always stay: the client falls
-//! back to them when no other node answers.
+//! Over the years, all nodes may be replaced by ones with new names. When the list of known nodes
+//! is full, the node that was reported least recently is evicted. Configured nodes always stay: the
+//! client falls back to them when no other node answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,34 +16,38 @@ use super::dial::Link;
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {
     nodes: BTreeMap<String, Node>,
-    /// Logical clock for LRU eviction. It advances each time another node's address is reported.
+    /// Logical clock for evicting the least recently reported node. It advances whenever a node's
+    /// address is reported.
     clock: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) address: String,
-    /// A second address that other nodes reported for this node. Dials alternate between the two.
+    /// A second address that other nodes reported for this node. Dials alternate between the
+    /// primary address and this one.
     pub(super) alternative: Option<String>,
     pub(super) link: Option<Arc<Link>>,
-    /// Until when the client waits for `link` to announce a leader, before it dials more nodes.
+    /// Deadline for this node's first leader announcement after connecting. Once it passes, the
+    /// client dials more nodes.
     pub(super) announcement_due: Instant,
-    /// Whether the node has failed to answer a liveness probe since its last dial ended.
+    /// Whether the node has failed to answer a liveness probe since the client last finished
+    /// dialling it.
     pub(super) is_silent: bool,
     /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
     /// starting their own.
     pub(super) dialling: Arc<AsyncMutex<()>>,
     pub(super) failures: u32,
-    /// Dials since the last successful one, including cancelled dials. When it is odd, the next
-    /// dial uses the alternative address.
+    /// Number of dials since the last successful dial, including cancelled ones. If the number is
+    /// odd, the next dial uses the alternative address.
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// While dials keep failing with certificate errors: the time of the first failure, and the
-    /// number of failures.
+    /// Set while dials keep failing with certificate errors. Holds the time of the first failure,
+    /// and the number of failures.
     pub(super) refused: Option<(Instant, u32)>,
-    /// When the node was last reported, by [`KnownNodes::clock`]. `None` for a configured node,
-    /// which is never evicted.
+    /// The value of [`KnownNodes::clock`] when another node last reported this node. `None` for a
+    /// configured node, which is never evicted.
     reported_at: Option<u64>,
 }
 
@@ -54,8 +58,8 @@ impl KnownNodes {
 
     /// Adds a node, or an alternative address of a known one. Returns whether the node is new.
     ///
-    /// A reported address never replaces a configured one, because it may not be reachable from
-    /// this client.
+    /// A reported address never replaces a configured one, because the reported address may not be
+    /// reachable from this client.
     pub(super) fn discover(&mut self, name: &str, address: &str) -> bool {
         self.clock += 1;
         if let Some(node) = self.nodes.get_mut(name) {
@@ -64,8 +68,8 @@ impl KnownNodes {
             }
             if node.address != address && node.alternative.as_deref() != Some(address) {
                 node.alternative = Some(address.to_owned());
-                // If dials have been failing, the node may have moved. Tries the new address next,
-                // without backoff.
+                // If dials have been failing, the node may have moved. The next dial tries the new
+                // address, without backoff.
                 if node.attempts > 0 {
                     (node.attempts, node.next_try) = (1, Instant::now());
                 }
@@ -125,7 +129,7 @@ impl Node {
         alternative.unwrap_or(&self.address).clone()
     }
 
-    /// Counts a dial, and returns its address.
+    /// Counts a dial attempt, and returns the address to dial.
     pub(super) fn begin_dial(&mut self) -> String {
         let address = self.next_address();
         self.attempts = self.attempts.wrapping_add(1);
@@ -150,8 +154,8 @@ mod tests {
         let mut nodes = KnownNodes::default();
         nodes.configure("first", "host:1");
         for newest in 2..=10 * DISCOVERED_MAX {
-            // Each round reports three members, of which one replaces the oldest of the round
-            // before.
+            // Each round reports three members. Compared with the previous round, a new member
+            // replaces the oldest.
             let members: Vec<String> = (newest - 2..=newest).map(|number| format!("n{number}")).collect();
             for name in &members {
                 nodes.discover(name, "host:2");

@@ -20,15 +20,15 @@ use super::connection_pool::ConnectionPool;
 use crate::lock::lock;
 use crate::task;
 
-/// Time since the host was started, including suspension: the clock of
-/// [`Session::deadline`](super::Session::deadline).
+/// Time since the host booted, including time spent suspended.
+/// [`Session::deadline`](super::Session::deadline) uses this clock.
 #[must_use]
 pub fn since_boot() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     {
         #[cfg(target_os = "linux")]
         let clock = rustix::time::ClockId::Boottime;
-        // On macOS this clock includes suspension.
+        // On macOS the monotonic clock keeps running while the host is suspended.
         #[cfg(target_os = "macos")]
         let clock = rustix::time::ClockId::Monotonic;
         let now = rustix::time::clock_gettime(clock);
@@ -45,19 +45,19 @@ pub fn since_boot() -> Duration {
 pub(super) struct Lease {
     pub(super) id: u64,
     ttl: Duration,
-    /// Expiry, by the clock of [`since_boot`]; zero once the lease has ended.
+    /// When the lease expires, by the clock of [`since_boot`]. Zero once the lease has ended.
     end: watch::Sender<Duration>,
-    /// Lock claims whose release the cluster has not confirmed yet. Maps each claim's sequence
-    /// number to the time when its release was requested.
+    /// The locks that the client is releasing and whose release the cluster has not confirmed yet.
+    /// Maps the sequence number of each lock claim to the time when its release was requested.
     releasing: Mutex<BTreeMap<u64, Duration>>,
-    /// Sequence number of the lease's last lock claim. The mutex is held until that claim is
-    /// committed, because nodes expect claims in order.
+    /// Sequence number of the last lock request (claim) made under this lease. The mutex is held
+    /// until that claim is committed, because nodes expect claims in order.
     pub(super) last_claim: AsyncMutex<u64>,
 }
 
 impl Lease {
-    /// Creates the client's record of a lease. Its time to live counts from `sent`, when the client
-    /// requested it.
+    /// Creates the client-side state of a lease. The time to live counts from `sent`, the time at
+    /// which the client requested the lease.
     pub(super) fn new(id: u64, ttl: Duration, sent: Duration) -> Lease {
         let ttl = ttl - ttl / 100;
         let end = watch::Sender::new(sent + ttl);
@@ -79,17 +79,18 @@ impl Lease {
             if left.is_zero() {
                 return;
             }
-            // The timeout is the expiry. `changed` cannot fail, because `self` owns the sender.
+            // Waits until the lease expires or its expiry time changes. `changed` cannot fail,
+            // because `self` owns the sender.
             let _ = tokio::time::timeout(left, end.changed()).await;
         }
     }
 
-    /// Applies the answer to a renewal: the lease has ended, or lasts for its time to live from
-    /// `sent`.
+    /// Applies the leader's answer to a renewal. Unless the lease has ended, it now expires one
+    /// time to live after `sent`.
     fn renewed(&self, sent: Duration, has_ended: bool) {
         let next = if has_ended { Duration::ZERO } else { sent + self.ttl };
-        // A late renewal must not revive an expired lease: the user may have been told that it is
-        // lost.
+        // A late renewal must not revive an expired lease: the user may have been told that the
+        // lease is lost.
         self.end.send_if_modified(|end| {
             let changes = (has_ended || next > *end) && since_boot() < *end;
             if changes {
@@ -99,7 +100,7 @@ impl Lease {
         });
     }
 
-    /// Marks the lease as ended, on the client only. Returns the time at which it would have
+    /// Marks the lease as ended, on the client only. Returns the time at which the lease would have
     /// expired.
     pub(super) fn close(&self) -> Duration {
         self.end.send_replace(Duration::ZERO)
@@ -124,12 +125,13 @@ pub(super) enum LeaseJob {
     Keep(Weak<Lease>),
     /// Releases the lease's lock claim with this sequence number, in the background.
     Release(Arc<Lease>, u64),
-    /// Asks the cluster to end the lease, with retries until the given expiry time. The channel is
-    /// notified afterwards.
+    /// Asks the cluster to end the lease, with retries until the given expiry time. Afterwards
+    /// notifies the oneshot channel, if there is one.
     End(Arc<Lease>, Duration, Option<oneshot::Sender<()>>),
 }
 
-/// Releases the lock claim `number`, with retries until the leader confirms it or the lease ends.
+/// Releases the lock that was requested as claim `number` of this lease. Retries until the leader
+/// confirms the release or the lease ends.
 pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u64) {
     let request = Request::ReleaseLock { lease: lease.id, number };
     lock(&lease.releasing).insert(number, since_boot());
@@ -146,7 +148,8 @@ pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u
     }
 }
 
-/// Asks the leader to end a lease, with retries until it confirms or the lease expires at `end`.
+/// Asks the leader to end a lease, with retries until the leader confirms or the lease expires at
+/// `end`.
 async fn end(pool: &Arc<ConnectionPool>, lease: &Lease, end: Duration) {
     let request = Request::EndLease { lease: lease.id };
     while since_boot() < end && !matches!(pool.ask_leader(&request).await, Ok(Response::LeaseEnded)) {
@@ -166,8 +169,8 @@ pub(super) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: mpsc::Unbo
             Ok(None) => return,
             Err(_) => {}
         }
-        // Checked after every job and not only on timeout, so that many jobs cannot starve the
-        // renewals.
+        // Checks for due renewals after every job, not only when the timer fires, so that a stream
+        // of jobs cannot starve the renewals.
         if since_boot() >= next_check {
             leases.retain(|_, lease| lease.upgrade().is_some_and(|lease| lease.is_live()));
             renew(&pool, &leases).await;

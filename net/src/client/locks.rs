@@ -20,8 +20,8 @@ use crate::task;
 /// A session, under which a client holds locks, leaderships and ephemeral keys. Clones share it.
 ///
 /// The client renews the session in the background. The session ends with [`Session::end`], when
-/// its last clone is dropped, or when the cluster was unreachable for its time to live. Then
-/// [`Session::lost`] resolves, and other clients can get its locks.
+/// its last clone is dropped, or when the cluster was unreachable for the session's time to live.
+/// Then [`Session::lost`] resolves, and other clients can get its locks.
 #[derive(Debug, Clone)]
 pub struct Session {
     handle: Arc<Handle>,
@@ -84,7 +84,8 @@ impl Client {
     }
 
     /// Renews the session `id` once, on behalf of another process with the same client name.
-    /// Returns whether the session is still alive, in which case its time to live starts again.
+    /// Returns whether the session is still alive, in which case the call has restarted its time to
+    /// live.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader: the session may have been renewed.
@@ -96,8 +97,8 @@ impl Client {
         }
     }
 
-    /// Ends the session with this id, which may belong to another process of the same client. Its
-    /// locks are released.
+    /// Ends the session with this id, which may belong to another process of the same client. The
+    /// session's locks are released.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader: the session may have ended. `forbidden`.
@@ -143,9 +144,9 @@ impl Client {
         }
     }
 
-    /// Options for an append that is refused unless the lock with the fencing token `fence` is
-    /// held. For a process that got the token from another process, such as `graven lock`. If this
-    /// process holds the lock itself, use [`AppendOptions::held`].
+    /// Returns options that make an append fail unless the lock with the fencing token `fence` is
+    /// held. Use this if another process, such as `graven lock`, holds the lock and has passed on
+    /// the token. If this process holds the lock itself, use [`AppendOptions::held`].
     ///
     /// # Errors
     /// `unavailable` or `timeout` when the cluster does not support locks, or has no leader.
@@ -169,8 +170,8 @@ impl AppendOptions {
 }
 
 impl Session {
-    /// The id that the cluster gave the session. The HTTP API and [`Client::renew_session`] take
-    /// it.
+    /// The id that the cluster gave the session. The HTTP API and [`Client::renew_session`]
+    /// identify a session by this id.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.handle.lease.id
@@ -185,14 +186,14 @@ impl Session {
     }
 
     /// When the session expires unless it is renewed, as time since boot (`CLOCK_BOOTTIME`); zero
-    /// once it has ended. Updated at each renewal.
+    /// once the session has ended. Updated at each renewal.
     #[must_use]
     pub fn deadline(&self) -> watch::Receiver<Duration> {
         self.handle.lease.end()
     }
 
-    /// Waits for a lock. The cluster grants it first come, first served, also between calls in the
-    /// same session.
+    /// Waits until the named lock is acquired. The cluster grants a lock in request order, even
+    /// among calls in the same session.
     ///
     /// # Errors
     /// `session_expired` when the session ends meanwhile; `usage` for an invalid name; `conflict`
@@ -241,7 +242,8 @@ impl Session {
         Ok(self.handle.inner.change_key(&write).await?)
     }
 
-    /// Ends the session. Returns when its locks are released, at the latest after its time to live.
+    /// Ends the session. Returns when the session's locks are released, which takes at most the
+    /// session's time to live.
     ///
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the end of the session.
@@ -258,8 +260,8 @@ impl Session {
         *last += 1;
         let lock = LockName { kind, name: name.to_owned() };
         let claim = LockClaim { lease: lease.id, number: *last, lock, value: value.to_owned() };
-        // Created before the request is sent: if this future is cancelled, dropping `held`
-        // withdraws the claim.
+        // `held` is created before the lock is requested. If this future is cancelled, dropping
+        // `held` withdraws the request.
         let mut held = Held { session: self.clone(), number: *last, fence: 0, is_over: false };
         let request = Request::ClaimLock(claim);
         let mut fence = self.ask_claim(&request).await?;
@@ -299,8 +301,8 @@ impl Session {
 }
 
 impl Held {
-    /// Fencing token: higher than that of every earlier holder of any lock. A system that stores it
-    /// with each write can refuse the writes of earlier holders.
+    /// Fencing token: higher than that of every earlier holder of any lock. An external system that
+    /// stores the token with each write can refuse writes from earlier holders.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.fence
@@ -312,8 +314,8 @@ impl Held {
         &self.session
     }
 
-    /// Releases the lock, or resigns as leader. Returns when that is committed, or the session has
-    /// ended.
+    /// Releases the lock, or resigns as leader. Returns when the release is committed, or the
+    /// session has ended.
     ///
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the release.
@@ -384,8 +386,8 @@ async fn follow(
         let known = fence(&last);
         let _permit = inner.blocking_requests.acquire().await;
         match inner.holder(&lock, Some(known)).await {
-            // Ignores a holder with a lower fencing token than the known one: it comes from a
-            // lagging node.
+            // Ignores an answer whose lock holder has a lower fencing token than the holder seen
+            // before. Such an answer comes from a lagging node.
             Ok(holder) => {
                 is_new = fence(&holder) != known && (holder.is_none() || fence(&holder) > known);
                 if is_new {

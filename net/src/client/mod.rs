@@ -132,7 +132,8 @@ mod transactions;
 mod work;
 mod work_cursor;
 
-/// A connection to a cluster. Clones share it, and it is closed when the last one is dropped.
+/// A connection to a cluster. Clones share the connection, which is closed when the last clone is
+/// dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -154,14 +155,15 @@ struct Inner {
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
     window_bytes: usize,
-    /// The cluster's feature level when it was last asked for; 0 before that.
+    /// The cluster's feature level, cached from the last time that the client asked; 0 before the
+    /// first time.
     feature_level: AtomicU32,
     /// The append session shared by all unconditional appends to the log.
     plain: AsyncMutex<SharedSession>,
     /// The append session shared by all unconditional appends to named streams.
     of_streams: AsyncMutex<SharedSession>,
-    /// The append session for appends with an expected offset or a fencing token. They are sent one
-    /// at a time.
+    /// The append session for appends with an expected offset or a fencing token. Such appends are
+    /// sent one at a time.
     conditional: AsyncMutex<SharedSession>,
     transactions: TransactionSessions,
     /// Jobs for the task that renews leases. The channel needs no bound, because each session or
@@ -206,8 +208,8 @@ impl Client {
         let pool = ConnectionPool::new(&config)?;
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
-        // Unlike the other tasks, this one outlives the client: it must still end the client's
-        // leases.
+        // Unlike the client's other tasks, the lease task outlives the client, because it must
+        // still end the client's leases.
         task::spawn(lease::renew_leases(pool.clone(), jobs));
         let tasks = [
             task::spawn(pool.clone().maintain()).abort_handle(),
@@ -238,8 +240,8 @@ impl Client {
         self.inner.max_record_bytes()
     }
 
-    /// Subscribes to the log from `start` on, without an end. Continues at another node if one
-    /// fails.
+    /// Subscribes to the log from `start` on, without an end. The subscription continues at another
+    /// node if its node fails.
     ///
     /// # Errors
     /// See [`Client::subscribe_with`].
@@ -287,8 +289,9 @@ impl Client {
     /// Deletes all records before the offset `before`, on all nodes. This cannot be undone. Needs
     /// the role admin.
     ///
-    /// Returns the log's first offset once that is committed: `before`, or a higher one if more was
-    /// trimmed already. The nodes free the disk space soon after, in whole segments.
+    /// Returns the log's new first offset once the trim is committed. That is `before`, or a higher
+    /// offset if an earlier trim went further. The nodes free the disk space soon after, in whole
+    /// segments.
     ///
     /// # Errors
     /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`.
@@ -305,7 +308,7 @@ impl Client {
         }
     }
 
-    /// The members of the cluster, from the leader.
+    /// Asks the leader for the members of the cluster.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader.
@@ -367,8 +370,9 @@ impl Client {
         }
     }
 
-    /// Sets the lowest fencing token that appends may use. Unlike an append, this can also lower
-    /// it; 0 accepts all tokens. Returns when the change is committed. Needs the role admin.
+    /// Sets the lowest fencing token that appends may use. An append can only raise this minimum,
+    /// whereas this call can also lower it. 0 accepts all tokens. Returns when the change is
+    /// committed. Needs the role admin.
     ///
     /// After lowering the fence, writers that were fenced off can append again: stop them first.
     ///
@@ -389,7 +393,7 @@ impl Client {
         self.inner.pool.names()
     }
 
-    /// The name of the leader that the nodes last announced. Sends no request, so it may be
+    /// The name of the leader that the nodes last announced. Sends no request, so the name may be
     /// outdated.
     #[must_use]
     pub fn leader(&self) -> Option<String> {
@@ -419,8 +423,8 @@ impl Inner {
                         None => pool.any_link(avoid.as_deref()).await?,
                     };
                     asked = true;
-                    // A dead node's connection still looks open, so only a timeout reveals it. The
-                    // timeout is short if another node can be asked instead.
+                    // A dead node's connection still looks open, so only a timeout shows that the
+                    // node is dead. The timeout is short if another node can be asked instead.
                     let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
                     let answer = tokio::select! {
                         answer = pool.unless_left_behind(&link, node, link.unary(request)) => {
@@ -444,7 +448,8 @@ impl Inner {
                 };
                 match failure {
                     Some(failure) if failure.code == ErrorCode::Unavailable => last_failure = Some(failure),
-                    // Retried, because another node may accept the client's certificate.
+                    // The request is retried, because another node may accept the client's
+                    // certificate.
                     Some(failure) if failure.code == ErrorCode::Unauthenticated && node.is_none() => {
                         last_failure = Some(failure)
                     }

@@ -1,10 +1,12 @@
-//! A subscription's position, which checks that no record is skipped or delivered twice.
+//! Tracks a subscription's position in the log, and checks that no record is skipped or delivered
+//! twice.
 
 use graven_frame::{Frame, Kind};
 
 #[derive(Debug)]
 pub(super) struct Position {
-    /// The offset of the next record; `None` until a node has resolved the start.
+    /// The offset of the next record to deliver; `None` until a node has reported the offset at
+    /// which the subscription starts.
     pub(super) next: Option<u64>,
     pub(super) until: Option<u64>,
     /// The offset at which the next log entry must start, which is the end of the previous entry.
@@ -16,7 +18,8 @@ pub(super) struct Position {
 
 impl Position {
     /// Called when a node accepts the subscription at the offset `from`. Only the first call sets
-    /// the position: if a later `from` is higher, the node must report the gap as trimmed.
+    /// the position: if a node later resumes at a higher offset, it must report the skipped records
+    /// as trimmed.
     pub(super) fn begin(&mut self, from: u64) {
         self.stream = None;
         self.next.get_or_insert(from);
@@ -26,8 +29,9 @@ impl Position {
         matches!((self.next, self.until), (Some(next), Some(until)) if next >= until)
     }
 
-    /// Checks that `frame` follows the previous one without a gap, and advances the position.
-    /// Returns the range of offsets to deliver, or `None` if the frame has no wanted record.
+    /// Checks that the log entry `frame` follows the previous entry without a gap, and advances the
+    /// position. Returns the range of offsets to deliver, or `None` if the entry has no record to
+    /// deliver.
     pub(super) fn frame(&mut self, frame: &Frame) -> Result<Option<(u64, u64)>, String> {
         let header = frame.header();
         let (base, end) = (header.base_offset, header.next_offset());
@@ -59,15 +63,16 @@ impl Position {
         }
     }
 
-    /// Advances the position past a trimmed range. Returns the part that was not delivered before.
+    /// Advances the position past a trimmed range. Returns the part of that range that the
+    /// subscriber has not received.
     pub(super) fn trimmed(&mut self, from: u64, to: u64) -> Option<(u64, u64)> {
         self.stream = None;
         let next = self.next.unwrap_or(from);
         if to <= next {
             return None;
         }
-        // The reported range starts at `next` even if `from` is higher, so that no offset is
-        // skipped silently.
+        // The trimmed range reported to the user starts at `next`, even if `from` is higher, so
+        // that no offset is skipped silently.
         self.next = Some(to);
         Some((next, to))
     }

@@ -20,18 +20,20 @@ use crate::task::boxed;
 /// The result of [`survey`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// The node has answered.
+    /// The probed node has answered.
     Alive,
-    /// The node has not answered, but the alternative node with this index has.
+    /// The probed node has not answered, but another node has. The value is that node's index in
+    /// the list of alternatives.
     Alternative(usize),
-    /// The node's port is closed, and no alternative has answered.
+    /// The probed node's port is closed, and no other node has answered.
     Closed,
-    /// Nothing has answered. The network may drop probes.
+    /// No node has answered. They may still be alive, because the network may drop probes.
     Silent,
 }
 
-/// Probes the node at `address`. If its port is closed, or it is silent for `patience`, also probes
-/// the `alternatives`. Addresses are a host and a port.
+/// Probes the node at `address`. If that node's port is closed, or it does not answer within
+/// `patience`, also probes the other nodes in `alternatives`. Each address has the form
+/// `HOST:PORT`.
 pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[String]) -> Finding {
     let mut first = boxed(answers(address));
     let is_closed = match timeout(patience, &mut first).await {
@@ -40,7 +42,7 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         Err(_) => false,
     };
     let late = async {
-        // The second probe covers the loss of the first.
+        // A second probe is sent in case the first was lost.
         if is_closed || first_true(vec![first, boxed(answers(address))]).await.is_none() {
             pending::<()>().await;
         }
@@ -51,8 +53,8 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         let Ok(Some(at)) = timeout(ALTERNATIVES_TIMEOUT, first_true(probes)).await else {
             return if is_closed { Finding::Closed } else { Finding::Silent };
         };
-        // If an alternative answers late, the network or this host is slow, so the first node gets
-        // more time too.
+        // If the other node was slow to answer, the network or this host is slow. So the node that
+        // was probed first also gets more time to answer.
         if !is_closed {
             sleep(2 * begun.elapsed()).await;
         }
@@ -66,15 +68,15 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
 }
 
 /// Whether a QUIC endpoint answers at one of the IP addresses of `address`. Resolves to `false` if
-/// all ports are closed, and never if a probe is lost.
+/// the port is closed at all of them. Never resolves if a probe is lost.
 pub(super) async fn answers(address: &str) -> bool {
     let Ok(remotes) = tokio::net::lookup_host(address).await else { return false };
     let probes = remotes.take(ADDRESSES_MAX).map(|remote| boxed(async move { exchange(remote).await.is_ok() }));
     first_true(probes.collect()).await.is_some()
 }
 
-/// The index of the first probe that succeeds. The probes are not spawned: in a busy process, a
-/// spawned probe might be sent only after its timeout.
+/// The index of the first probe that succeeds. The probes run in the calling task: in a busy
+/// process, a spawned task might send its probe only after the timeout.
 async fn first_true(probes: Vec<BoxFuture<'_, bool>>) -> Option<usize> {
     let mut probes: Vec<_> = probes.into_iter().map(Some).collect();
     poll_fn(|context| {
@@ -106,9 +108,11 @@ async fn exchange(remote: SocketAddr) -> io::Result<()> {
 const HEADER: [u8; 6] = [0xC0, 0x1A, 0x2A, 0x3A, 0x4A, 8];
 /// Size of a probe packet. QUIC endpoints may ignore a smaller initial packet.
 const PACKET_BYTES: usize = 1200;
-/// A nearby node answers within this time even if it is busy.
+/// How long to wait for the answer to a probe. A nearby node answers within this time even if it is
+/// busy.
 pub(super) const PATIENCE: Duration = Duration::from_millis(80);
-/// Longer than a round trip to another continent.
+/// How long to wait for other nodes to answer a probe. Longer than a round trip to another
+/// continent.
 const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[cfg(all(test, feature = "peer"))]

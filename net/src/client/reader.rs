@@ -13,13 +13,14 @@ use super::dial::Link;
 use crate::chunk_queue::ChunkQueue;
 use crate::wire;
 
-/// Why a node's subscribe or backup stream ended, which decides whether to retry elsewhere.
+/// Why a subscription's or backup's QUIC stream ended. The reason decides whether the client
+/// retries at another node.
 pub(super) enum End {
     /// Everything was delivered, or the user dropped the subscription.
     Done,
-    /// The stream was lost. It can be continued at another node, or on a new connection.
+    /// The QUIC stream was lost. Reading can continue at another node, or on a new connection.
     Lost(String),
-    /// The node's copy of the next entry is damaged. Another node may have an intact one.
+    /// The node's copy of the next log entry is damaged. Another node may have an intact copy.
     Damaged(Failure),
     /// The next record was trimmed. The subscription can continue from a newer snapshot.
     NeedsSnapshot(Failure),
@@ -28,7 +29,7 @@ pub(super) enum End {
 }
 
 impl End {
-    /// Decides from a node's failure whether another node is worth trying.
+    /// Classifies a failure that a node sent, which decides whether the client tries another node.
     pub(super) fn of(failure: Failure) -> End {
         match failure.code {
             // Treated like a lost connection, because another node may succeed.
@@ -67,7 +68,8 @@ impl Reader {
         Ok(Reader { link, recv, chunks: ChunkQueue::default() })
     }
 
-    /// Reads the next item's header. Fails if the node sends nothing for [`SILENCE_TIMEOUT`].
+    /// Reads the header of the node's next message. Fails if the node sends nothing for
+    /// [`SILENCE_TIMEOUT`].
     pub(super) async fn head_within_timeout(&mut self) -> Result<ItemHead, End> {
         while self.chunks.len() < ITEM_BYTES {
             self.fill_within_timeout().await?;
@@ -94,7 +96,7 @@ impl Reader {
     }
 
     pub(super) async fn frame(&mut self, len: usize) -> Result<([u8; HEADER_BYTES], Vec<Bytes>), End> {
-        // Buffering `len` bytes is safe: `ItemHead::decode` has bounded it.
+        // Buffering `len` bytes is safe: `ItemHead::decode` has checked `len` against a limit.
         while self.chunks.len() < len {
             self.fill_within_timeout().await?;
         }
@@ -102,7 +104,8 @@ impl Reader {
         parts.ok_or_else(|| End::Lost("a frame is truncated".to_owned()))
     }
 
-    /// Reads the `len` bytes of an encoded [`Failure`], and classifies it.
+    /// Reads an encoded [`Failure`] of `len` bytes, and decides from it whether the client may
+    /// retry.
     pub(super) async fn failure(&mut self, len: usize) -> End {
         while self.chunks.len() < len {
             if let Err(end) = self.fill_within_timeout().await {
@@ -143,8 +146,8 @@ impl Reader {
     }
 }
 
-/// Maximum number of chunks per read from a stream. Most systems return at most this many packets
-/// from one read of the socket.
+/// Maximum number of chunks per read from a QUIC stream. On most systems, one read of the socket
+/// returns at most this many packets.
 const CHUNKS_A_READ: usize = 32;
 /// A node that sends nothing on a subscription for this long is considered lost. Healthy nodes send
 /// a heartbeat every second.

@@ -1,4 +1,5 @@
-//! Keys and headers: of records to append, and of records that were read.
+//! Record keys and headers: setting them on records to append, and reading them from received
+//! records.
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -9,7 +10,8 @@ use graven_protocol::streams::StreamHeadRef;
 
 use super::Record;
 
-/// A record to append, with a key or headers. Accepted wherever a payload is.
+/// A record to append, with a key or headers. Every method that accepts a plain payload also
+/// accepts a `NewRecord`.
 ///
 /// ```no_run
 /// # use graven_net::client::{Client, NewRecord};
@@ -84,7 +86,8 @@ impl AsRecord for &NewRecord {
     }
 }
 
-/// A record that an embedded node proposes: owned bytes, or a [`NewRecord`].
+/// A record that an application appends through a node that it embeds: owned bytes, or a
+/// [`NewRecord`].
 pub trait IntoRecord {
     /// The record's metadata and its payload.
     fn into_record(self) -> (Bytes, Bytes);
@@ -121,8 +124,8 @@ impl Record {
     }
 
     fn fields(&self) -> RecordFields<'_> {
-        // Skips the stream header, which is still present in the first record of an append when an
-        // embedded state machine reads it.
+        // Skips the named stream's header. Embedded state machines read records with that header
+        // still in the metadata of an append's first record.
         let head_bytes = StreamHeadRef::decode(&self.meta).map_or(0, |head| head.len);
         RecordFields::of(&self.meta[head_bytes..])
     }

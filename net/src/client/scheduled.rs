@@ -7,7 +7,7 @@ use graven_protocol::{ErrorCode, Failure, Outcome};
 use super::{AppendError, Batch, Client, IntoBatch, NamedStream, RequestError, TopicWriter, Transaction};
 
 impl NamedStream {
-    /// Stores `records` durably now, and has them appended together when they are `due`: at a
+    /// Stores `records` durably now. The cluster appends them atomically when they are `due`: at a
     /// [`SystemTime`](std::time::SystemTime), or after a [`Duration`](std::time::Duration). The
     /// records are appended exactly once, and not before the clocks of a majority have reached the
     /// due time. Creates the stream if necessary. Returns the number of records; their total size
@@ -52,8 +52,8 @@ impl TopicWriter {
 }
 
 impl Client {
-    /// Schedules records, if the lock with the fencing token `lock` is held. Public only for the
-    /// `graven` command.
+    /// Schedules records. If `lock` is set, the lock with that fencing token must be held. Public
+    /// only for the `graven` command.
     #[doc(hidden)]
     pub async fn schedule(
         &self,
@@ -67,7 +67,8 @@ impl Client {
         let transaction = Transaction::new().schedule_batch(name, when, batch).under_lock(lock);
         let mut answer = self.inner.transact(transaction.clone()).await;
         if let Err(Failure { code: ErrorCode::NotFound, outcome: Outcome::Refused, .. }) = answer {
-            // Reported as refused, even if the stream may have been created: it has no records.
+            // The request is reported as refused: no records were scheduled, even though the stream
+            // may have been created.
             let created = self.stream(name).create(StreamAttributes::default()).await;
             created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
             answer = self.inner.transact(transaction).await;

@@ -1,8 +1,8 @@
 //! Finds a node to connect to, with as few handshakes as possible.
 //!
 //! The first node is dialled at once. Another one is dialled only if that dial fails, or if the
-//! other node answers a [probe](super::probe) and the first does not. So a node that is slow to
-//! complete the handshake causes no further dial, and neither does an outage of all nodes.
+//! other node answers a [probe](super::probe) and the first does not. So no further node is dialled
+//! if the first is merely slow to complete the handshake, or if all nodes are down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl ConnectionPool {
                     None => return Err(failure),
                     Some(Ok((Ok(link), _))) => {
                         // Earlier dials keep running, because one of their nodes may be the leader.
-                        // Each ends at its own timeout.
+                        // Each dial ends at its own timeout.
                         attempts.detach_all();
                         return Ok(link);
                     }
@@ -60,8 +60,8 @@ impl ConnectionPool {
         })
     }
 
-    /// Resolves to the index of one of `others` that answers a probe, while the node that is being
-    /// dialled does not.
+    /// Resolves when one of the nodes in `others` answers a liveness probe and the node being
+    /// dialled does not. Returns the answering node's index.
     async fn better_node(&self, (name, address): (&str, &str), others: &[String]) -> usize {
         sleep(PROBE_DELAY).await;
         let mut patience = if self.is_announced(name) { LONG_PATIENCE } else { probe::PATIENCE };
@@ -105,12 +105,12 @@ impl ConnectionPool {
     }
 }
 
-/// Delay between dialling a node and probing it. An idle, nearby node completes the handshake
-/// sooner, and so is never probed.
+/// Delay between starting to dial a node and sending it a liveness probe. An idle, nearby node
+/// completes the handshake sooner, and so is never probed.
 const PROBE_DELAY: Duration = Duration::from_millis(20);
 /// Probe timeout for a node that is believed alive, because it answered an earlier probe or another
 /// node names it as leader. Also the interval between such probes.
 const LONG_PATIENCE: Duration = Duration::from_secs(1);
-/// Bounds of the delay between probes while no node answers.
+/// Minimum and maximum delay between liveness probes while no node answers.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(300);

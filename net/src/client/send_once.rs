@@ -24,17 +24,17 @@ pub(super) enum Reply<T> {
 }
 
 impl<T> Reply<T> {
-    /// The reply for a request that was never sent, because no stream could be opened. Safe to
-    /// retry.
+    /// The reply for a request that was never sent, because no QUIC stream could be opened. The
+    /// request can be retried safely.
     pub(super) fn not_sent(link: &Link, cause: &str) -> Reply<T> {
         Reply::Failed(Failure::refused(ErrorCode::Unavailable, link.lost(cause)))
     }
 }
 
 impl ConnectionPool {
-    /// Sends a request to the leader at most once: unlike [`ConnectionPool::ask_leader`], it does
-    /// not retry after a lost answer. For requests whose repetition could undo another client's
-    /// change.
+    /// Sends a request to the leader at most once. Unlike [`ConnectionPool::ask_leader`], this does
+    /// not retry after a lost answer. Use it for requests that could undo another client's change
+    /// if repeated.
     pub(super) fn ask_leader_once<'a>(
         self: &'a Arc<Self>,
         request: &'a Request,
@@ -63,7 +63,7 @@ impl ConnectionPool {
     }
 }
 
-/// Runs `exchange` on a link to the leader, and retries only if the request certainly had no
+/// Runs `exchange` on a connection to the leader, and retries only if the request certainly had no
 /// effect. `exchange` returns `Err` if the connection is lost.
 ///
 /// # Errors

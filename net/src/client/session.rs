@@ -29,13 +29,13 @@ use super::streams::StreamMark;
 use crate::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
 
-/// Maximum number of appends that a session has in flight. It must stay within the 512 answers per
-/// session that nodes remember to detect duplicates.
+/// Maximum number of appends that a session has in flight. It must not exceed 512, the number of
+/// answers that nodes remember per session to detect duplicates.
 pub(super) const WINDOW_GROUPS: usize = 256;
 /// Maximum number of acknowledgements that are buffered until the user reads them.
 const UNREAD_ACKS: usize = 1024;
-/// How often an expired session is replaced, without an acknowledgement in between, before its
-/// appends fail.
+/// Maximum number of times in a row that an expired session is replaced without getting an
+/// acknowledgement. After that, the session's appends fail.
 const RENEWALS_MAX: u32 = 3;
 
 /// An append session. Shared by the user's calls, which add batches and await results, and by the
@@ -44,11 +44,11 @@ const RENEWALS_MAX: u32 = 3;
 pub(super) struct Session {
     window_bytes: usize,
     state: Mutex<State>,
-    /// Notified when an answer has arrived or the session has failed. It has a single waiter: the
-    /// task that reads acknowledgements.
+    /// Notified when an answer has arrived or the session has failed. Only the task that reads
+    /// acknowledgements waits for it.
     answered: Notify,
-    /// Notified when another batch may fit in flight, or the session has failed. It has a single
-    /// waiter: the caller of `push`.
+    /// Notified when there may be room for another in-flight batch, or the session has failed. Only
+    /// the caller of `push` waits for it.
     room: Notify,
 }
 
@@ -63,10 +63,12 @@ struct State {
     queued: bool,
     progress: Instant,
     failure: Option<Failure>,
-    /// Sequence number and failure of the first permanently refused append. Kept here until all
-    /// earlier appends are answered. Appends from that number on are not resent.
+    /// Sequence number and failure of the first permanently refused append. The failure is held
+    /// back until all earlier appends are answered. The refused append and later ones are not
+    /// resent.
     rejected: Option<(u64, Failure)>,
-    /// Whether `next_ack` has returned the session's failure, which it does only once.
+    /// Whether `next_ack` has already returned the session's failure. It returns the failure only
+    /// once.
     failure_returned: bool,
     acks: VecDeque<Ack>,
     last_ack: Option<Ack>,
@@ -76,7 +78,8 @@ struct State {
     /// The cluster has expired the session, and a replacement is being opened. Nothing is sent
     /// meanwhile.
     renewing: bool,
-    /// How often the session was replaced after expiry, since the last acknowledgement.
+    /// How many times in a row the session has expired and been replaced, since the last
+    /// acknowledgement.
     renewals: u32,
 }
 
@@ -107,8 +110,8 @@ impl<'a> Conditions<'a> {
         self.stream.map_or(0, |stream| stream.seal(None).1.len())
     }
 
-    /// For an append to a named stream, sets the stream's id and prepends the stream header to the
-    /// first record's metadata. Other appends are returned unchanged.
+    /// If the append goes to a named stream, sets the stream's id in `group` and prepends the
+    /// stream header to the first record's metadata. Other appends are returned unchanged.
     fn mark(&self, group: Group) -> Group {
         let Some((fence, mut head)) = self.stream.map(|stream| stream.seal(self.fence)) else { return group };
         head.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
@@ -133,16 +136,16 @@ struct InFlight {
     waiter: Option<Waiter>,
 }
 
-/// What the sending task must do with the append stream after an answer.
+/// What the sending task must do with the append stream after a node has answered an append.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Keep using the stream.
     Continue,
-    /// Abandon the stream, and resend at the leader.
+    /// Abandon the append stream, and resend the unanswered appends to the leader.
     NotLeader(LeaderView),
     /// Abandon the stream, and resend all unanswered appends in order on a new one.
     Resend,
-    /// Open a replacement for the session, which the cluster expired while it was idle.
+    /// Open a new session, because the cluster has expired this idle one.
     Renew,
 }
 
@@ -177,8 +180,8 @@ impl Session {
         lock(&self.state).id
     }
 
-    /// Continues as the newly opened session `id`. The appends in flight are renumbered from 1, and
-    /// marked for resending.
+    /// Switches to the newly opened session `id`, which replaces the expired one. The appends in
+    /// flight are renumbered from 1, and marked for resending.
     pub(super) fn renew(&self, id: u64) {
         let mut state = lock(&self.state);
         let state = &mut *state;
@@ -201,8 +204,8 @@ impl Session {
         state.renewals += 1;
     }
 
-    /// Queues a batch for sending, and first waits while too much is in flight. Returns whether the
-    /// caller must announce the session to the sending task.
+    /// Queues a batch for sending. Waits first if too many batches or bytes are in flight. Returns
+    /// whether the caller must add the session to the sending task's queue.
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not added.
@@ -242,8 +245,8 @@ impl Session {
         }
     }
 
-    /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent ones
-    /// remain.
+    /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent
+    /// appends remain.
     pub(super) fn take_unsent(&self, budget: &mut usize, out: &mut ChunkBuffer) -> bool {
         let mut state = lock(&self.state);
         let end = state.sendable();
@@ -269,8 +272,8 @@ impl Session {
         let mut state = lock(&self.state);
         let Some(at) = state.position(sequence).filter(|_| !state.renewing) else { return Verdict::Continue };
         if state.rejected.as_ref().is_some_and(|(rejected, _)| sequence > *rejected) {
-            // Ignored: an earlier append was refused permanently, and the node refuses all later
-            // ones.
+            // The answer is ignored: an earlier append was refused permanently, and the node
+            // refuses all later appends.
             return Verdict::Continue;
         }
         let rejection = match result {
@@ -301,9 +304,9 @@ impl Session {
                 Verdict::Renew
             }
             Rejection::Failed(mut failure) => {
-                // If an earlier attempt may have stored this append, the refusal does not prove
-                // that it is absent. Failed conditions are the exception: nodes check those after
-                // looking for a duplicate.
+                // If an earlier attempt may have stored this append, a refusal of the retry does
+                // not prove that the append is not in the log. A failed condition does prove it,
+                // because nodes check conditions only after looking for a duplicate.
                 if !is_log_condition(failure.code) && state.in_flight[at].maybe_stored {
                     failure.outcome = Outcome::Unknown;
                 }
@@ -318,8 +321,9 @@ impl Session {
         }
     }
 
-    /// Marks all appends as unsent after the stream was lost. Those already written to the stream
-    /// become `maybe_stored`. Returns whether there is anything to send.
+    /// Marks all appends as unsent after the append stream was lost. Appends that were already
+    /// written to that stream are flagged `maybe_stored`. Returns whether there is anything to
+    /// send.
     pub(super) fn rewind(&self) -> bool {
         let mut state = lock(&self.state);
         for flight in &mut state.in_flight {
@@ -338,8 +342,8 @@ impl Session {
             return;
         }
         if let Some((sequence, failure)) = state.rejected.take() {
-            // An append was refused, but earlier ones were never answered. The outcome is therefore
-            // unknown.
+            // An append was refused, but earlier appends were never answered. Their outcome is
+            // therefore unknown.
             let at = state.position(sequence).unwrap_or(0);
             state.fail(at, Failure { outcome: Outcome::Unknown, ..failure });
             drop(state);
@@ -358,8 +362,8 @@ impl Session {
         self.wake();
     }
 
-    /// Fails the session and all appends in flight. The outcome becomes unknown if any of them was
-    /// sent.
+    /// Fails the session and all appends in flight. The outcome becomes unknown if any of those
+    /// appends was sent.
     pub(super) fn abort(&self, failure: Failure) {
         let mut state = lock(&self.state);
         let failure = if state.in_flight.iter().any(|flight| flight.sent || flight.maybe_stored) {
@@ -372,8 +376,9 @@ impl Session {
         self.wake();
     }
 
-    /// Makes the session usable again after the append `sequence` was refused, by reusing that
-    /// number. Works only if no later append was added. Returns whether the session is usable.
+    /// Makes the session usable again after the append with the number `sequence` was refused. The
+    /// next append reuses that sequence number, which works only if no later append was added.
+    /// Returns whether the session is usable.
     pub(super) fn reopen(&self, sequence: u64) -> bool {
         let mut state = lock(&self.state);
         let clean = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
@@ -383,9 +388,9 @@ impl Session {
         state.failure.is_none()
     }
 
-    /// Waits for the next acknowledgement, in order. A failure is returned once. Returns `None`
-    /// when nothing is in flight; after an appender was split, only once its sender has finished,
-    /// too.
+    /// Waits for the next acknowledgement, in order. A failure is returned only once. Returns
+    /// `None` when nothing is in flight. If the appender was split, `None` is returned only after
+    /// the sending half has finished.
     pub(super) async fn next_ack(&self) -> Option<Result<Ack, Failure>> {
         loop {
             {
@@ -451,7 +456,8 @@ impl Session {
         self.answered.notify_one();
     }
 
-    /// Whether the session can be removed: the user adds no more batches, and none is in flight.
+    /// Whether the session can be removed: the user adds no more batches, and no batch is in
+    /// flight.
     pub(super) fn is_over(&self) -> bool {
         let state = lock(&self.state);
         state.finished && state.in_flight.is_empty()
@@ -485,15 +491,15 @@ impl State {
         self.failure.as_ref().or(self.rejected.as_ref().map(|(_, failure)| failure))
     }
 
-    /// Whether the appends of an expired session may move to a new one. Not if a node may have
-    /// stored one of them, because the new session would not detect the duplicate. Attempts are
-    /// limited, because under extreme load new sessions expire at once.
+    /// Whether the appends of an expired session may move to a new session. They may not if a node
+    /// may have stored one of them, because the new session would not detect the duplicate. The
+    /// number of replacements is limited, because under extreme load new sessions expire at once.
     fn may_renew(&self) -> bool {
         self.renewals < RENEWALS_MAX && self.in_flight.iter().all(|flight| !flight.maybe_stored)
     }
 
-    /// How many of the appends in flight may be sent: all before the first permanently refused one.
-    /// 0 while the session is being replaced.
+    /// The number of in-flight appends that may be sent, which excludes a permanently refused
+    /// append and all later ones. 0 while an expired session is being replaced.
     fn sendable(&self) -> usize {
         if self.renewing {
             return 0;
@@ -526,8 +532,9 @@ impl State {
         (at < self.in_flight.len()).then_some(at)
     }
 
-    /// Records that the node did not store the append `in_flight[at]`, and so none of the later
-    /// ones. If an earlier attempt may have stored that append, the later ones remain in doubt.
+    /// Records that the node stored neither the append `in_flight[at]` nor any later append. If an
+    /// earlier attempt may have stored `in_flight[at]`, the outcome of the later appends remains
+    /// unknown.
     fn mark_not_stored(&mut self, at: usize) {
         let sure = !self.in_flight[at].maybe_stored;
         self.in_flight[at].sent = false;
@@ -557,11 +564,13 @@ impl State {
     }
 
     /// Fails the session and every append in flight. If `failure` is a refusal, the appends from
-    /// index `at` on are reported as refused. Any other append is *unknown* if it was ever sent.
+    /// index `at` on are reported as refused. The outcome is *unknown* for any other append that
+    /// was ever sent.
     fn fail(&mut self, at: usize, failure: Failure) {
         for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
             let unknown = flight.sent || flight.maybe_stored;
-            // A node stores a session's appends in order, so none after a refused one is stored.
+            // A node stores a session's appends in order, so it stores no append that follows a
+            // refused append.
             let outcome = match failure.outcome {
                 Outcome::Refused if position >= at => Outcome::Refused,
                 _ if unknown => Outcome::Unknown,
@@ -604,8 +613,8 @@ mod tests {
         Err(Rejection::Failed(Failure::refused(ErrorCode::DiskFull, "full")))
     }
 
-    /// A node with a full disk refuses new appends at once, while it is still writing earlier ones.
-    /// Their acknowledgements must still reach the user.
+    /// A node with a full disk refuses new appends at once, while it is still writing earlier
+    /// appends. The acknowledgements of the earlier appends must still reach the user.
     #[tokio::test]
     async fn refusal_that_overtakes_acknowledgements_waits_for_them() {
         let session = session_with(4).await;

@@ -31,13 +31,13 @@ use crate::lock::lock;
 use crate::{task, wire};
 
 impl Client {
-    /// Uploads a snapshot of an application: its state after all records before `offset`, read from
-    /// `body` to its end.
+    /// Uploads a snapshot: an application's state after it has applied all records before `offset`.
+    /// The data is read from `body` until end of file.
     ///
     /// Returns when a majority of the nodes has stored it durably. `name` then refers to this
-    /// snapshot, and the records before `offset` are not needed for it any more. `name` has 1 to 64
-    /// letters, digits, `.`, `_` and `-`, and begins with a letter, a digit or `_`. `body` is not
-    /// read before the leader has accepted the snapshot. Needs the role append.
+    /// snapshot, and readers that start from it do not need the records before `offset`. `name` has
+    /// 1 to 64 letters, digits, `.`, `_` and `-`, and begins with a letter, a digit or `_`. `body`
+    /// is not read before the leader has accepted the snapshot. Needs the role append.
     ///
     /// # Errors
     /// `out_of_range`: `offset` is not committed yet. `trimmed`: `offset` is before the first
@@ -61,8 +61,8 @@ impl Client {
         self.put_snapshot_sized(name, offset, None, body).await
     }
 
-    /// [`Client::put_snapshot`] with the size of `body`. A node without enough disk space then
-    /// refuses before the upload.
+    /// Like [`Client::put_snapshot`], but announces the size of `body` in advance. A node without
+    /// enough disk space then refuses before the upload.
     ///
     /// # Errors
     /// As [`Client::put_snapshot`]; `usage` when `body` has another size.
@@ -81,8 +81,9 @@ impl Client {
         Ok(accepted.send(body, bytes, self.inner.pool.timeout).await?)
     }
 
-    /// Opens the committed snapshot of this name. Returns its description, and a reader of its
-    /// body. The reader continues at another node when its node is lost or has a damaged copy.
+    /// Starts downloading the committed snapshot with this name. Returns the snapshot's metadata,
+    /// and a reader of its data. The reader continues at another node if the current node is lost
+    /// or has a damaged copy.
     ///
     /// # Errors
     /// `out_of_range`: no snapshot has that name. `unavailable`: no node that has it was reached
@@ -96,8 +97,8 @@ impl Client {
     }
 
     /// Downloads the newest saved state of the state machine embedded in `node`, or in any node.
-    /// Returns its metadata, with an empty name, and a reader of its bytes. `None` if no node has a
-    /// state whose offset is at least `least`. Needs the role admin.
+    /// Returns the state's metadata, in which the name is empty, and a reader of the state's bytes.
+    /// `None` if no node has a state whose offset is at least `least`. Needs the role admin.
     ///
     /// A backup of a cluster with embedded state machines must include such a state, because the
     /// nodes trim the records that a saved state covers.
@@ -129,8 +130,8 @@ impl Client {
         download.read()
     }
 
-    /// All snapshots, sorted by name. A name with a committed snapshot and a new one that is still
-    /// being copied is listed twice.
+    /// All snapshots, sorted by name. A name is listed twice if it has both a committed snapshot
+    /// and a newer snapshot that is still being replicated.
     ///
     /// [`SnapshotEntry::held_by`] comes from the leader, and is missing when the leader does not
     /// answer within a second.
@@ -164,8 +165,8 @@ impl Client {
         }
     }
 
-    /// Deletes the snapshot of this name on all nodes. It no longer prevents trims. Needs the role
-    /// admin.
+    /// Deletes the snapshot with this name on all nodes. The log can then be trimmed beyond the
+    /// snapshot's offset. Needs the role admin.
     ///
     /// # Errors
     /// `out_of_range`: no snapshot has that name. `unavailable` or `timeout` when there is no
@@ -293,7 +294,8 @@ impl Upload {
     ) -> Result<SnapshotInfo, Failure> {
         let Upload { mut send, mut incoming } = self;
         let link = incoming.link.clone();
-        // Polled while the data is sent, because the node may refuse the upload at any point.
+        // The node's answer is polled while the data is sent, because the node may refuse the
+        // upload at any point.
         let mut answer = Box::pin(async move { incoming.message::<PutAnswer>().await });
         let mut digest = BodyDigest::default();
         loop {
@@ -337,7 +339,8 @@ impl Upload {
                 }
             }
         }
-        // Fails only if the node has stopped the stream. Its answer, awaited next, says why.
+        // Fails only if the node has stopped the stream. The node's answer, which is awaited next,
+        // gives the reason.
         let _ = send.finish();
         match answer.await {
             Ok(PutAnswer::Done(info)) => Ok(info),
@@ -357,7 +360,8 @@ impl Upload {
     }
 }
 
-/// The error for an upload that the node answered, or lost, before all data was sent.
+/// The error for an upload that ended before all data was sent, because the node answered early or
+/// the connection was lost.
 fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
     match answer {
         Ok(PutAnswer::Failed(failure)) => Err(failure),
@@ -382,14 +386,15 @@ async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     Ok(chunk.into())
 }
 
-/// A snapshot download, with what it needs to resume at another node.
+/// The state of a snapshot download, including what is needed to resume it at another node.
 pub(super) struct Download {
     inner: Arc<Inner>,
     /// The only node to download from; `None` allows any node.
     node: Option<String>,
     pub(super) info: SnapshotInfo,
     incoming: Option<Incoming>,
-    /// Index of the next chunk to fetch, at which the download resumes after a lost node.
+    /// Index of the next chunk to fetch. If the serving node is lost, the download resumes at this
+    /// chunk.
     chunk: u64,
     digest: BodyDigest,
     /// The nodes that have failed since the last chunk arrived. A reconnect prefers other nodes.
@@ -411,8 +416,8 @@ impl Download {
     /// Starts downloading the current snapshot of this name, from any node.
     pub(super) async fn open(inner: &Arc<Inner>, name: &str) -> Result<Download, Failure> {
         if name.is_empty() {
-            // Refused here, because to a node the empty name means the state of its embedded state
-            // machine.
+            // The empty name is refused by the client, because a node would take it as a request
+            // for the state of its embedded state machine.
             return Err(Failure::refused(
                 ErrorCode::Usage,
                 "the name of a snapshot is empty; `graven snapshot list` shows them",
@@ -425,7 +430,8 @@ impl Download {
     }
 
     /// Opens the saved state of an embedded state machine: see [`Client::own_state`]. All nodes are
-    /// asked concurrently, because a node that was down may have an old state or none.
+    /// asked concurrently, because a node that was down may have only an old saved state, or no
+    /// saved state.
     async fn open_own(inner: &Arc<Inner>, node: Option<&str>, least: u64) -> Result<Option<Download>, Failure> {
         let names = node.map_or_else(|| inner.pool.names(), |node| vec![node.to_owned()]);
         let count = names.len();
@@ -448,8 +454,8 @@ impl Download {
                 }
                 Ok(Ok(_)) => has_older = true,
                 Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
-                    // This node runs no embedded state machine. Then no node of the cluster does,
-                    // so there is no snapshot to look for.
+                    // The node that answered runs no embedded state machine. So no node of the
+                    // cluster runs one, and there is no saved state to look for.
                     if failure.number(STATE_MACHINES) == Some(0) {
                         return Ok(None);
                     }
@@ -462,15 +468,16 @@ impl Download {
             }
         }
         match last_error {
-            // Some node could not be asked. That is no error if nothing was trimmed (`least` is 0),
-            // or if a majority has no state: the log is trimmed only up to a state that a majority
-            // has saved.
+            // Some node could not be asked for its saved state. That is acceptable if nothing was
+            // trimmed (`least` is 0). It is also acceptable if a majority has no saved state,
+            // because the log is trimmed only up to a state that a majority has saved.
             Some(failure) if has_older || have_none == 0 || (least > 0 && have_none * 2 <= count) => Err(failure),
             _ => Ok(None),
         }
     }
 
-    /// Prepares a download from the start, without connecting. The first read connects.
+    /// Prepares a download of the whole snapshot, without connecting. The connection is made at the
+    /// first read.
     fn unopened(inner: Arc<Inner>, info: SnapshotInfo) -> Download {
         Download { inner, node: None, info, incoming: None, chunk: 0, digest: BodyDigest::default(), avoid: Vec::new() }
     }
@@ -489,8 +496,8 @@ impl Download {
             match self.next().await {
                 Ok(Piece::Chunk(bytes)) => place.send(Ok(bytes)),
                 Ok(Piece::End) => {
-                    // An empty chunk tells the reader that the download is complete. A channel that
-                    // closes without one means that it was aborted.
+                    // An empty chunk tells the reader that the download is complete. If the channel
+                    // closes without an empty chunk, the download was aborted.
                     place.send(Ok(Bytes::new()));
                     return;
                 }
@@ -595,7 +602,8 @@ fn connect<'a>(
                 let link = pool.dedicated_link(&link).await?;
                 let (mut send, mut incoming) =
                     open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
-                // Fails only if the node has stopped the stream. Its answer, read next, says why.
+                // Fails only if the node has stopped the stream. The node's answer, which is read
+                // next, gives the reason.
                 let _ = send.finish();
                 match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
                     Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
@@ -614,7 +622,8 @@ fn connect<'a>(
             if let Some(name) = asked {
                 avoid.push(name);
                 if pool.names().iter().all(|name| avoid.contains(name)) {
-                    // Every node has failed once. Starts over, because some may have recovered.
+                    // Every node has failed once. Clears the list of nodes to avoid, because some
+                    // of them may have recovered.
                     avoid.clear();
                 }
             }
@@ -625,9 +634,9 @@ fn connect<'a>(
 
 /// Reads the body of a snapshot, as an [`AsyncRead`].
 ///
-/// It buffers a few chunks of at most 1 MiB, and fetches no more until they are read. When its node
-/// is lost it continues at another one. It reports the end only after the size and the digest of
-/// the body were verified. Dropping it ends the download.
+/// The reader buffers a few chunks of at most 1 MiB, and fetches no more until they are read. If
+/// the serving node is lost, the download continues at another node. End of file is reported only
+/// after the snapshot's size and digest were verified. Dropping the reader ends the download.
 ///
 /// Errors contain a [`Failure`]: `conflict` when the snapshot was dropped or replaced, `damaged`
 /// when the received bytes differ from the uploaded ones, and `unavailable`.
@@ -676,8 +685,8 @@ fn io_error(failure: Failure) -> io::Error {
 }
 
 /// A snapshot delivered by a subscription: the application's state after all records before
-/// [`SnapshotItem::offset`]. It replaces the subscriber's state, and records continue at that
-/// offset. Cheap to clone.
+/// [`SnapshotItem::offset`]. The subscriber should replace its state with the snapshot. The
+/// subscription then continues with the record at that offset. Cheap to clone.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotItem {
@@ -696,8 +705,8 @@ impl SnapshotItem {
         SnapshotItem { name: info.name.clone(), offset: info.offset, info, inner, opened }
     }
 
-    /// Reads the snapshot's data from the beginning. The subscription continues whether or not it
-    /// is read. Must be called on a tokio runtime.
+    /// Reads the snapshot's data from the beginning. The subscription continues whether or not the
+    /// data is read. Must be called on a tokio runtime.
     ///
     /// The first call uses the download that the subscription has already opened. That download
     /// works even if the snapshot is replaced meanwhile, as long as the node that serves it stays
@@ -709,8 +718,8 @@ impl SnapshotItem {
     }
 }
 
-/// How long listing snapshots waits for the leader to say which nodes store them. Short, because
-/// that information is optional.
+/// How long `Client::snapshots` waits for the leader to report which nodes store each snapshot. The
+/// timeout is short, because that information is optional.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest feature level at which a leader reports which nodes store each snapshot.
 const HOLDERS_LEVEL: u32 = 3;
@@ -718,8 +727,8 @@ const HOLDERS_LEVEL: u32 = 3;
 const SNAPSHOTS_LEVEL: u32 = 2;
 /// Number of snapshot chunks that a download fetches before the user reads them.
 const CHUNKS_AHEAD: usize = 1;
-/// How long a node may take to accept a download. It first asks the leader which snapshot is the
-/// newest.
+/// How long a node may take to accept a download. The node must first ask the leader which snapshot
+/// is the newest.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A download that gets no chunk for this long continues at another node.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);

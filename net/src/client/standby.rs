@@ -1,8 +1,8 @@
-//! Decides when a client opens its standby connection: one to a second node, which announces the
-//! next leader if the connected one fails.
+//! Decides when a client opens its standby connection. That is a connection to a second node, from
+//! which the client learns the next leader if the first node fails.
 //!
-//! Until then, a client that waits for its only node probes it, which costs a fiftieth of a
-//! handshake.
+//! Until then, the client sends liveness probes to its only node while it waits for an answer. A
+//! probe costs a fiftieth of a handshake.
 //!
 //! | observation | the standby is dialled |
 //! |---|---|
@@ -32,14 +32,15 @@ struct State {
     /// When to dial the standby connection. `None` unless exactly one node is connected.
     due: Option<Instant>,
     doubts_left: u32,
-    /// When the last probe was sent. Concurrent requests share probes instead of sending one each.
+    /// When the last liveness probe was sent. Concurrent requests share one probe instead of each
+    /// sending their own.
     probed_at: Option<Instant>,
 }
 
 impl Standby {
     /// Updates the schedule for the current number of connected nodes, and returns whether the
-    /// standby connection should be dialled now. Losing the standby or all nodes restarts the
-    /// delay, so that clients do not all dial at once.
+    /// standby connection should be dialled now. The delay restarts when the standby connection or
+    /// all connections are lost, so that clients do not all dial at once.
     pub(super) fn update(&self, links: usize) -> bool {
         let (mut state, now) = (lock(&self.0), Instant::now());
         if links != 1 {
@@ -51,20 +52,20 @@ impl Standby {
         state.due.is_some_and(|due| due <= now)
     }
 
-    /// Restarts the delay after a successful dial. A client that has just connected to a new leader
-    /// does not need a standby connection right away.
+    /// Postpones the standby connection after a successful dial. A client that has just connected
+    /// to a new leader does not need a standby connection right away.
     pub(super) fn reset(&self) {
         lock(&self.0).due = None;
     }
 
     /// The time until the standby connection is dialled; `Duration::MAX` if no dial is scheduled,
-    /// or it is already due.
+    /// or if the dial is already due.
     pub(super) fn time_left(&self) -> Duration {
         lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
     }
 
-    /// Whether to send a probe now: true if the standby connection is not due yet, and no probe was
-    /// sent recently.
+    /// Whether to send a liveness probe now. True if it is not yet time to dial the standby
+    /// connection, and no probe was sent recently.
     fn begin_probe(&self) -> bool {
         let (mut state, now) = (lock(&self.0), Instant::now());
         let is_recent = state.probed_at.is_some_and(|at| now - at < SILENT_LEADER_TIMEOUT);
@@ -95,8 +96,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Probes the node of `link` if it is the only connected one, and dials the standby connection
-    /// if the node is dead. Returns `true` if the probe was inconclusive.
+    /// Sends a liveness probe to the node of `link` if no other node is connected. Dials the
+    /// standby connection if the probed node is dead. Returns `true` if the probe was inconclusive.
     pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
         if link.is_forwarded || !self.standby.begin_probe() {
             return false;
@@ -132,14 +133,15 @@ impl ConnectionPool {
     }
 }
 
-/// The number of inconclusive probes after which the standby connection is dialled. It amounts to 1
-/// to 3 s for an idle, nearby node, and more for a busy one. Randomised, so that a node's clients
-/// do not all dial at once.
+/// The number of inconclusive probes after which the standby connection is dialled. That many
+/// probes take 1 to 3 s with an idle, nearby node, and longer with a busy node. The number is
+/// random, so that a node's clients do not all dial at once.
 pub(super) fn doubts_allowed() -> u32 {
     rand::random_range(10..30)
 }
 
-/// Mean time until a client opens its standby connection. Short-lived clients never do.
+/// Mean time until a client opens its standby connection to a second node. Short-lived clients exit
+/// before that.
 const DELAY: Duration = Duration::from_secs(40);
 /// How often a long-running request checks whether the standby connection was lost.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);

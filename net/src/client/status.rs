@@ -15,8 +15,8 @@ impl Client {
     /// unreachable, with the reason.
     pub async fn status(&self) -> ClusterStatus {
         let mut reports: BTreeMap<String, Result<NodeReport, String>> = BTreeMap::new();
-        // Two rounds. The second asks the members that the first one discovered, and retries
-        // unreachable nodes at their alternative address.
+        // Asks in two rounds. The second round asks the members that were discovered in the first
+        // round, and retries unreachable nodes at their alternative address.
         for _ in 0..2 {
             let mut asked = JoinSet::new();
             let may_answer = |name: &String| match reports.get(name) {
@@ -36,7 +36,8 @@ impl Client {
         cluster_status::assemble(&*self.inner, reports).await
     }
 
-    /// The status that `node` reports about itself, and the members and the leader that it knows.
+    /// The status that `node` reports about itself, together with its view of the members and of
+    /// the leader.
     ///
     /// # Errors
     /// `usage` for an unknown node; `unavailable` or `timeout`.
@@ -47,7 +48,8 @@ impl Client {
         }
     }
 
-    /// The metrics of `node` and its newer status fields, as pairs of name and value.
+    /// The metrics of `node` and the status fields added in later versions, as pairs of name and
+    /// value.
     ///
     /// # Errors
     /// `usage` for an unknown node, and from a node of an earlier version; `unavailable` or

@@ -7,8 +7,8 @@ use graven_protocol::{ErrorCode, Failure};
 use super::{Client, RequestError, SubscribeError, SubscribeOptions, Subscription, subscription};
 
 impl Client {
-    /// Subscribes to all partitions of a topic, also those that are added later, in the order of
-    /// the log. A stream without partitions is a topic with one partition.
+    /// Subscribes to all partitions of a topic, including partitions added later. Records are
+    /// delivered in log order. A stream without partitions is a topic with one partition.
     ///
     /// Offsets in `options` and in the items are those of the log, and have gaps.
     /// [`RecordsIter::stream`](super::RecordsIter::stream) and
@@ -38,8 +38,8 @@ impl Client {
         self.subscribe_partitions(name, Vec::new(), options).await
     }
 
-    /// Like [`Client::subscribe_topic`], but starts each partition at its entry in `offsets`, for
-    /// example at a group's cursors. Partitions without an entry are read from 0.
+    /// Like [`Client::subscribe_topic`], but starts partition `i` at `offsets[i]`, for example at a
+    /// consumer group's cursor. Partitions without an offset are read from 0.
     ///
     /// # Errors
     /// As [`Client::subscribe_topic`].
@@ -57,7 +57,8 @@ impl Client {
     }
 
     /// Like [`Client::subscribe_topic`], for all streams whose names begin with `prefix` and that
-    /// this client may read. For a fork, the records inherited from its source are left out.
+    /// this client may read. For a forked stream, the records inherited from its source stream are
+    /// left out.
     ///
     /// # Errors
     /// As [`Client::subscribe_topic`].

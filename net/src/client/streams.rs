@@ -24,8 +24,8 @@ use super::{
     SubscribeOptions, Subscription, Work, WorkOptions, subscription, unexpected,
 };
 
-/// A handle to a named stream. Its records are numbered from 0, and its readers see no other
-/// records.
+/// A handle to a named stream. Its records are numbered from 0, and a subscription to it delivers
+/// only its records.
 ///
 /// Made by [`Client::stream`]. The handle caches the stream's id at the first append. If the stream
 /// is removed and created again, get a new handle.
@@ -50,8 +50,8 @@ pub(super) struct StreamMark {
 }
 
 impl StreamMark {
-    /// Checks that an append to the stream has no plain fencing token, and has room for the stream
-    /// header.
+    /// Validates an append to a named stream. The append may have a fencing token only if that is a
+    /// lock's token, and its first record must have room for the stream header.
     pub(super) fn check(&self, batch: &Batch, options: AppendOptions) -> Result<(), Failure> {
         if options.fence.is_some_and(|fence| fence & LOCK_BIT == 0) {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";
@@ -65,8 +65,8 @@ impl StreamMark {
     }
 
     /// Returns the two things that mark an append as part of this stream: the value of its `fence`
-    /// field, and the encoded stream header. A lock's fencing token in `fence` moves into the
-    /// header.
+    /// field, and the encoded stream header. If the argument `fence` holds a lock's fencing token,
+    /// the token is put into the header.
     pub(super) fn seal(&self, fence: Option<u64>) -> (u64, Vec<u8>) {
         let lock = fence.filter(|fence| fence & LOCK_BIT != 0).map_or(0, |fence| fence & !LOCK_BIT);
         let head = StreamHead { name: self.name.to_string(), lock, ..StreamHead::default() };
@@ -134,12 +134,14 @@ impl NamedStream {
     /// 6; `forbidden`.
     pub async fn create(&self, attributes: StreamAttributes) -> Result<bool, RequestError> {
         let (id, is_new) = self.open(attributes).await?;
-        // Fails if the handle already has an id. It then keeps referring to that earlier stream.
+        // `set` fails if the handle already has a stream id. The handle then keeps referring to
+        // that earlier stream.
         let _ = self.shared.id.set(id);
         Ok(is_new)
     }
 
-    /// [`NamedStream::create`] with a retention of its own. An existing stream is not changed.
+    /// Like [`NamedStream::create`], but gives the stream its own retention. An existing stream is
+    /// not changed.
     ///
     /// ```no_run
     /// # use graven_net::client::{Client, Keep, StreamAttributes, StreamRetention};
@@ -168,8 +170,9 @@ impl NamedStream {
         Ok(is_new)
     }
 
-    /// [`NamedStream::create_with`] as a topic for Kafka's clients. This stream is partition 0, and
-    /// the streams `NAME/1`, `NAME/2` and so on are created with it.
+    /// Like [`NamedStream::create_with`], but creates a topic with partitions, which Kafka clients
+    /// can use. This stream is partition 0, and the streams `NAME/1`, `NAME/2` and so on are
+    /// created with it.
     ///
     /// # Errors
     /// As [`NamedStream::create`], but the required feature level is 8; `conflict` if a partition's
@@ -187,9 +190,9 @@ impl NamedStream {
         Ok(is_new)
     }
 
-    /// [`NamedStream::create_partitioned`] as a compacted topic, in which a record is removed once
-    /// a newer record has the same key. Use [`Keep::Forever`](super::Keep::Forever) to keep the
-    /// last value of every key.
+    /// Like [`NamedStream::create_partitioned`], but creates a compacted topic, in which a record
+    /// is removed once a newer record has the same key. Use [`Keep::Forever`](super::Keep::Forever)
+    /// to keep the last value of every key.
     ///
     /// # Errors
     /// As [`NamedStream::create_partitioned`], but the required feature level is 11.
@@ -227,8 +230,8 @@ impl NamedStream {
     }
 
     /// Deletes the stream's records before the offset `before`, on all nodes. This cannot be
-    /// undone. Returns the first offset: `before`, or a higher one if more was trimmed already.
-    /// Safe to repeat. Needs the role append.
+    /// undone. Returns the stream's new first offset: `before`, or a higher offset if an earlier
+    /// trim went further. Safe to repeat. Needs the role append.
     ///
     /// # Errors
     /// `out_of_range` for an offset beyond the end, with the detail `next_offset`; otherwise as
@@ -237,8 +240,8 @@ impl NamedStream {
         Ok(self.inner.run(&TrimStream { id: self.existing().await?.id, before }).await?)
     }
 
-    /// [`NamedStream::info`] with the first offset and the retention. A cluster of an earlier
-    /// version reports 0 and the default.
+    /// Like [`NamedStream::info`], but also returns the stream's first offset and its retention. A
+    /// cluster of an earlier version reports the first offset 0 and the default retention.
     ///
     /// # Errors
     /// As [`NamedStream::info`].
@@ -249,7 +252,8 @@ impl NamedStream {
         }
     }
 
-    /// The cursor of this stream with this name, which need not exist yet. Sends no request.
+    /// Returns a handle to this stream's cursor `name`. The cursor need not exist yet. Sends no
+    /// request.
     #[must_use]
     pub fn cursor(&self, name: impl Into<String>) -> StreamCursor {
         StreamCursor {
@@ -258,7 +262,8 @@ impl NamedStream {
         }
     }
 
-    /// Joins the work queue that `cursor` names, and creates the cursor at the beginning if needed.
+    /// Becomes a worker of this stream's work queue named `cursor`. A missing cursor is created at
+    /// the beginning of the stream.
     ///
     /// # Errors
     /// As for a [`StreamCursor`].
@@ -266,7 +271,7 @@ impl NamedStream {
         self.work_with(cursor, &WorkOptions::default()).await
     }
 
-    /// [`NamedStream::work`] with other settings than the default ones.
+    /// Like [`NamedStream::work`], with custom options.
     ///
     /// # Errors
     /// As for a [`StreamCursor`].
@@ -328,8 +333,8 @@ impl NamedStream {
         }
     }
 
-    /// Binds a new handle to the existing stream with this id, so that its appends never create a
-    /// stream.
+    /// Binds a new handle to the existing stream with this id, so that appending through the handle
+    /// never creates a stream.
     pub(super) fn with_id(self, id: u64) -> NamedStream {
         let _ = self.shared.id.set(id);
         self
@@ -337,7 +342,8 @@ impl NamedStream {
 
     pub(super) async fn mark(&self) -> Result<StreamMark, Failure> {
         let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
-        // Reported as refused, even if the stream may have been created: no records were sent.
+        // The append is reported as refused: no records were sent, even though the stream may have
+        // been created.
         let refused = |failure| Failure { outcome: graven_protocol::Outcome::Refused, ..failure };
         let id = *self.shared.id.get_or_try_init(open).await.map_err(refused)?;
         Ok(StreamMark { id, name: self.shared.name.as_str().into() })
@@ -383,7 +389,8 @@ impl NamedStream {
 
     /// Subscribes to the stream from `start` on, like [`Client::subscribe`]. It delivers only this
     /// stream's records, with the stream's offsets. If the stream is closed, it ends after the last
-    /// record. If no leader answers within 3 seconds, the name is looked up in one node's state.
+    /// record. If no leader answers within 3 seconds, the stream's name is resolved from one node's
+    /// local state instead.
     ///
     /// # Errors
     /// As [`Client::subscribe`]; `not_found`.
@@ -428,11 +435,12 @@ impl NamedStream {
     }
 }
 
-/// How long a subscription waits for a leader to look up its stream. Long enough for several
-/// elections.
+/// How long a subscription waits for the leader to resolve a stream's name to its id. Long enough
+/// for several elections.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Converts `start` into the equivalent start within a named stream, given as (name, id).
+/// Converts `start` into the equivalent start position within a named stream. `stream` is that
+/// stream's name and id.
 pub(super) fn start_in(stream: &(String, u64), start: &Start) -> Start {
     Start::Stream { name: stream.0.clone(), id: stream.1, start: stream_start(start) }
 }

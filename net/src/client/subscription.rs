@@ -47,21 +47,21 @@ pub enum Item {
     /// Records with consecutive offsets, directly after those of the previous item. In a
     /// subscription to a topic or a prefix, the log may have other records between two items.
     Records(Records),
-    /// The records `from..to` were trimmed, from the log or from their streams. The next record has
-    /// the offset `to`.
+    /// The records `from..to` were deleted by a trim of the log, or by trims of their streams. The
+    /// next record has the offset `to`.
     Trimmed { from: u64, to: u64 },
-    /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. It replaces
-    /// the subscriber's state. A newer snapshot is delivered if the subscriber falls so far behind
-    /// that its next records are trimmed.
+    /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. The subscriber
+    /// should replace its state with the snapshot. A newer snapshot is delivered if the subscriber
+    /// falls so far behind that its next records are trimmed.
     Snapshot(SnapshotItem),
-    /// A heartbeat: there are no new records, and all before this offset were delivered.
+    /// A heartbeat: there are no new records, and all records before this offset were delivered.
     Progress { next_offset: u64 },
-    /// The subscription has caught up: it has delivered every record that its node knew to be
-    /// committed.
+    /// The subscription has caught up: it has delivered every record that the serving node knew to
+    /// be committed.
     CaughtUp { next_offset: u64 },
-    /// In a subscription to a topic or a prefix: records of `stream` before its offset `to` were
-    /// trimmed or dropped before they were delivered. May be repeated after a reconnect to another
-    /// node.
+    /// Sent in a subscription to a topic or a prefix when undelivered records of `stream` were
+    /// trimmed or deleted. The lost records are those before the stream offset `to`. May be
+    /// repeated after a reconnect to another node.
     StreamTrimmed { stream: String, to: u64 },
 }
 
@@ -160,8 +160,9 @@ impl RecordsIter<'_> {
         self.stream_offset
     }
 
-    /// Returns the user's part of a record's metadata. The first record of an append to a named
-    /// stream starts with a stream header, which is stripped and sets `self.stream`.
+    /// Returns the user's part of a record's metadata. In the first record of an append to a named
+    /// stream, the metadata starts with a stream header. This function strips that header, and sets
+    /// `self.stream` from it.
     fn own_meta(&mut self, meta: Bytes) -> Bytes {
         match self.records.fence() {
             (Some(fence), true) if is_of_stream(fence) => {
@@ -206,7 +207,8 @@ impl Iterator for RecordsIter<'_> {
 pub struct Record {
     /// Position in the log. Offsets start at 0 and have no gaps.
     pub offset: u64,
-    /// The leader's clock when it received the record, in milliseconds since 1970. Never decreases.
+    /// The time at which the leader received the record, in milliseconds since 1970. Timestamps
+    /// never decrease along the log.
     pub timestamp: u64,
     /// Metadata that the appending client stored with the record, usually empty.
     pub meta: Bytes,
@@ -219,16 +221,17 @@ pub struct Record {
 pub struct SubscribeOptions {
     /// Where the subscription begins: at an offset, a time, a snapshot, or either end of the log.
     pub start: Start,
-    /// The only node to use. By default any node is used, and replaced when it fails.
+    /// If set, the subscription uses only this node. By default it uses any node, and switches to
+    /// another if that node fails.
     pub node: Option<String>,
     /// The subscription ends before the record with this offset. `None` follows the log forever.
     pub until: Option<u64>,
     /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
     /// subscription with an error.
     pub skip_trimmed: bool,
-    /// In a subscription to the whole log, report gaps that trims of single streams have left as
-    /// [`Item::Progress`] instead of [`Item::Trimmed`]. Trims of the whole log are still reported
-    /// as trimmed.
+    /// Affects subscriptions to the whole log. Trimming a single stream leaves gaps in the log. If
+    /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
+    /// Trims of the whole log are still reported as trimmed.
     pub skip_gaps: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
@@ -236,9 +239,9 @@ pub struct SubscribeOptions {
     /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
     /// the same name.
     pub stream_id: Option<u64>,
-    /// Set to subscribe to a named stream instead of the log: the stream's name and id.
+    /// Set to subscribe to a named stream instead of the log. Holds the stream's name and id.
     pub(super) stream: Option<(String, u64)>,
-    /// Set to subscribe to a set of streams instead of the log.
+    /// If set, the subscription reads this set of streams instead of the whole log.
     pub(super) set: Option<StreamSet>,
 }
 
@@ -291,22 +294,23 @@ impl Subscription {
         self.items.try_recv().ok().map(|(item, _)| item)
     }
 
-    /// The offset at which the subscription began, also if its start was a time or the end of the
-    /// log.
+    /// The offset at which the subscription began. If the start was given as a time or as the end
+    /// of the log, this is the offset that it resolved to.
     #[must_use]
     pub fn from(&self) -> u64 {
         self.from
     }
 
-    /// The id of the named stream; `None` for the log. Store it with an offset, and resume with
-    /// [`SubscribeOptions::stream_id`].
+    /// The id of the subscribed named stream; `None` in a subscription to the log. To resume later,
+    /// store this id with the offset, and pass it as [`SubscribeOptions::stream_id`].
     #[must_use]
     pub fn stream_id(&self) -> Option<u64> {
         self.stream_id
     }
 
-    /// Takes the messages for the user since the last call: which nodes were lost, and where the
-    /// subscription continued. At most 16 are buffered; later ones are dropped.
+    /// Returns and clears the pending messages for the user. They say which nodes were lost, and
+    /// where the subscription continued. At most 16 messages are buffered; further messages are
+    /// dropped.
     pub fn take_notices(&mut self) -> Vec<String> {
         let Some(notices) = &mut self.notices else { return Vec::new() };
         std::iter::from_fn(|| notices.try_recv().ok()).collect()
@@ -323,8 +327,8 @@ impl Stream for Subscription {
     type Item = Result<Item, StreamError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // The tuple's second part is the item's share of the buffer. Dropping it lets the task read
-        // on.
+        // The tuple's second field reserves buffer space for the item. Dropping it frees that
+        // space, so that the background task can read more.
         Poll::Ready(ready!(self.items.poll_recv(cx)).map(|(item, _)| item))
     }
 }
@@ -386,13 +390,14 @@ struct SubscriptionTask {
     position: Position,
     /// The last node that failed. A reconnect prefers any other node.
     avoid: Option<String>,
-    /// When the timeout for reconnecting starts: at the last item received, or when a stream that
-    /// had delivered items was lost.
+    /// The time from which the reconnect timeout is measured: when the last item arrived, or when a
+    /// QUIC stream that had delivered items was lost.
     progress: Instant,
-    /// Whether the next offset is known to be valid, so that a lagging node must wait for it
-    /// instead of refusing. Set once a node has accepted the subscription.
+    /// Set once a node has accepted the subscription. The next offset is then known to be valid, so
+    /// a lagging node must wait until it has that offset, instead of refusing the subscription.
     begun: bool,
-    /// Nodes that reported damage at the next offset. They are avoided until records arrive again.
+    /// Nodes whose log is damaged at the subscription's next offset. These nodes are avoided until
+    /// records arrive again.
     damaged: BTreeSet<String>,
 }
 
@@ -414,8 +419,8 @@ impl SubscriptionTask {
         }
     }
 
-    /// For [`Start::Snapshot`], opens the snapshot and makes the records start at its offset.
-    /// `None` for any other start.
+    /// If the subscription starts at a [`Start::Snapshot`], opens that snapshot and sets the
+    /// position to the snapshot's offset. Returns `None` for any other start.
     async fn snapshot(&mut self) -> Result<Option<SnapshotItem>, Failure> {
         let Start::Snapshot(name) = &self.options.start else { return Ok(None) };
         let download = Download::open(&self.inner, name).await?;
@@ -426,8 +431,8 @@ impl SubscriptionTask {
         Ok(Some(SnapshotItem::new(download)))
     }
 
-    /// Finds a snapshot beyond the current position, after the next record was trimmed. Fails if
-    /// none appears within the timeout.
+    /// Called when the subscription's next record was trimmed. Finds a snapshot beyond the current
+    /// position, and fails if no such snapshot appears within the timeout.
     async fn newer_snapshot(&mut self, mut cause: Failure) -> Result<SnapshotItem, Failure> {
         let Start::Snapshot(name) = self.options.start.clone() else { return Err(cause) };
         let deadline = Instant::now() + self.inner.pool.timeout;
@@ -501,13 +506,13 @@ impl SubscriptionTask {
             };
             let next = self.position.next.unwrap_or_default();
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
-            // The notice is dropped if the user has not read the earlier ones.
+            // The message for the user is dropped if too many earlier messages are unread.
             let _ = out.notices.try_send(notice);
         }
     }
 
-    /// Subscribes at the current position, on the configured node or on any. Retries until the
-    /// timeout.
+    /// Subscribes at the current position, on the node that the user selected or else on any node.
+    /// Retries until the timeout.
     async fn connect(&mut self) -> Result<Reader, Failure> {
         let pool = self.inner.pool.clone();
         let deadline = self.progress + pool.timeout;
@@ -528,8 +533,9 @@ impl SubscriptionTask {
         }
     }
 
-    /// Marks `node` as damaged at the current position, so that another node is tried. Returns
-    /// `failure` as an error if the user chose this node, or if it was marked already.
+    /// Records that the log of `node` is damaged at the current position, so that another node is
+    /// tried. Returns `failure` as an error if the user selected this node, or if the node has
+    /// reported the damage before.
     fn exclude_damaged(&mut self, node: &str, failure: Failure) -> Result<String, Failure> {
         if self.options.node.is_some() || !self.damaged.insert(node.to_owned()) {
             return Err(failure);
@@ -548,8 +554,8 @@ impl SubscriptionTask {
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
-            // Treated as temporary, because another node may accept the client's certificate. The
-            // retry loop gives up once no node does.
+            // The refusal is treated as temporary, because another node may accept the client's
+            // certificate. The retry loop gives up once every node has failed.
             ErrorCode::Unauthenticated if self.options.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
@@ -595,8 +601,9 @@ impl SubscriptionTask {
     }
 
     async fn read(&mut self, mut reader: Reader, out: &Out) -> End {
-        // Bytes received without reaching the end of the log. Past a threshold, a subscription to a
-        // distant node moves to a faster connection. `None` once that was decided.
+        // Counts the bytes received while catching up with the log. Above a threshold, a
+        // subscription to a distant node moves to a connection with larger flow-control windows.
+        // `None` once that decision is made.
         let mut behind = Some(0);
         while !self.position.is_done() {
             let head = match self.head(&mut reader).await {
@@ -700,7 +707,7 @@ impl SubscriptionTask {
     }
 
     /// Whether the subscription started from a snapshot, and its next record is below the log's
-    /// `first_offset`. It then continues from a newer snapshot.
+    /// `first_offset`. Such a subscription continues from a newer snapshot.
     fn needs_snapshot(&self, first_offset: u64) -> bool {
         let wants_snapshot = matches!(self.options.start, Start::Snapshot(_));
         wants_snapshot && self.position.next.is_none_or(|next| next < first_offset)
@@ -714,12 +721,13 @@ impl SubscriptionTask {
     }
 }
 
-/// Maximum number of items that a subscription buffers. Its `window_bytes` limits their total size.
+/// Maximum number of items that a subscription buffers. The option `window_bytes` limits the total
+/// size of those items.
 const ITEMS: usize = 256;
-/// Maximum number of unread messages about lost nodes. Further ones are dropped.
+/// Maximum number of buffered user messages about lost nodes. Further messages are dropped.
 const NOTICES: usize = 16;
-/// Bytes of buffer space charged for each item on top of its payload.
+/// Bytes that each item counts against the subscription's buffer limit, in addition to its payload.
 const ITEM_COST_BYTES: usize = 256;
-/// How long a node may take to accept a subscription. A start by timestamp makes it search the log
-/// first.
+/// How long a node may take to accept a subscription. If the subscription starts at a timestamp,
+/// the node must search its log first.
 pub(super) const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -39,7 +39,7 @@ impl Client {
         Ok(secret)
     }
 
-    /// The restrictions of all restricted tokens, sorted by the token's name. Needs the role admin.
+    /// The scope of each restricted access token, sorted by the token's name. Needs the role admin.
     ///
     /// # Errors
     /// As [`Client::tokens`].
@@ -47,8 +47,8 @@ impl Client {
         Ok(if_supported(self.inner.run(&TokenScopes).await)?.unwrap_or_default())
     }
 
-    /// Revokes an access token. Returns when that is committed; a second later no node accepts the
-    /// token any more. Needs the role admin.
+    /// Revokes an access token. Returns when the revocation is committed. Within another second,
+    /// all nodes refuse the token. Needs the role admin.
     ///
     /// # Errors
     /// `usage` when there is no such token; `unavailable` or `timeout` when there is no leader;

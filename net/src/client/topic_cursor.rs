@@ -14,8 +14,8 @@ use super::work::Source;
 use super::{Client, Inner, RequestError, Start, StreamCursor, Work, WorkOptions};
 
 /// The [cursors](StreamCursor) that share a name across all partitions of a topic, including
-/// partitions added later. They double as the committed offsets of the Kafka group with that name.
-/// See [`Client::topic_cursor`].
+/// partitions added later. These cursors are also the committed offsets of the Kafka consumer group
+/// with the same name. See [`Client::topic_cursor`].
 ///
 /// In a [`Start`], `Offset` is a log offset, and `Last` counts records across all partitions. Lists
 /// of offsets are indexed by partition, with `None` where the cursor does not exist.
@@ -43,7 +43,8 @@ pub struct TopicCursor {
 
 #[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
 impl TopicCursor {
-    /// The cursor's lag and unfinished records; `None` if no partition has it. Linearizable.
+    /// The cursor's lag, and the records that workers have taken and not acknowledged. `None` if no
+    /// partition has the cursor. Linearizable.
     pub async fn info(&self) -> Result<Option<TopicCursorInfo>, RequestError> {
         Ok(self.inner.run(&DescribeTopicCursor::Named(self.name.clone())).await?)
     }
@@ -55,37 +56,40 @@ impl TopicCursor {
         Ok(StreamCursor { inner: Arc::clone(&self.inner), name: CursorName { stream, name } })
     }
 
-    /// Creates the cursor in the partitions that lack it. A wholly new cursor starts at `start`; if
-    /// some partition already has the cursor, the others start at offset 0. Returns the cursor's
-    /// offsets, and whether the cursor is wholly new.
+    /// Creates the cursor in each partition that lacks it. If no partition has the cursor yet, it
+    /// starts at `start`. Otherwise the added cursors start at offset 0. Returns the cursor's
+    /// offset in each partition, and whether no partition had the cursor before.
     pub async fn create(&self, start: Start) -> Result<(Vec<Option<u64>>, bool), RequestError> {
         Ok(self.inner.run(&CreateTopicCursor { cursor: self.name.clone(), start: stream_start(&start) }).await?)
     }
 
-    /// Joins the work queue of all partitions, and creates the cursor at the beginning if needed.
-    /// The records of a task are from one [partition](super::Task::partition).
+    /// Becomes a worker of the topic's work queue, which covers all partitions. A missing cursor is
+    /// created at the beginning of the topic. All records of one task come from the same
+    /// [partition](super::Task::partition).
     pub async fn work(&self) -> Result<Work, RequestError> {
         self.work_with(&WorkOptions::default()).await
     }
 
-    /// [`TopicCursor::work`] with other settings than the default ones.
+    /// Like [`TopicCursor::work`], with custom options.
     pub async fn work_with(&self, options: &WorkOptions) -> Result<Work, RequestError> {
         self.create(options.start.clone()).await?;
         Ok(Work::new(StreamCursor { inner: Arc::clone(&self.inner), name: self.name.clone() }, Source::Topic, options))
     }
 
-    /// Moves or creates the cursor in all partitions at once. Returns its offsets. Needs the role
-    /// admin, as do all following methods.
+    /// Moves or creates the cursor in all partitions at once. Returns the cursor's offset in each
+    /// partition. Needs the role admin, as do `remove` and `retry`.
     pub async fn set(&self, start: Start) -> Result<Vec<Option<u64>>, RequestError> {
         self.manage(TopicManagement::Set(stream_start(&start))).await
     }
 
-    /// Deletes the cursor in all partitions, which ends its workers. Returns its last offsets.
+    /// Deletes the cursor in all partitions, which stops the workers that use it. Returns the
+    /// offsets that the cursor had.
     pub async fn remove(&self) -> Result<Vec<Option<u64>>, RequestError> {
         self.manage(TopicManagement::Drop).await
     }
 
-    /// Makes all records that await redelivery available at once. Returns the cursor's offsets.
+    /// Redelivers at once all records that are waiting for their retry delay. Returns the cursor's
+    /// offset in each partition.
     pub async fn retry(&self) -> Result<Vec<Option<u64>>, RequestError> {
         self.manage(TopicManagement::Retry).await
     }
@@ -96,13 +100,14 @@ impl TopicCursor {
 }
 
 impl Client {
-    /// The cursor `name` in all partitions of `topic`. It need not exist yet. Sends no request.
+    /// Returns a handle to the cursor `name` in all partitions of `topic`. The cursor need not
+    /// exist yet. Sends no request.
     #[must_use]
     pub fn topic_cursor(&self, topic: &str, name: impl Into<String>) -> TopicCursor {
         TopicCursor { inner: Arc::clone(&self.inner), name: CursorName { stream: topic.to_owned(), name: name.into() } }
     }
 
-    /// The cursors that any partition of `topic` has, sorted by name.
+    /// Lists the cursors that exist in at least one partition of `topic`, sorted by name.
     ///
     /// # Errors
     /// As for a [`TopicCursor`].

@@ -28,10 +28,11 @@ pub struct TopicWriter {
     known: Arc<AsyncMutex<Known>>,
 }
 
-/// The cached result of the last lookup of the topic.
+/// The topic's partitions, cached from the last request to the cluster.
 #[derive(Debug)]
 struct Known {
-    /// The stream id of partition 0, and the time of the lookup.
+    /// The stream id of partition 0, and the time at which the topic's partitions were last
+    /// fetched.
     lookup: Option<(u64, Instant)>,
     partitions: Vec<NamedStream>,
     /// Round-robin counter that picks the partition for records without a key.
@@ -39,7 +40,7 @@ struct Known {
 }
 
 /// How long the list of partitions is cached. New partitions are used after at most this delay, and
-/// a busy writer makes at most ten lookups a second.
+/// a busy writer fetches the list at most ten times a second.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
 
 impl Client {
@@ -64,8 +65,9 @@ impl Client {
 }
 
 impl TopicWriter {
-    /// Appends `records`, atomically for each partition. Returns the partitions in ascending order,
-    /// each with its acknowledgement. Concurrent calls may be stored in any order.
+    /// Appends `records` to the topic. The records that go to the same partition are appended
+    /// atomically. Returns each affected partition with its acknowledgement, in ascending order.
+    /// Concurrent calls may be stored in any order.
     ///
     /// # Errors
     /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome
@@ -97,9 +99,9 @@ impl TopicWriter {
         }
     }
 
-    /// Divides `batch` among the partitions without appending it. Returns, in ascending order, each
-    /// partition that gets records: its number, its stream and those records.
-    /// [`AppendSender::send_to`](super::AppendSender::send_to) pipelines them in order.
+    /// Divides `batch` among the partitions without appending it. For each partition that gets
+    /// records, returns the partition's number, stream and batch, in ascending order. Pass the
+    /// batches to [`AppendSender::send_to`](super::AppendSender::send_to) to pipeline them.
     ///
     /// # Errors
     /// As [`NamedStream::append`], always *refused*.
@@ -142,7 +144,8 @@ impl TopicWriter {
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
         if found.is_none() && known.lookup.is_none() && creates {
-            // Reported as refused, even if the topic may have been created: no records were sent.
+            // The append is reported as refused: no records were sent, even though the topic may
+            // have been created.
             let created = self.client.stream(&self.name).create(StreamAttributes::default()).await;
             created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
             found = self.client.inner.run(&find).await?;

@@ -30,17 +30,19 @@ const IN_FLIGHT_MAX: usize = 32;
 #[must_use]
 pub struct Transaction {
     lines: Vec<(u32, Line)>,
-    /// The error from adding an invalid line. It is reported when the transaction is committed.
+    /// The error caused by adding an invalid change or condition. It is returned when the caller
+    /// tries to commit the transaction.
     invalid: Option<Failure>,
 }
 
 impl Transaction {
-    /// A transaction without lines. It needs at least one.
+    /// An empty transaction. Add at least one change or condition before committing it.
     pub fn new() -> Transaction {
         Transaction::default()
     }
 
-    /// A transaction of numbered lines. Public only for the `graven` command.
+    /// Builds a transaction from changes and conditions, each with a line number for error
+    /// messages. Public only for the `graven` command.
     #[doc(hidden)]
     pub fn of_lines(lines: Vec<(u32, Line)>) -> Transaction {
         Transaction { lines, invalid: None }
@@ -58,7 +60,7 @@ impl Transaction {
     }
 
     /// Schedules records for a stream, which must exist, as [`NamedStream::schedule`] does. A
-    /// transaction has at most one such line.
+    /// transaction may call this at most once.
     ///
     /// [`NamedStream::schedule`]: super::NamedStream::schedule
     pub fn schedule(self, stream: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
@@ -79,7 +81,8 @@ impl Transaction {
         fence.map(Line::Lock).into_iter().fold(self, Transaction::with)
     }
 
-    /// Encodes `batch` for the line that is being added.
+    /// Encodes the records of `batch` for the append or schedule that is being added to the
+    /// transaction.
     fn pack(&mut self, batch: Batch) -> PackedRecords {
         match batch.check(usize::MAX) {
             Ok(mut batch) => return PackedRecords::of(&batch.seal(GroupHeaderSpec::default())),
@@ -99,13 +102,13 @@ impl Transaction {
         self.with(Line::Stream { name, records, expected: Some(next_offset) })
     }
 
-    /// Puts or deletes a key. A transaction names each key at most once.
+    /// Puts or deletes a key. Each key may appear at most once in a transaction.
     pub fn change(self, change: Change) -> Transaction {
         self.with(Line::Key(change))
     }
 
-    /// Requires that `key`, which the transaction does not change, has this revision; 0 if it must
-    /// not exist.
+    /// Requires that `key` has this revision. A revision of 0 requires that the key does not exist.
+    /// The transaction must not also change `key`.
     pub fn expect_key(self, key: &str, revision: u64) -> Transaction {
         self.with(Line::Revision { key: key.to_owned(), revision })
     }
@@ -134,9 +137,9 @@ impl Transaction {
 
 impl Client {
     /// Commits a transaction atomically and exactly once, also across leader changes, with a single
-    /// sync. Needs the role append, and for each line the rights of the equivalent standalone
-    /// request. A transaction has at most 2 MiB, and names at most 1,024 streams, keys and cursors
-    /// in total.
+    /// sync. Needs the role append. Each change or condition also needs the same rights as the
+    /// equivalent standalone request. A transaction has at most 2 MiB, and names at most 1,024
+    /// streams, keys and cursors in total.
     ///
     /// ```no_run
     /// # use graven_net::client::{Change, Client, Transaction};
@@ -196,7 +199,8 @@ impl Inner {
             }
             match self.pool.ask_leader(&Request::OpenSession).await {
                 Ok(Response::SessionOpened { session }) => self.transact_in((session, 1), &mut request).await,
-                // Reported as refused, even if the session may have been opened.
+                // The transaction is reported as refused: it was not sent, even though the session
+                // may have been opened.
                 Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
                 Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
             }
@@ -204,7 +208,7 @@ impl Inner {
     }
 
     /// Sends a transaction with the session's next sequence number. The session is kept for reuse
-    /// if no delayed attempt can still arrive.
+    /// only if no delayed attempt of this transaction can still reach the leader.
     async fn transact_in(&self, (session, sequence): (u64, u64), request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
         let keep = |next| lock(&self.transactions.idle).push((session, next));
@@ -223,8 +227,9 @@ impl Inner {
                 keep(sequence);
                 Err(failure)
             }
-            // The outcome is unknown: a delayed earlier attempt may still commit. An empty
-            // transaction consumes the sequence number, which settles the outcome either way.
+            // The outcome is unknown: a delayed earlier attempt may still commit. Sending an empty
+            // transaction with the same sequence number settles the outcome: either the earlier
+            // attempt has committed, or it never can.
             (Outcome::Unknown, _) => {
                 match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
                     Ok(TransactReply::Repeated(committed)) => Ok(committed),

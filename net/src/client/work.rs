@@ -16,24 +16,29 @@ use super::{RequestError, Start, StreamCursor, Transaction};
 use crate::task;
 use crate::task::{JoinHandle, boxed};
 
-/// Settings of a [`Work`].
+/// Settings of a work-queue worker ([`Work`]).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WorkOptions {
     /// Where the cursor starts if it has to be created. The default is the beginning.
     pub start: Start,
-    /// The most records in a task, up to 1,000. The default is 1.
+    /// Maximum number of records that the worker takes at once, up to 1,000. The default is 1.
     pub batch: u32,
-    /// How long the records of a dead worker stay reserved: 1 s to 1 h. The default is a minute.
+    /// How long records stay reserved for a worker that has died, before they are redelivered: 1 s
+    /// to 1 h. The default is a minute.
     pub lease: Duration,
-    /// After this many failures a record moves to `STREAM/failed`. The default is 12.
+    /// After this many failed attempts, a record moves to the dead-letter stream `STREAM/failed`.
+    /// The default is 12.
     pub attempts: u32,
-    /// The delay after a record's first failure. It doubles each time. The default is a second.
+    /// The redelivery delay after a record's first failure. The delay doubles with each further
+    /// failure. The default is a second.
     pub retry: Duration,
-    /// The worker's name, shown to operators for the records that it holds; at most 100 bytes.
+    /// The worker's name, at most 100 bytes. Operators see the name next to the records that the
+    /// worker holds.
     pub name: String,
-    /// Whether a partition delivers a record only after all earlier ones are finished. The first
-    /// take fixes this setting for the cursor. Needs feature level 10. The default is `false`.
+    /// Whether a partition delivers a record only after all earlier records are finished. The first
+    /// worker that takes records fixes this setting for the cursor. Needs feature level 10. The
+    /// default is `false`.
     pub ordered: bool,
 }
 
@@ -100,17 +105,18 @@ impl Work {
         Work { cursor, source, terms, is_ordered: options.ordered, is_full: false }
     }
 
-    /// Whether the topic's queue was full at the last take: it delivers no new records until some
-    /// are finished. For a single stream, see [`StreamCursor::info`].
+    /// Whether the topic's work queue was full when this worker last asked for records. A full
+    /// queue delivers no new records until some are finished. For a single stream, see
+    /// [`StreamCursor::info`].
     #[must_use]
     pub fn is_topic_full(&self) -> bool {
         self.is_full
     }
 
     /// Waits for the next task. Returns `None` when the stream is closed and all its records are
-    /// acknowledged. After `unavailable` or `timeout` it can be called again; `not_found` means
-    /// that the cursor or the stream was dropped, and `conflict` with the detail `ordered` that
-    /// [`WorkOptions::ordered`] does not match the cursor.
+    /// acknowledged. After `unavailable` or `timeout`, this method can be called again. `not_found`
+    /// means that the cursor or the stream was deleted. `conflict` with the detail `ordered` means
+    /// that [`WorkOptions::ordered`] does not match the cursor.
     ///
     /// # Cancel safety
     /// If a call is cancelled after it has taken records, the next call returns them.
@@ -124,8 +130,8 @@ impl Work {
         }
     }
 
-    /// Returns a task if records are available now, or within a second if `waits`. Also returns
-    /// whether the stream is closed and all its records are acknowledged.
+    /// Returns a task if records are available. If `waits` is set, waits up to a second for
+    /// records. Also returns whether the stream is closed and all its records are acknowledged.
     ///
     /// # Errors
     /// As [`Work::next`].
@@ -133,7 +139,7 @@ impl Work {
         let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
         let mut reply = self.ask(waits).await?;
         // The worker measures the lease from when it sent the request. If a slow reply has used up
-        // much of the lease, the take is repeated to renew it.
+        // much of the lease, the request is repeated, which renews the lease.
         if !reply.taken.records.is_empty() && asked.elapsed() > lease / 4 {
             asked = Instant::now();
             reply = self.ask(false).await?;
@@ -187,15 +193,16 @@ impl Hold {
         })
     }
 
-    /// Renews the lease every third of its duration, counting from `renewed`. Drops `_tell`, which
-    /// signals the loss, when the worker holds no more records or only a tenth of the lease
-    /// remains.
+    /// Renews the lease on the taken records after each third of its duration, counting from
+    /// `renewed`. Stops when the worker holds no more records, or only a tenth of the lease
+    /// remains. Stopping drops `_tell`, which signals that the lease is lost.
     async fn extend(self, mut renewed: Instant, lease: Duration, _tell: watch::Sender<()>) {
         let mut next = renewed + lease / 3;
         loop {
             let attempt = async {
                 sleep_until(next).await;
-                // Each attempt has a short timeout, so that a dead leader leaves time for a retry.
+                // Each renewal attempt has a short timeout, so that there is time for a retry if
+                // the leader is dead.
                 let asked = Instant::now();
                 (asked, timeout_at(asked + lease / 3, self.report(Report::Extend(milliseconds(lease)))).await)
             };
@@ -211,8 +218,8 @@ impl Hold {
     }
 }
 
-/// Records that a worker holds. The lease is extended in the background, and dropping the task
-/// releases them. Dereferences to the first record.
+/// Records that a worker has taken from a work queue. Their lease is extended in the background.
+/// Dropping the `Task` returns the records to the queue. Dereferences to the first record.
 #[derive(Debug)]
 pub struct Task {
     records: Vec<WorkRecord>,
@@ -232,7 +239,7 @@ impl std::ops::Deref for Task {
 }
 
 impl Task {
-    /// At least one record, in ascending order of offsets.
+    /// The task's records in ascending offset order. There is at least one.
     #[must_use]
     pub fn records(&self) -> &[WorkRecord] {
         &self.records
@@ -245,8 +252,8 @@ impl Task {
         self.partition
     }
 
-    /// Resolves when the lease cannot be extended. Another worker may get the records soon, so work
-    /// on them should stop.
+    /// Resolves when the lease on the task's records cannot be extended. Another worker may get the
+    /// records soon, so this worker should stop processing them.
     pub async fn lost(&self) {
         let _ = self.lost.clone().changed().await;
     }
@@ -260,8 +267,9 @@ impl Task {
         self.finish(Report::Ack).await
     }
 
-    /// Commits `transaction` and acknowledges the records in one entry, so that the result of each
-    /// record is stored exactly once. After a refusal the task can still be failed or released.
+    /// Commits `transaction` and acknowledges the records in one log entry, so that the result of
+    /// each record is stored exactly once. If the transaction is refused, the caller can still call
+    /// `fail` or `release` on the task.
     ///
     /// # Errors
     /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
@@ -304,7 +312,8 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.extender.abort();
-        // The release is best effort: without a runtime, or if it fails, the lease expires instead.
+        // Returning the records to the queue is best effort. If there is no tokio runtime, or the
+        // request fails, the records are redelivered when their lease expires.
         if let (false, Ok(runtime)) = (*self.is_reported.get_mut(), tokio::runtime::Handle::try_current()) {
             let hold = self.hold.clone();
             runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));

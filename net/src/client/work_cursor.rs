@@ -9,8 +9,9 @@ use super::call::if_supported;
 use super::streams::stream_start;
 use super::{Client, Inner, RequestError, Start};
 
-/// A named position in a stream, stored by the cluster: the first record that its consumer has not
-/// acknowledged. See [`NamedStream::cursor`](super::NamedStream::cursor).
+/// A named position in a stream, stored by the cluster. It is the offset of the first record that
+/// the cursor's consumer has not acknowledged. See
+/// [`NamedStream::cursor`](super::NamedStream::cursor).
 ///
 /// It works like a [`Cursor`](super::Cursor) of the log, and is also the state of a
 /// [work queue](super::Work). It is dropped with its stream.
@@ -26,53 +27,58 @@ pub struct StreamCursor {
 
 #[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
 impl StreamCursor {
-    /// The cursor's offset; `None` if it does not exist. Linearizable.
+    /// The cursor's offset; `None` if the cursor does not exist. Linearizable.
     pub async fn get(&self) -> Result<Option<u64>, RequestError> {
         Ok(self.info().await?.map(|info| info.offset))
     }
 
-    /// The cursor's lag and unfinished records; `None` if it does not exist. Linearizable.
+    /// The cursor's lag, and the records that workers have taken and not acknowledged. `None` if
+    /// the cursor does not exist. Linearizable.
     pub async fn info(&self) -> Result<Option<CursorInfo>, RequestError> {
         Ok(self.inner.run(&DescribeCursors::One(self.name.clone())).await?.0.pop())
     }
 
-    /// Creates the cursor at `start` unless it exists. Returns its offset, and whether it is new.
+    /// Creates the cursor at `start`, unless the cursor already exists. Returns the cursor's
+    /// offset, and whether this call created the cursor.
     pub async fn create(&self, start: Start) -> Result<(u64, bool), RequestError> {
         Ok(self.inner.run(&MoveCursor::Create { cursor: self.name.clone(), start: stream_start(&start) }).await?)
     }
 
-    /// Moves the cursor forward to `offset`, or creates it there. Returns its offset, which may be
-    /// higher. Safe to repeat. Fails with `out_of_range` beyond the end of the stream.
+    /// Moves the cursor forward to `offset`, or creates it there. Returns the cursor's offset,
+    /// which may be higher than `offset`. Safe to repeat. Fails with `out_of_range` beyond the end
+    /// of the stream.
     pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
         Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
     }
 
     /// Moves the cursor from `expected` forward to `offset`. Safe to repeat. Fails with `conflict`
-    /// if something else has moved it.
+    /// if another caller has moved the cursor.
     pub async fn advance_from(&self, expected: u64, offset: u64) -> Result<(), RequestError> {
         self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: Some(expected) }).await?;
         Ok(())
     }
 
-    /// Moves the cursor anywhere, or creates it. Running workers continue from there. Returns its
-    /// offset. Needs the role admin, as do all following methods.
+    /// Moves the cursor forward or back, or creates it. Running workers continue from the new
+    /// position. Returns the cursor's offset. Needs the role admin, as do `remove`, `skip` and
+    /// `retry`.
     pub async fn set(&self, start: Start) -> Result<u64, RequestError> {
         self.manage(Management::Set(stream_start(&start))).await
     }
 
-    /// Deletes the cursor, which ends its workers. Returns its last offset.
+    /// Deletes the cursor, which stops the workers that use it. Returns the offset that the cursor
+    /// had.
     pub async fn remove(&self) -> Result<u64, RequestError> {
         self.manage(Management::Drop).await
     }
 
-    /// Moves up to 1,000 unfinished records to the stream `STREAM/failed`, whoever holds them.
-    /// Returns the cursor's offset.
+    /// Moves up to 1,000 unacknowledged records to the dead-letter stream `STREAM/failed`, even if
+    /// a worker holds them. Returns the cursor's offset.
     pub async fn skip(&self, offsets: &[u64]) -> Result<u64, RequestError> {
         self.manage(Management::Skip(offsets.to_vec())).await
     }
 
-    /// Makes the records at `offsets` that await redelivery available at once; all of them if
-    /// `offsets` is empty. Returns the cursor's offset.
+    /// Redelivers the records at `offsets` at once, skipping their retry delay. An empty `offsets`
+    /// means all records that wait for a retry. Returns the cursor's offset.
     pub async fn retry(&self, offsets: &[u64]) -> Result<u64, RequestError> {
         self.manage(Management::Retry(offsets.to_vec())).await
     }

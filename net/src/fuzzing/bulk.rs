@@ -20,8 +20,8 @@ use crate::bulk::{BulkIdentity, FrameFilter, FrameRange, Refusal, SnapshotWanted
 use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, PREAMBLE_BYTES};
 
-/// Fuzz target for the bytes that a fetching node sends. An even first byte selects the
-/// connection's opening message, an odd one a request.
+/// Fuzz target for the bytes that a fetching node sends. If the first byte is even, the rest is
+/// decoded as the connection's opening message; otherwise as a request.
 pub fn bulk_request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else { return };
     if kind % 2 == 1 {
@@ -38,8 +38,8 @@ pub fn bulk_request(bytes: &[u8]) {
     }
 }
 
-/// Fuzz target for the bytes that a serving node sends. An even first byte selects the reply to the
-/// connection's opening message, an odd one the answer to a request.
+/// Fuzz target for the bytes that a serving node sends. If the first byte is even, the rest is
+/// decoded as the reply to the connection's opening message; otherwise as the answer to a request.
 pub fn bulk_answer(bytes: &[u8]) {
     let Some((kind, mut rest)) = bytes.split_first() else { return };
     if kind % 2 == 0 {

@@ -1,7 +1,7 @@
 //! An example of each message between clients and nodes, and between peers.
 //!
-//! Each list is built by a `match` over all variants, so that a new variant needs an example.
-//! The messages are non-exhaustive, so it takes a lint to enforce that.
+//! Each list is built by a `match` over all variants, so that a new variant needs an example. The
+//! message enums are `#[non_exhaustive]`, so a lint enforces this instead of the compiler.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 

@@ -1,5 +1,5 @@
-//! The connections that peers have dialled to this node. Each peer has at most one for control
-//! messages and one for appends.
+//! The connections that peers have dialled to this node. Each peer has at most one connection for
+//! control messages and one for Raft appends.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -19,7 +19,8 @@ use crate::lock::lock;
 #[derive(Default)]
 pub(super) struct AcceptedConnections {
     connections: Mutex<HashMap<(NodeId, Lane), Accepted>>,
-    /// Held while a connection replaces another one, so that replacements happen one at a time.
+    /// Held while a peer's new connection replaces its old connection, so that replacements happen
+    /// one at a time.
     pub(super) replacing: tokio::sync::Mutex<()>,
 }
 
@@ -27,14 +28,15 @@ pub(super) struct Accepted {
     pub(super) connection: Connection,
     /// The random id that the peer's process drew at startup. It changes when the peer restarts.
     pub(super) boot: u64,
-    /// The peer's name, address and data directory id in the membership at the time it connected.
+    /// The peer's name, address and data directory id, as the membership listed them when the peer
+    /// connected.
     pub(super) entry: RosterEntry,
     pub(super) reader: JoinHandle<()>,
 }
 
 impl Accepted {
     /// Closes the connection and aborts the task that reads it. Await the returned handle to be
-    /// sure that no more of its messages are delivered.
+    /// sure that no more messages from this connection are delivered.
     pub(super) fn close(self, code: VarInt, reason: &str) -> JoinHandle<()> {
         self.reader.abort();
         close(&self.connection, code, reason);
@@ -68,8 +70,8 @@ impl AcceptedConnections {
         of_node.map(|(_, accepted)| connection(accepted)).collect()
     }
 
-    /// Closes the connections from `node`, except those of the process whose startup id is `boot`.
-    /// Returns their aborted reader tasks.
+    /// Closes the connections from `node`, except those from the process with the random startup id
+    /// `boot`. Returns the aborted tasks that were reading the closed connections.
     pub(super) fn close_other_processes(&self, node: NodeId, boot: u64) -> Vec<JoinHandle<()>> {
         let other = |(from, _): &(NodeId, Lane), accepted: &mut Accepted| *from == node && accepted.boot != boot;
         let closed = lock(&self.connections).extract_if(other).collect::<Vec<_>>();

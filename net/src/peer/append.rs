@@ -20,8 +20,8 @@ use super::{
 };
 use crate::wire;
 
-/// Encodes the part of a Raft append that precedes its log entries (`frames`). Returns that part
-/// and the size of the whole append. Fails if the append exceeds a receiver's limits.
+/// Encodes the header of a Raft append, which precedes the log entries (`frames`). Returns the
+/// header and the size of the whole append. Fails if the append exceeds a receiver's limits.
 pub(crate) fn encode_head(head: &AppendHead, frames: &[Frame]) -> Result<(Bytes, usize), SendError> {
     let body = wire::encode::<APPEND_HEAD_BYTES_MAX>(head)?;
     let too_many = SendError::TooLarge { size: frames.len(), limit: APPEND_FRAMES_MAX };
@@ -88,11 +88,11 @@ pub(crate) enum AppendReadError {
     Frame(#[from] FrameError),
 }
 
-/// Limit of an encoded [`AppendHead`]: seven integers of at most ten bytes, and room for later
-/// versions.
+/// Maximum size of an encoded [`AppendHead`]: seven integers of at most ten bytes, and room for
+/// later versions.
 pub const APPEND_HEAD_BYTES_MAX: usize = 256;
-/// Maximum number of log entries (frames) in one Raft append. A leader usually sends a handful, but
-/// hundreds of small ones to a follower that catches up.
+/// Maximum number of log entries (frames) in one Raft append. A leader usually sends a few entries,
+/// but may send hundreds of small entries to a follower that is catching up.
 pub const APPEND_FRAMES_MAX: usize = 4096;
 /// Maximum total size of the log entries in one Raft append. It leaves room for a batch of 1 MiB
 /// plus one entry of the largest size.

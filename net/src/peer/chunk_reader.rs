@@ -8,9 +8,10 @@ use quinn::{ReadError, RecvStream, VarInt};
 
 use crate::chunk_queue::ChunkQueue;
 
-/// A source of chunks: a stream, or memory in tests of decoders.
+/// A source of byte chunks: a QUIC stream, or an in-memory buffer in decoder tests.
 pub(crate) trait ChunkSource {
-    /// Fills `bufs` with the next chunks. Returns their number; `None` at the end of the stream.
+    /// Fills `bufs` with the next chunks. Returns the number of chunks; `None` at the end of the
+    /// stream.
     fn read(&mut self, bufs: &mut [Bytes]) -> impl Future<Output = Result<Option<usize>, ReadError>> + Send;
 }
 
@@ -38,7 +39,7 @@ impl<S: ChunkSource> ChunkReader<S> {
         Self { stream, ready: ChunkQueue::default() }
     }
 
-    /// Reads an integer; `None` when the stream ends before it.
+    /// Reads an integer; `None` if the stream has ended.
     pub(crate) async fn next_u32(&mut self) -> Result<Option<u32>, ChunkError> {
         if self.ready.len() == 0 && !self.fetch().await? {
             return Ok(None);
@@ -70,8 +71,9 @@ impl<S: ChunkSource> ChunkReader<S> {
         Ok(joined.freeze())
     }
 
-    /// Reads `len` bytes as the body of a log entry. A large body keeps the chunks in which it
-    /// arrived; a small one is copied into one chunk. The caller must bound `len`.
+    /// Reads `len` bytes as the body of a log entry. A large body is not copied, and stays split
+    /// into the chunks in which it arrived. A small body is copied into one chunk. The caller must
+    /// check `len` against a limit.
     pub(super) async fn body(&mut self, len: usize) -> Result<Body, ChunkError> {
         self.wait_for(len).await?;
         let mut chunks = self.ready.take(len).unwrap_or_default();
@@ -118,9 +120,9 @@ pub(crate) enum ChunkError {
 /// Longest pause in the middle of a received message. Peers write whole messages at once, so a
 /// longer pause is a fault: the connection is closed and the partial message freed.
 const MESSAGE_STALL: Duration = Duration::from_secs(10);
-/// Maximum number of chunks taken from quinn in one read. They are a small part of the stream's
-/// receive window.
+/// Maximum number of chunks taken from quinn in one read. Together these chunks are much smaller
+/// than the stream's receive window.
 const FETCH_CHUNKS: usize = 16;
-/// The body of a log entry below this size is copied into one chunk: handling an extra chunk would
-/// cost more than the copy.
+/// A log entry's body that is smaller than this is copied into one chunk, because handling an extra
+/// chunk would cost more than the copy.
 const JOIN_BELOW_BYTES: usize = 4 << 10;

@@ -23,8 +23,8 @@ pub(super) fn shorten(reason: &str) -> &[u8] {
 /// Maximum length of a close reason, so that the close frame fits into one small packet.
 const REASON_BYTES_MAX: usize = 300;
 
-/// Closes a connection when dropped, unless the connection was taken out. A handshake that fails
-/// half-way would otherwise leave it open until its idle timeout.
+/// Closes the connection on drop, unless the connection was taken out of the `Option`. Without this
+/// guard, a handshake that fails half-way would leave the connection open until its idle timeout.
 pub(super) struct CloseOnDrop(pub(super) Option<Connection>);
 
 impl Drop for CloseOnDrop {

@@ -39,15 +39,15 @@ pub struct PeerConfig {
     /// The highest feature level that this build supports. Feature levels are version numbers that
     /// gate new messages and log entries during upgrades.
     pub feature_level: u32,
-    /// The `host:port` that this node announces to its peers. A peer whose membership does not list
-    /// this node yet dials it there. If empty, the bound address is announced.
+    /// The `host:port` that this node announces to its peers. A peer uses this address if its own
+    /// member list does not include this node yet. If empty, the bound address is announced.
     pub advertised: String,
-    /// The key for stateless resets, kept in the data directory so that peers notice a restart at
-    /// once.
+    /// The key for QUIC stateless resets. It is kept in the data directory, so that after a restart
+    /// the node can reset its old connections and peers notice the restart at once.
     pub reset_key: Option<ResetKey>,
     pub mtu: Mtu,
     /// Maximum bytes of appends in flight to one peer. Raft's flow control enforces this limit, and
-    /// QUIC's flow-control windows are sized for it.
+    /// QUIC's flow-control windows are sized to match.
     pub window_bytes: u64,
     /// Maximum bytes of appends that wait to be handed to quinn, for each peer. Must be at least
     /// `window_bytes`.
@@ -104,8 +104,8 @@ impl PeerContext {
         lock(&self.peers).get(&node).cloned().ok_or(SendError::Unknown { node })
     }
 
-    /// The address of `node` in the membership. If that is a host name, returns the socket address
-    /// that was dialled last.
+    /// The address of `node` in the membership. If the membership lists a host name, returns the
+    /// socket address that was last dialled for that node.
     pub(super) fn member_address(&self, node: NodeId) -> Option<SocketAddr> {
         let address = self.roster.borrow().members.get(&node).and_then(|entry| entry.address.parse().ok());
         address.or_else(|| self.peer(node).ok()?.dialled())

@@ -22,14 +22,14 @@ pub enum PeerEvent {
     /// dialled again automatically.
     Down {
         node: NodeId,
-        /// The cause, for a log line.
+        /// Why the connection was lost, as text for a log line.
         reason: String,
     },
-    /// `node` has stopped permanently and closed its connections. Sent once for each of the two
-    /// connections, before the [`PeerEvent::Down`] that its loss causes.
+    /// `node` has stopped permanently and closed its connections. This event is sent for both the
+    /// control and the append connection, each time before the corresponding [`PeerEvent::Down`].
     Stopped {
         node: NodeId,
-        /// The reason that the peer gave, a sentence.
+        /// The peer's explanation of why it stopped, as one sentence.
         reason: String,
     },
     /// A Raft message other than an append has arrived.
@@ -47,13 +47,13 @@ pub enum PeerEvent {
         /// The log entries. They share quinn's receive buffers where possible, to avoid copies.
         frames: Vec<Frame>,
         /// Counts the entries' memory against [`RECEIVED_BYTES_MAX`](super::RECEIVED_BYTES_MAX).
-        /// Drop it when the entries are on disk or discarded.
+        /// Drop this guard when the entries are on disk or discarded.
         held: Held,
     },
     /// This node or a peer refused a connection. The same reason is not reported again until that
     /// peer has connected successfully.
     Refused {
-        /// `None` if the other side was not identified as a member.
+        /// The other side's node id; `None` if the other side was not identified as a member.
         node: Option<NodeId>,
         address: SocketAddr,
         by: RefusedBy,
@@ -75,8 +75,8 @@ pub enum PeerEvent {
     /// A follower has opened a stream to relay the traffic of a client that cannot reach this node
     /// directly.
     Forwarded(ForwardedStream),
-    /// A peer has refused this process for several seconds, because its data directory is a copy or
-    /// a replacement of the member's. The peer will not accept this process any more. Sent once.
+    /// A peer has refused this process for several seconds, because the process runs on a copied or
+    /// replaced data directory. The peer will never accept this process. This event is sent once.
     Disowned {
         /// The peer that keeps refusing this process's connections.
         by: NodeId,
@@ -84,8 +84,8 @@ pub enum PeerEvent {
     },
 }
 
-/// Counts a received append against the memory budget until it is dropped. While the budget is
-/// exhausted, no appends are read from any peer.
+/// A guard that counts a received append against the memory budget until the guard is dropped.
+/// While the budget is exhausted, no appends are read from any peer.
 #[derive(Debug)]
 pub struct Held(#[expect(dead_code, reason = "kept for its drop")] pub(super) Charge);
 
@@ -97,13 +97,13 @@ pub type SendResult = Result<(), SendError>;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum SendError {
-    /// The node is not a member, as far as this node knows.
+    /// The destination node is not a member, as far as this node knows.
     #[error("node {} is not in the roster", node.0)]
     Unknown { node: NodeId },
     /// The connection to the node is down. Sending works again after [`PeerEvent::Up`].
     #[error("node {} is not connected", node.0)]
     Disconnected { node: NodeId },
-    /// The queue is full: the peer does not read, or the path is slow.
+    /// The send queue for the peer is full: the peer does not read, or the network is slow.
     #[error("the queue for node {} is full: {queued} bytes", node.0)]
     Full {
         node: NodeId,
@@ -113,8 +113,8 @@ pub enum SendError {
     /// The append exceeds the limits of a receiver.
     #[error("append of {size}, the limit is {limit}")]
     TooLarge {
-        /// The total bytes of the append's entries, or the number of entries if that limit was
-        /// exceeded.
+        /// The value that exceeded its limit: either the total bytes of the append's log entries,
+        /// or their number.
         size: usize,
         limit: usize,
     },

@@ -1,4 +1,5 @@
-//! Client streams that a follower forwards to the leader, on its connection for appends.
+//! Client streams that a follower forwards to the leader, over the connection that carries Raft
+//! appends.
 //!
 //! A client may be able to reach a follower but not the leader. The cause can be a firewall, or a
 //! leader whose clock says that the client's certificate is not valid yet. The follower then opens
@@ -58,8 +59,8 @@ impl PeerStreams {
     }
 }
 
-/// Passes each client stream that a peer forwards on `connection` to the Raft driver. Never
-/// returns: the caller's read loop handles the end of the connection.
+/// Accepts the client streams that a peer forwards on `connection`, and passes them to the Raft
+/// driver. Never returns: the caller's read loop handles the end of the connection.
 pub(super) async fn accept(context: &PeerContext, connection: &Connection) {
     while let Ok((send, recv)) = connection.accept_bi().await {
         context.send_event(PeerEvent::Forwarded(ForwardedStream { send, recv })).await;

@@ -25,7 +25,8 @@ use crate::{
 /// one of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Lane {
-    /// Votes, heartbeats and replies: small messages that never wait behind large ones.
+    /// The connection for votes, heartbeats and replies. It is separate, so that these small
+    /// messages never wait behind large appends.
     Control,
     /// Raft appends with their log entries, which may be large.
     Append,
@@ -54,8 +55,8 @@ pub(crate) struct Hello {
     pub(crate) boot: u64,
     pub(crate) lane: Lane,
     pub(crate) feature_level: u32,
-    /// The `host:port` at which the sender accepts peers. The receiver dials it if its own
-    /// membership does not list the sender yet.
+    /// The `host:port` at which the sender accepts peers. The receiver uses this address if its own
+    /// member list does not include the sender yet.
     pub(crate) advertised: String,
 }
 
@@ -89,8 +90,8 @@ pub(crate) struct LocalNode {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Admitted {
     pub(crate) welcome: Welcome,
-    /// Set if the peer joined too recently to appear in this node's log. Holds the name and address
-    /// under which to add it provisionally.
+    /// Set if the peer joined too recently to appear in this node's log. Holds the peer's name and
+    /// address, with which it is provisionally added to the members.
     pub(crate) unknown_member: Option<RosterEntry>,
 }
 
@@ -108,8 +109,8 @@ impl LocalNode {
         }
     }
 
-    /// Decides whether the sender of `hello` may connect, by its certificate and the current
-    /// members.
+    /// Decides whether the sender of `hello` may connect, based on the sender's certificate and the
+    /// current members.
     pub(crate) fn admit(&self, hello: &Hello, verified: &Verified, roster: &Roster) -> Result<Admitted, Refusal> {
         let Hello { cluster, from, to, incarnation, .. } = *hello;
         let sender = Claims { cluster, from, to, incarnation }.check(self.cluster, self.node, verified, roster)?;
@@ -137,7 +138,7 @@ pub(crate) struct Claims {
     pub(crate) incarnation: u128,
 }
 
-/// How an accepted dialling node relates to this node's membership.
+/// Whether an accepted incoming connection comes from a member that this node's log already lists.
 pub(crate) enum Sender {
     /// A member that this node's log lists.
     Member,
@@ -171,8 +172,8 @@ impl Claims {
         }
         if self.from > roster.newest && self.from != node {
             // The sender joined too recently to appear in this node's log. `roster` may hold a
-            // provisional entry from its last connection, but that entry is not checked: only the
-            // log is authoritative.
+            // provisional entry from the sender's last connection, but that entry is not checked:
+            // only the log is authoritative.
             return Ok(Sender::Unknown { name: certificate.name.clone() });
         }
         let member = roster.members.get(&self.from).filter(|member| member.name == certificate.name);
@@ -185,8 +186,8 @@ impl Claims {
 }
 
 /// The first bytes that a dialling node sends: the protocol's magic number and the range of
-/// versions that it speaks. Their layout never changes, so an incompatible node is refused for its
-/// version and not for a malformed message.
+/// versions that it speaks. This layout never changes, so an incompatible node gets a version error
+/// instead of a decoding error.
 pub(crate) struct Preamble {
     pub(crate) magic: &'static [u8; 8],
     pub(crate) oldest: u16,
@@ -220,13 +221,14 @@ impl Preamble {
         Ok(())
     }
 
-    /// Sends the preamble and a hello, and ends the stream.
+    /// Sends the protocol's magic number and version range, then `hello`, and finishes the stream.
     pub(crate) async fn write(&self, stream: &mut SendStream, hello: &impl Serialize) -> Result<(), HelloError> {
         finish_with(stream, &self.encode(hello)?).await
     }
 
-    /// Reads the preamble and the message after it. The outer error is a broken stream. The inner
-    /// error is a refusal, which the caller sends back to the dialling node.
+    /// Reads the protocol's magic number and version range, and the message that follows. The outer
+    /// error is a broken stream. The inner error is a refusal, which the caller sends back to the
+    /// dialling node.
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
         stream: &mut RecvStream,
@@ -282,7 +284,7 @@ impl From<ReadMessageError> for HelloError {
 }
 
 impl HelloError {
-    /// The error of the connection, if it was lost.
+    /// The QUIC connection error, if the cause was a lost connection.
     pub(super) fn connection_error(&self) -> Option<&ConnectionError> {
         match self {
             Self::Connection(error)
@@ -293,8 +295,8 @@ impl HelloError {
     }
 }
 
-/// Maximum encoded size of the first message between nodes, and of its answer. Node names have at
-/// most 40 bytes, and a refusal is a sentence or two.
+/// Maximum encoded size of the first message between nodes, and of the answer to that message. Node
+/// names have at most 40 bytes, and a refusal is a sentence or two.
 pub(crate) const HELLO_BYTES_MAX: usize = 2048;
 
 #[cfg(test)]

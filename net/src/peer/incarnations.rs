@@ -30,8 +30,8 @@ use quinn::Connection;
 
 use super::refusals::Refusal;
 
-/// Checks that the id of a member's data directory (`seen`) is the id recorded in the membership
-/// (`expected`). An `expected` of 0 means not recorded yet, and matches any id.
+/// Checks that a member's actual data directory id (`seen`) equals the id that the membership
+/// records (`expected`). An `expected` of 0 means that no id is recorded yet, and matches any id.
 ///
 /// # Errors
 /// [`Refusal::Incarnation`].
@@ -71,8 +71,8 @@ impl ProcessConnection {
 /// Decides whether a connecting process is the real node, when other processes with the same node
 /// id may be connected. `boot` is its random startup id, and `address` its source address.
 ///
-/// Returns the startup ids of the processes that it replaces. If it is refused, `Err` holds a
-/// connection of the process that stays.
+/// Returns the startup ids of the processes that the connecting process replaces. If the connecting
+/// process is refused, `Err` holds a connection of the process that stays.
 ///
 /// `connections` returns all connections with that node id. `member_address` returns the node's
 /// address in the membership.
@@ -119,9 +119,10 @@ struct Process {
     address: SocketAddr,
 }
 
-/// Whether the connecting process `boot` can be accepted without waiting to see if a rival with the
-/// same node id is alive. It can if it is at the member's address, or if every rival in `known` has
-/// ended. A rival whose address the new process now uses has ended.
+/// Whether the connecting process `boot` can be accepted at once, without checking if another
+/// process with the same node id is alive. That is the case if the new process is at the member's
+/// address, or if all other processes in `known` have ended. A process counts as ended if the new
+/// process uses its address.
 fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member_address: Option<SocketAddr>) -> bool {
     let is_dialled = known.iter().any(|it| it.dialled && it.boot == boot);
     let has_ended = |other: u64| known.iter().any(|it| it.boot == other && it.address == address);
@@ -129,16 +130,17 @@ fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member
     is_dialled || is_alone || member_address == Some(address)
 }
 
-/// Decides when this process must stop, because a peer keeps refusing it as a copy or replacement
-/// of the real node.
+/// Decides when this process must stop, because a peer keeps refusing it for running on a copied or
+/// replaced data directory.
 #[derive(Debug, Default)]
 pub(super) struct FinalRefusal {
     reported: AtomicBool,
 }
 
 impl FinalRefusal {
-    /// Records that a peer has refused this process as not being the real node. `peer` tracks that
-    /// peer's refusals. Returns `true`, at most once, when they have lasted for [`FINAL_AFTER`].
+    /// Records that a peer has refused this process for running on a copied or replaced data
+    /// directory. `peer` tracks that peer's refusals. Returns `true`, at most once, when the
+    /// refusals have continued for [`FINAL_AFTER`].
     pub(super) fn add(&self, peer: &mut Option<Disowned>) -> bool {
         let now = Instant::now();
         let known = peer.filter(|known| now.duration_since(known.last) < FINAL_AFTER);
@@ -148,21 +150,20 @@ impl FinalRefusal {
     }
 }
 
-/// The first and the latest time at which a peer refused this process as not being the real node.
-/// Attempts that failed for other reasons in between are ignored.
+/// The first and the latest time at which a peer refused this process for running on a copied or
+/// replaced data directory. Dials that failed for other reasons in between are ignored.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Disowned {
     since: Instant,
     last: Instant,
 }
 
-/// A peer's process that sends nothing for this long counts as dead. A live one sends a keep-alive
-/// every second.
+/// A peer's process that sends nothing for this long counts as dead. A live process sends a
+/// keep-alive every second.
 const SILENT_AFTER: Duration = Duration::from_millis(1300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a peer must keep refusing this process before the refusal counts as final. For two idle
-/// timeouts plus one dial, the peer may still mistake this node's dead predecessor for a live
-/// process.
+/// How long a peer must keep refusing this process before the refusal counts as final. After this
+/// node restarts, a peer may take the old process for alive during two idle timeouts plus one dial.
 pub(super) const FINAL_AFTER: Duration = Duration::from_secs(8);
 
 #[cfg(test)]

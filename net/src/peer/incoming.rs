@@ -1,4 +1,5 @@
-//! The accepting side: decides which peers may connect, and reads what they send.
+//! The accepting side of connections between nodes: decides which peers may connect, and reads what
+//! they send.
 //!
 //! Until its handshake is complete, a sender is not authenticated. All it can occupy is one
 //! handshake slot ([`HANDSHAKES`]), for at most [`HANDSHAKE_TIMEOUT`]. An authenticated peer has at
@@ -61,7 +62,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
     }
 }
 
-/// Watches the membership, and closes the incoming connections of nodes that have left it.
+/// Watches the membership, and closes the incoming connections of nodes that are no longer members.
 pub(super) async fn follow_roster(context: Arc<PeerContext>) {
     let mut roster = context.roster.subscribe();
     while roster.changed().await.is_ok() {
@@ -151,7 +152,8 @@ async fn admit(
     Ok((AdmittedPeer { hello, replaced }, admitted.welcome))
 }
 
-/// Replaces older connections of the peer by this one, and starts to read from it.
+/// Replaces the peer's older connections with this new connection, and starts reading from the new
+/// connection.
 async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connection: Connection) {
     let AdmittedPeer { hello, replaced } = admitted;
     let accepted = &context.accepted;
@@ -163,8 +165,8 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     };
     let is_undecided = |boot: u64| boot != hello.boot && !replaced.contains(&boot);
     if let Some(other) = accepted.of(hello.from).into_iter().find(|it| it.is_live() && is_undecided(it.boot)) {
-        // Another process with this node id was accepted during this handshake. Refuse this one for
-        // now: the conflict is resolved when it dials again.
+        // Another process with this node id was accepted during this handshake. Refuse the new
+        // connection for now: the conflict is resolved when the refused process dials again.
         close(&connection, CLOSE_REFUSED, &other.refusal(hello.from).to_string());
         return;
     }
@@ -195,8 +197,8 @@ async fn read_lane(context: Arc<PeerContext>, peer: Arc<PeerLinks>, from: NodeId
     let trusted = context.tls.trust_peer(&connection);
     let read = async {
         loop {
-            // Read the peer's streams one after the other: when it resets a stream, it continues on
-            // a new one.
+            // Read the peer's streams one after the other. When the peer resets a stream, it
+            // continues on a new stream.
             let mut reader = ChunkReader::new(connection.accept_uni().await?);
             let ended = match lane {
                 Lane::Control => read_messages(&context, &peer, from, &mut reader).await,
@@ -290,7 +292,7 @@ impl From<AppendReadError> for ReadLaneError {
 }
 
 impl ReadLaneError {
-    /// The sender's protocol violation, if reading ended because of one.
+    /// Describes the sender's protocol violation, if this read error is a violation.
     fn violation(&self) -> Option<String> {
         match self {
             Self::Connection(_) | Self::DriverEnded | Self::Chunk(ChunkError::Read(ReadError::ConnectionLost(_))) => {
@@ -301,12 +303,13 @@ impl ReadLaneError {
     }
 }
 
-/// Handshake limits on the port for peers. The 24 slots let six peers restart twice, with two
-/// connections each. A handshake takes about 1 ms of the thread that also sends heartbeats, so at
-/// this rate unauthenticated senders use only a few percent of that thread.
+/// Handshake limits on the port for peers. 24 concurrent handshakes are enough for six peers with
+/// two connections each to restart twice. A handshake takes about 1 ms on the thread that also
+/// sends heartbeats. The rate limit keeps unauthenticated senders to a few percent of that thread's
+/// time.
 const HANDSHAKES: HandshakeLimits = HandshakeLimits { slots: 24, per_second: 24, burst: 48 };
-/// Limit for the TLS handshake plus the first message. Even between continents they take less than
-/// a second.
+/// Timeout for the TLS handshake plus the peer's first message. Even between continents, both
+/// together take less than a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a refused peer has to read the refusal and close the connection.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);

@@ -27,7 +27,7 @@ pub(super) struct PeerLinks {
     lanes: Mutex<Lanes>,
     /// The peer's socket address in the most recent dial attempt.
     dialled: Mutex<Option<SocketAddr>>,
-    /// An alternative to the peer's address in the membership.
+    /// A second address at which to dial the peer, besides the address that the membership lists.
     other_address: Mutex<Option<OtherAddress>>,
     /// Notified to cut the reconnect backoff short. Index 0 is for the control connection, index 1
     /// for the append connection.
@@ -35,12 +35,12 @@ pub(super) struct PeerLinks {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Number of failed dials in a row after which a live peer is assumed to have moved, and the
-/// address that it announced is tried. Must be odd: [`PeerLinks::address_for`] tries that address
-/// only at odd counts.
+/// If this many dials in a row fail although the peer is alive, the peer is assumed to have moved.
+/// The address that the peer announced is then tried. Must be odd, because
+/// [`PeerLinks::address_for`] tries that address only at odd counts.
 const MOVED_AFTER: u32 = 3;
 
-/// An address of a peer other than the one in the membership.
+/// An alternative address of a peer, which differs from the address that the membership lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OtherAddress {
     pub(super) address: String,
@@ -52,15 +52,15 @@ pub(super) struct OtherAddress {
 pub(super) enum AddressSource {
     /// An operator configured the address. It is dialled before the address in the membership.
     Operator,
-    /// The peer answered at this address when another node was dialled there. It is dialled after
-    /// the address in the membership.
+    /// This node dialled another node at this address, and the peer answered instead. The address
+    /// is tried after the address in the membership.
     Answer,
-    /// The peer announced the address itself. Behind a NAT it may work for some nodes only, so it
-    /// is dialled only after the address in the membership has failed.
+    /// The peer announced the address itself. Behind a NAT the address may work for some nodes
+    /// only, so it is dialled only after the address in the membership has failed.
     Announcement,
-    /// A guess that the two nodes have swapped addresses: this node found itself at the peer's
-    /// address, so the peer may be at this node's old one. Dialled after the address in the
-    /// membership, and only if no other alternative is known.
+    /// A guess that this node and the peer have swapped addresses. This node dialled the peer's
+    /// address and reached itself, so the peer may be at this node's old address. The guess is
+    /// tried after the address in the membership, and only if no other alternative is known.
     Swap,
 }
 
@@ -135,7 +135,7 @@ impl PeerLinks {
         self.redial.iter().for_each(Notify::notify_one);
     }
 
-    /// Resolves when the connection for `lane` should be redialled at once, without the rest of its
+    /// Resolves when the connection for `lane` should be redialled at once, skipping the remaining
     /// backoff.
     pub(super) async fn redial(&self, lane: Lane) {
         let [control, append] = &self.redial;
@@ -146,16 +146,16 @@ impl PeerLinks {
         *lock(&self.dialled)
     }
 
-    /// Stores an alternative address for the peer, unless the stored one has priority.
-    /// `in_membership` is the address that the membership lists.
+    /// Stores an alternative address for the peer, unless the currently stored alternative is from
+    /// a more reliable source. `in_membership` is the address that the membership lists.
     pub(super) fn set_other_address(&self, in_membership: &str, address: OtherAddress) {
         let mut known = lock(&self.other_address);
         let is_kept = |known: &OtherAddress| {
             if known.address == address.address {
                 return known.source <= address.source;
             }
-            // Only an operator can replace an address that an operator set, until the membership
-            // lists that address.
+            // An address that an operator has set can be replaced only by an operator. This
+            // protection ends once the membership lists that address.
             let is_edit = |address: &OtherAddress| address.source == AddressSource::Operator;
             let is_edited = is_edit(known) && !is_edit(&address) && known.address != in_membership;
             is_edited || address.source == AddressSource::Swap

@@ -86,7 +86,8 @@ use crate::tls::{ALPN_PEER, Credentials, Identity, TlsError, TlsIdentity};
 use crate::transport::{self, Profile, WINDOW_BYTES_MAX};
 use crate::wire;
 
-/// The running transport between this node and its peers. Dropping it closes every connection.
+/// The running transport between this node and its peers. Dropping the `PeerPlane` closes every
+/// connection.
 pub struct PeerPlane {
     context: Arc<PeerContext>,
     tasks: Vec<JoinHandle<()>>,
@@ -177,8 +178,8 @@ impl PeerPlane {
         outgoing::set_members(&self.context, roster);
     }
 
-    /// Queues a control message without waiting. A message that cannot be queued is lost, like a
-    /// packet.
+    /// Queues a control message without waiting. A message that cannot be queued is dropped, as if
+    /// the network had lost it.
     ///
     /// # Errors
     /// [`SendError::Unknown`], [`SendError::Disconnected`], [`SendError::Full`];
@@ -202,8 +203,8 @@ impl PeerPlane {
         peer.count_full(peer.append.push(to, self.context.config.queue_bytes, append))
     }
 
-    /// Discards all appends to node `to` that are queued or in flight, because they are useless
-    /// once this node has lost its leadership. Later appends use a new stream.
+    /// Discards all Raft appends to node `to` that are queued or in flight. They are useless once
+    /// this node has lost its leadership. Later appends use a new QUIC stream.
     pub fn reset_append(&self, to: NodeId) {
         if let Ok(peer) = self.context.peer(to) {
             peer.append.reset();
@@ -211,7 +212,7 @@ impl PeerPlane {
     }
 
     /// Makes `address` the first choice for dialling `node`, ahead of its address in the
-    /// membership. An operator sets it for a node that has moved.
+    /// membership. An operator sets this address for a node that has moved.
     pub fn set_address(&self, node: NodeId, address: String) {
         if let Ok(peer) = self.context.peer(node) {
             peer.set_other_address("", OtherAddress { address, source: AddressSource::Operator });
@@ -238,8 +239,8 @@ impl PeerPlane {
         self.context.peer(node).ok()?.feature_level()
     }
 
-    /// The name and address of `node`, if it has connected but joined the cluster too recently to
-    /// appear in this node's log.
+    /// The name and address of `node`, if it is a connected new member that this node's log does
+    /// not list yet.
     #[must_use]
     pub fn unknown_member(&self, node: NodeId) -> Option<RosterEntry> {
         lock(&self.context.unknown_members).get(node).cloned()
@@ -268,8 +269,9 @@ impl PeerPlane {
     /// why.
     pub async fn close_for_good(self, reason: &str) {
         self.context.endpoint.close(CLOSE_STOPPED, shorten(reason));
-        // Wait until the close has been sent. A connection reports only its first close reason, and
-        // `self.close()` would give an ordinary one.
+        // Wait until the close frames have been sent. A connection reports only its first close
+        // reason, and `self.close()` would give an ordinary reason instead of "stopped
+        // permanently".
         let _silent_peers = timeout(CLOSE_WAIT, self.context.endpoint.wait_idle()).await;
         self.close().await;
     }
@@ -344,7 +346,7 @@ pub enum StartError {
     Tls(#[from] TlsError),
     #[error("the certificate belongs to {found}, but this is node {} of cluster {cluster:032x}; check [tls] certificate", node.0)]
     WrongCertificate {
-        /// The node or client to which the configured certificate was issued.
+        /// The node or client that the configured certificate actually identifies.
         found: Identity,
         node: NodeId,
         cluster: u128,
@@ -353,15 +355,16 @@ pub enum StartError {
 
 /// Bytes of appends in flight to one follower, as used in benchmarks.
 pub const WINDOW_BYTES: u64 = 1 << 20;
-/// Default limit of the appends queued for one peer. It holds the most that Raft keeps in flight,
-/// plus half as much for retransmissions.
+/// Default limit of the appends queued for one peer. The limit is the most that Raft keeps in
+/// flight, plus 50 % for retransmissions.
 pub const QUEUE_BYTES: usize = (WINDOW_BYTES_MAX + WINDOW_BYTES_MAX / 2) as usize;
 /// Memory budget for appends that were received from any peer and are not yet written or discarded.
 /// A leader has at most [`WINDOW_BYTES_MAX`] in flight, but the appends of an old and a new leader
-/// may overlap. The largest possible append fits three times.
+/// may overlap. The budget holds three appends of the maximum size.
 pub const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// The largest control message. Even a membership of seven nodes with long names takes only a few
 /// hundred bytes.
 pub const CONTROL_MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// How long a closing node waits for its peers: a round trip between continents.
+/// How long a node that shuts down waits for its peers to notice the closed connections. Long
+/// enough for a round trip between continents.
 const CLOSE_WAIT: Duration = Duration::from_millis(300);

@@ -32,7 +32,7 @@ use crate::tls::{ALPN_PEER, Identity, NodeIdentity, Verified, lapsed, server_nam
 use crate::transport::Profile;
 use crate::wire;
 
-/// Replaces the members, and dials new ones.
+/// Replaces the list of members, and dials the new members.
 pub(super) fn set_members(context: &Arc<PeerContext>, members: Roster) {
     let mut unknown_members = lock(&context.unknown_members);
     let roster = unknown_members.set_members(members);
@@ -40,7 +40,7 @@ pub(super) fn set_members(context: &Arc<PeerContext>, members: Roster) {
 }
 
 /// Provisionally adds a node that joined too recently to appear in this node's log, and dials it.
-/// Returns `false` if there are too many such nodes.
+/// Returns `false` if too many nodes were already added provisionally.
 pub(super) fn add_unknown_member(context: &Arc<PeerContext>, node: NodeId, entry: RosterEntry) -> bool {
     let mut unknown_members = lock(&context.unknown_members);
     let Some(roster) = unknown_members.add(node, entry) else { return false };
@@ -48,8 +48,9 @@ pub(super) fn add_unknown_member(context: &Arc<PeerContext>, node: NodeId, entry
     true
 }
 
-/// Closes the connections to nodes that are not in `roster`, and dials the new ones. The caller
-/// must hold the `unknown_members` lock, so that membership changes take effect in order.
+/// Closes the connections to nodes that are not in `roster`, and dials the nodes that are new in
+/// `roster`. The caller must hold the `unknown_members` lock, so that membership changes take
+/// effect in order.
 fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
     let mut peers = lock(&context.peers);
     for (_, peer) in peers.extract_if(|node, _| !roster.members.contains_key(node)) {
@@ -117,7 +118,7 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
     }
 }
 
-/// Failed attempts to reach a peer since its last connection.
+/// Failed attempts to dial a peer since the last successful connection.
 #[derive(Default)]
 struct FailedAttempts {
     since: Option<Instant>,
@@ -157,8 +158,8 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);
     let both_up = peer.lane_up(lane, &connection, &welcome);
-    // The process that answered at the member's address is the real node. Close incoming
-    // connections from any other process with that node id.
+    // The process that answered at the address in the membership is the legitimate one. Close
+    // incoming connections from any other process with the same node id.
     let _not_awaited = context.accepted.close_other_processes(peer.node, welcome.boot);
     let guard = DownGuard { peer, lane, connection: &connection };
     if both_up {
@@ -200,8 +201,8 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
     }
 }
 
-/// Marks a connection to a peer as down and closes it when dropped, so that this also happens when
-/// its task is aborted.
+/// A drop guard that marks a connection to a peer as down and closes the connection. It works even
+/// if the connection's task is aborted.
 struct DownGuard<'a> {
     peer: &'a PeerLinks,
     lane: Lane,
@@ -340,8 +341,8 @@ fn learn_address(context: &PeerContext, peer: NodeId, address: &str, other: &Nod
     }
 }
 
-/// Introduces this node on a new connection. Checks that the other side's certificate and answer
-/// match `entry`, the peer's entry in the membership.
+/// Sends this node's hello message on a new connection. Checks that the other side's certificate
+/// and answer match `entry`, the peer's entry in the membership.
 async fn send_hello(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -376,8 +377,9 @@ async fn send_hello(
     }
 }
 
-/// Resolves a member's address. Successive attempts go through the addresses of a host name, IPv4
-/// first, because nodes with a configuration from an older version listen on IPv4 only.
+/// Resolves a member's address. If a host name has several IP addresses, successive attempts rotate
+/// through them. IPv4 comes first, because nodes configured by an older version listen on IPv4
+/// only.
 async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<SocketAddr, DialError> {
     let failed = |what: String| DialError::Resolve { address: address.to_owned(), what };
     let found = match address.parse() {
@@ -388,8 +390,8 @@ async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<S
             .map_err(|cause| failed(cause.to_string()))?
             .collect(),
     };
-    // Use the bound address, not the configured one: on a host without IPv6 the socket falls back
-    // to IPv4.
+    // Use the socket's bound address, not the configured address: on a host without IPv6 the socket
+    // falls back to IPv4.
     let ours = context.endpoint.local_addr().unwrap_or(context.config.listen);
     choose_address(found, ours, attempt).map_err(|other_kind| {
         if context.config.listen.is_ipv6() && ours.is_ipv4() {
@@ -400,8 +402,9 @@ async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<S
     })
 }
 
-/// Picks the address for this `attempt`, rotating through those in `found` that a socket bound to
-/// `ours` can reach. Only a socket at the IPv6 wildcard address reaches both IPv4 and IPv6.
+/// Picks the address to dial in this `attempt`. Successive attempts rotate through the addresses in
+/// `found`, skipping those that a socket bound to `ours` cannot reach. Only a socket at the IPv6
+/// wildcard address reaches both IPv4 and IPv6.
 fn choose_address(mut found: Vec<SocketAddr>, ours: SocketAddr, attempt: u32) -> Result<SocketAddr, &'static str> {
     found.sort_by_key(SocketAddr::is_ipv6);
     let is_ipv4 = ours.ip().to_canonical().is_ipv4();
@@ -413,8 +416,8 @@ fn choose_address(mut found: Vec<SocketAddr>, ours: SocketAddr, attempt: u32) ->
     turn.and_then(|turn| found.get(turn).copied()).ok_or(only)
 }
 
-/// If the peer closed the connection because it has stopped permanently, returns the reason that it
-/// gave.
+/// Returns the reason that the peer gave, if the peer closed the connection because it has stopped
+/// permanently.
 fn stop_reason(connection: &Connection) -> Option<String> {
     match connection.close_reason()? {
         ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_STOPPED => {
@@ -441,7 +444,8 @@ fn reason_of(error: &ConnectionError) -> String {
     }
 }
 
-/// The wait between attempts: a few short ones, then doubling up to [`BACKOFF_LONGEST`].
+/// The delay between dial attempts. The first few delays are short; then the delay doubles, up to
+/// [`BACKOFF_LONGEST`].
 #[derive(Default)]
 struct Backoff {
     attempts: u32,
@@ -449,8 +453,8 @@ struct Backoff {
 
 impl Backoff {
     fn connected_for(&mut self, time: Duration) {
-        // Only a lasting connection resets the backoff. Two processes with the same node id may
-        // keep displacing each other's connections, and must not do so at full speed.
+        // Only a connection that stayed up for a while resets the backoff. Otherwise two processes
+        // with the same node id could displace each other's connections in a tight loop.
         if time >= STABLE_AFTER {
             self.attempts = 0;
         }
@@ -507,12 +511,12 @@ const STREAM_RESET: VarInt = VarInt::from_u32(1);
 /// Limit for one dial attempt. The TLS handshake and the opening exchange take three round trips.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which an unreachable peer is reported.
+/// A peer must be unreachable for this long before that is reported to the Raft driver.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// Number of failure reasons remembered for a peer: enough for two addresses with two reasons each.
 const REASONS_MAX: usize = 4;
-/// A connection is replaced when a write takes longer than this. quinn has had stalls that only a
-/// new connection ended.
+/// A connection is replaced when a write takes longer than this. This works around stalls seen in
+/// quinn, which only reconnecting could resolve.
 const WRITE_STALL: Duration = Duration::from_secs(15);
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LONGEST: Duration = Duration::from_secs(2);

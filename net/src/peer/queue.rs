@@ -76,10 +76,11 @@ pub(super) struct AppendQueue {
 struct Appends {
     up: bool,
     waiting: VecDeque<Append>,
-    /// Bytes that quinn has not accepted yet, including the appends that are being written.
+    /// Bytes of queued Raft appends that quinn has not accepted yet, including the appends that are
+    /// being written.
     bytes: usize,
-    /// Incremented whenever the queue is cleared. The writer compares it to notice that the appends
-    /// it has taken are obsolete.
+    /// Incremented whenever the queue is cleared. When the writing task sees a new value, it knows
+    /// that the appends it took from the queue earlier are obsolete.
     generation: u64,
 }
 
@@ -99,7 +100,7 @@ impl Append {
     }
 }
 
-/// The next step of the task that writes appends.
+/// What the task that writes Raft appends to a peer must do next.
 pub(super) enum Next {
     /// Write these appends, then call [`AppendQueue::written`].
     Write { appends: Vec<Append>, generation: u64 },
@@ -114,9 +115,9 @@ impl AppendQueue {
         if !state.up {
             return Err(SendError::Disconnected { node: to });
         }
-        // An append is accepted whenever the queue is below its limit, however large the append is.
-        // Raft's flow control overshoots its own limit by one append in the same way, and would
-        // treat a refusal as a lost connection.
+        // The queue accepts an append of any size as long as the queue is below its limit. Raft's
+        // flow control likewise exceeds its limit by one append, and Raft would treat a refused
+        // append as a lost connection.
         if state.bytes >= limit || state.waiting.len() >= APPEND_QUEUE_MESSAGES {
             return Err(SendError::Full { node: to, queued: state.bytes });
         }
@@ -178,15 +179,16 @@ impl AppendQueue {
         (!appends.is_empty()).then_some(Next::Write { appends, generation })
     }
 
-    /// Waits until the queue is cleared, which makes the appends taken in `generation` obsolete.
+    /// Waits until the queue is cleared, and so its generation differs from `generation`. Appends
+    /// taken from the queue before then are obsolete.
     pub(super) async fn outdated(&self, generation: u64) {
         while self.generation() == generation {
             self.more.notified().await;
         }
     }
 
-    /// Frees the queue space of `bytes` that quinn has accepted. Does nothing if the queue has been
-    /// cleared since they were taken in `generation`.
+    /// Frees `bytes` of queue space, after quinn has accepted that many bytes. Does nothing if the
+    /// queue was cleared in the meantime, that is, if `generation` is outdated.
     pub(super) fn written(&self, generation: u64, bytes: usize) {
         let mut state = lock(&self.state);
         if state.generation == generation {
@@ -195,13 +197,13 @@ impl AppendQueue {
     }
 }
 
-/// Room for a few thousand replies and heartbeats. If it fills up, the peer has not read for
-/// seconds.
+/// Capacity of the queue of control messages for one peer: a few thousand replies and heartbeats.
+/// The queue fills up only if the peer has not read for seconds.
 const CONTROL_QUEUE_BYTES: usize = 256 << 10;
-/// Maximum number of queued appends. It bounds their bookkeeping memory, which the byte limit does
-/// not count.
+/// Maximum number of queued appends. This bounds the per-append overhead, which the queue's limit
+/// in bytes does not count.
 const APPEND_QUEUE_MESSAGES: usize = 1024;
-/// Small appends are written together up to this many bytes.
+/// Small Raft appends are combined into one write of up to this many bytes.
 const WRITE_TOGETHER_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
@@ -213,7 +215,8 @@ mod tests {
         let queue = AppendQueue::default();
         queue.set_up(true);
         let push = |bytes| queue.push(NodeId(2), 1500, Append { head: Bytes::new(), frames: Vec::new(), bytes });
-        // Raft would send both of these appends with an in-flight limit of only 1001 bytes.
+        // Raft would send both of these appends even if its in-flight limit were only 1001 bytes,
+        // so the queue must accept both.
         push(1000).unwrap();
         push(1000).unwrap();
         assert!(matches!(push(1), Err(SendError::Full { queued: 2000, .. })));

@@ -1,4 +1,5 @@
-//! Reasons for which nodes refuse each other's connections, and the deduplicated reporting of them.
+//! Reasons for which nodes refuse each other's connections, and the deduplication of log lines
+//! about such refusals.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -22,12 +23,13 @@ pub enum Refusal {
     Certificate(String),
     #[error("{0} is on the port for peers; clients use the client port")]
     NotANode(String),
-    /// The node id that the other side claims, or was dialled as, is not the id in its certificate.
+    /// The other side's certificate has a different node id than the id that it claims or that was
+    /// dialled.
     #[error("certificate is of node {certificate}, the hello says node {hello}")]
     CertificateOfOther {
         /// The node id for which the certificate was issued.
         certificate: u64,
-        /// The node id that the connection's handshake gives for the certificate's holder.
+        /// The node id that was claimed or dialled, which differs from the id in the certificate.
         hello: u64,
     },
     #[error("node of cluster {seen}, this is cluster {expected}; check the address in the membership")]
@@ -79,8 +81,8 @@ pub enum Refusal {
     /// protocol.
     #[error("hello is malformed: {0}")]
     Malformed(String),
-    /// A process with the same node id is already connected. One of the two runs on a copy of the
-    /// data directory.
+    /// A process with the same node id is already connected. One of the two processes runs on a
+    /// copy of the data directory.
     #[error(
         "node {node} runs already, in another process that is heard at {address}: this one was started from a copy of its directory; stop it and remove the copy, or, if the other is the copy, stop that one"
     )]
@@ -99,8 +101,8 @@ impl Refusal {
         matches!(self, Self::OtherLife { .. } | Self::Incarnation { .. })
     }
 
-    /// The refusal that ended a connection, and the side that refused; `None` when it ended for
-    /// another reason.
+    /// Extracts the refusal from a connection error, together with the side that refused. `None` if
+    /// the connection ended for another reason.
     pub(super) fn of_connection_error(error: &ConnectionError) -> Option<(RefusedBy, Refusal)> {
         if let ConnectionError::ApplicationClosed(close) = error {
             let reason = sentence(&String::from_utf8_lossy(&close.reason));
@@ -116,7 +118,7 @@ impl Refusal {
     }
 }
 
-/// Which end of a connection refused it, seen from this node.
+/// Which side refused a connection: this node, or the remote node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusedBy {
     /// This node refused the other side's certificate or first message.
@@ -136,8 +138,8 @@ pub(super) struct RefusalLog {
 
 #[derive(PartialEq, Eq)]
 struct Reported {
-    /// The other side's node id, or its IP address if the id is not known. The port is left out
-    /// because it would differ at each attempt.
+    /// The other side's node id, or its IP address if the id is not known. The port is left out,
+    /// because it differs between connection attempts.
     peer: Result<NodeId, IpAddr>,
     by: RefusedBy,
     refusal: Refusal,
@@ -159,13 +161,14 @@ impl RefusalLog {
         true
     }
 
-    /// Forgets the refusals of `node` when it has connected, so that the next one is reported.
+    /// Forgets the reported refusals of `node` once that node has connected, so that a later
+    /// refusal is reported again.
     pub(super) fn forget(&self, node: NodeId, by: RefusedBy) {
         lock(&self.reported).retain(|entry| entry.peer != Ok(node) || entry.by != by);
     }
 
-    /// Rate-limits log lines about protocol violations by peers. `None`: do not log. `Some` holds
-    /// the number of lines suppressed since the last one.
+    /// Rate-limits log lines about protocol violations by peers. Returns `None` if the line must be
+    /// suppressed. Otherwise returns the number of lines suppressed since the last logged line.
     pub(super) fn allow_line(&self) -> Option<u64> {
         self.lines.allow()
     }

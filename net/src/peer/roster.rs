@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 
 use graven_raft::NodeId;
 
-/// The nodes that may connect to this one. Replaced as a whole when the membership changes.
+/// The nodes that may connect to this node. The whole roster is replaced when the membership
+/// changes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Roster {
-    /// Every other node. An entry for this node is ignored.
+    /// All members except this node. If the map has an entry for this node, that entry is ignored.
     pub members: BTreeMap<NodeId, RosterEntry>,
     /// The highest node id in this node's log. Ids are assigned in order and never reused. So a
     /// node with a higher id has joined recently, and a non-member with a lower id was removed.
     pub newest: NodeId,
 }
 
-/// What the membership records about a node, used to dial it and to authenticate it.
+/// What the membership records about a peer. This node uses it to dial and to authenticate that
+/// peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RosterEntry {
     /// The node's name, which its certificate must carry.

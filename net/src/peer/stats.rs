@@ -21,7 +21,7 @@ pub struct PeerStats {
     pub socket: SocketBuffers,
     /// Connections that either side refused.
     pub refused: u64,
-    /// Handshakes that were ignored or evicted because there were too many.
+    /// Handshakes that were ignored or evicted because too many handshakes were in progress.
     pub turned_away: u64,
     /// Statistics for each other member, whether or not it is connected.
     pub peers: BTreeMap<NodeId, LinkStats>,
@@ -85,7 +85,7 @@ pub struct LaneStats {
     pub lost_packets: u64,
     pub sent_packets: u64,
     /// Number of times that packets were lost or ECN-marked. Includes losses before the first
-    /// acknowledgement, although those do not reduce the congestion window.
+    /// acknowledgement, although such losses do not reduce the congestion window.
     pub congestion_events: u64,
     /// UDP payload of a full packet in bytes.
     pub mtu: u16,
@@ -106,7 +106,7 @@ impl LaneStats {
     }
 }
 
-/// A statistics counter. It does not order other memory accesses.
+/// A statistics counter, with relaxed memory ordering.
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
 

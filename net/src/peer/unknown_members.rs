@@ -1,13 +1,13 @@
 //! Unknown members: nodes that joined the cluster too recently to appear in this node's log.
 //!
 //! A node learns the members from its log, which it receives from other members. A new node knows
-//! none, and a node that was down for long may know only members that were replaced since. So a
-//! node is accepted when its certificate belongs to this cluster and its id is above every id in
-//! the log (Raft paper, section 6: servers accept requests from servers outside of their
-//! configuration).
+//! no members, and a node that was down for long may know only members that have been replaced in
+//! the meantime. So a node is accepted when its certificate belongs to this cluster and its id is
+//! above every id in the log (Raft paper, section 6: servers accept requests from servers outside
+//! of their configuration).
 //!
-//! Such a node is dialled at the address that it announces, and is never asked for a vote. Once the
-//! log has caught up to its id, it becomes an ordinary member or is dropped.
+//! Such a node is dialled at the address that it announces, and is never asked for a vote. Once
+//! this node's log reaches that node's id, the node becomes an ordinary member or is dropped.
 
 use std::collections::BTreeMap;
 
@@ -28,17 +28,17 @@ pub(super) struct UnknownMembers {
 }
 
 impl UnknownMembers {
-    /// Replaces the members from the log. Returns them together with the connected nodes that are
-    /// still too new to appear in the log.
+    /// Replaces the list of members that comes from the log. Returns those members, plus the
+    /// connected new members that the log does not list yet.
     pub(super) fn set_members(&mut self, members: Roster) -> Roster {
         self.entries.retain(|node, _| *node > members.newest && !members.members.contains_key(node));
         self.members = members;
         self.roster()
     }
 
-    /// Adds or updates a node that is too new to appear in the log. Returns all nodes that may
-    /// connect now. Returns `None` if the log already covers the node's id, or there are too many
-    /// such nodes.
+    /// Adds or updates a new member that this node's log does not list yet. Returns all nodes that
+    /// may connect now. Returns `None` if the log has already reached the node's id, or if there
+    /// are too many unlisted members.
     pub(super) fn add(&mut self, node: NodeId, entry: RosterEntry) -> Option<Roster> {
         let is_full = self.entries.len() >= UNKNOWN_MEMBERS_MAX && !self.entries.contains_key(&node);
         if node <= self.members.newest || is_full {

@@ -12,24 +12,26 @@ use super::client_limits::UNTRUSTED_GROUPS;
 use crate::byte_budget::Charge;
 use crate::lock::lock;
 
-/// The handle with which the service answers one append, from any thread. It needs neither a task
-/// nor an allocation.
+/// The handle with which the service answers one append, from any thread. Answering spawns no task
+/// and allocates no memory.
 #[derive(Debug)]
 pub struct AppendReply {
     answers: Arc<Answers>,
-    /// Counts the append's bytes against three memory limits until it is answered: those of its
-    /// connection, its client and the node.
+    /// Counts the append's bytes against three memory limits until the append is answered: the
+    /// connection's, the client's and the node's limit.
     _charges: [Charge; 3],
     client: u64,
     session: u64,
     sequence: u64,
     answered: bool,
-    /// If set, replaces a `conflict` answer from the service: see [`AppendReply::refuse_with`].
+    /// If set, this failure is sent to the client instead of a `conflict` answer from the service:
+    /// see [`AppendReply::refuse_with`].
     refusal: Option<Box<Failure>>,
 }
 
 impl AppendReply {
-    /// Answers the append. The answer is sent in one write with all others that are ready.
+    /// Answers the append. The answer is sent in one write together with all other answers that are
+    /// ready.
     pub fn done(self, result: Result<Ack, Rejection>) {
         drop(self.done_deferred(result));
     }
@@ -48,8 +50,8 @@ impl AppendReply {
         self.done_deferred(result)
     }
 
-    /// The number that the listener gave the appending client, from 1. All connections of a client
-    /// share it. It may change once the client has no connection left.
+    /// A number, from 1, that identifies the appending client on this node. All connections of a
+    /// client share the number. A client that disconnects completely may get a new number.
     #[must_use]
     pub fn client(&self) -> u64 {
         self.client
@@ -90,8 +92,9 @@ impl AppendReply {
 impl Drop for AppendReply {
     fn drop(&mut self) {
         if !self.answered {
-            // The service is shutting down and dropped the reply, so the append may or may not be
-            // stored. The client can retry safely, because its session detects duplicates.
+            // The service dropped this handle without answering because it is shutting down, so the
+            // append may or may not be stored. The client can retry safely, because its session
+            // detects duplicates.
             drop(self.answer(Err(Rejection::Unsure)));
         }
     }
@@ -116,16 +119,16 @@ impl Drop for DeferredWake {
 pub(super) struct Answers {
     state: Mutex<State>,
     ready: Notify,
-    /// Wakes [`Answers::room`] when another append may be readable: answers were sent, or an append
-    /// was accepted.
+    /// Wakes [`Answers::room`] when the stream's limits may allow reading another append. That is
+    /// the case after answers were sent, or after an append was accepted.
     room_changed: Notify,
-    /// If set, the answers are collected and delivered together after the last one, instead of
-    /// being sent by a task.
+    /// If set, no task sends the answers. They are collected instead, and passed to a callback
+    /// together once all appends are answered.
     collector: Option<Collector>,
 }
 
 /// A callback that receives all encoded answers, and the number of appends that were refused
-/// through the client's fault.
+/// because of a client error.
 pub(super) type Deliver = Box<dyn FnOnce(BytesMut, u32) + Send>;
 
 struct Collector(Mutex<Option<Deliver>>);
@@ -149,11 +152,11 @@ struct State {
     /// Encoded answers that are ready to be sent.
     buffer: BytesMut,
     unanswered: usize,
-    /// Number of appends refused through the client's fault, since [`Answers::room`] or
-    /// [`Answers::take_refused`] last reset it.
+    /// Number of appends refused because of a client error. [`Answers::room`] and
+    /// [`Answers::take_refused`] reset this count.
     refused: u32,
-    /// Whether the last answered append was accepted. Otherwise the stream may have only a few
-    /// unanswered appends.
+    /// Whether the most recently answered append was accepted. While this is false, the stream is
+    /// limited to a few unanswered appends.
     trusted: bool,
     /// No more appends will be read from the stream.
     complete: bool,
@@ -168,13 +171,15 @@ impl State {
     }
 }
 
-/// Maximum size of a stream's unsent answers, counting those still to come: about 20,000 answers,
-/// more than a busy client has in flight. It stops a client that appends without reading answers.
+/// Maximum total size of the unsent answers of one append stream, including the future answers to
+/// pending appends. That is about 20,000 answers, more than a busy client has in flight. The limit
+/// stops a client that appends without reading answers.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 impl Answers {
-    /// Collects the answers to `count` appends for `deliver`, which runs on the thread that gives
-    /// the last one. All replies must be created before the first is answered.
+    /// Creates a queue that collects the answers to `count` appends, and then passes them to
+    /// `deliver`. `deliver` runs on the thread that answers the last append. All `AppendReply`
+    /// handles must be created before the first append is answered.
     pub(super) fn collecting(count: usize, deliver: Deliver) -> Answers {
         let state = Mutex::new(State { buffer: BytesMut::with_capacity(count * ANSWER_BYTES), ..State::default() });
         Answers { state, collector: Some(Collector(Mutex::new(Some(deliver)))), ..Answers::default() }
@@ -199,20 +204,22 @@ impl Answers {
         }
     }
 
-    /// Queues a rejection of the whole stream, which is sent with session 0 and sequence 0.
+    /// Queues a rejection of the whole append stream. On the wire it is an answer with session 0
+    /// and sequence 0.
     pub(super) fn push_for_stream(&self, rejection: Rejection) {
         lock(&self.state).unanswered += 1;
         self.push(&Answer { session: 0, sequence: 0, result: Err(rejection) });
         self.ready.notify_one();
     }
 
-    /// Records that no more appends will arrive. [`Answers::next`] ends once all are answered.
+    /// Records that no more appends will arrive. [`Answers::next`] ends once all received appends
+    /// are answered.
     pub(super) fn finish(&self) {
         lock(&self.state).complete = true;
         self.ready.notify_one();
     }
 
-    /// Discards all answers, because the client reads no more.
+    /// Discards all answers, because the client has stopped reading them.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
@@ -233,12 +240,13 @@ impl Answers {
         }
     }
 
-    /// Returns the number of refused appends, and resets it. [`Answers::room`] resets it, too.
+    /// Returns the number of refused appends, and resets that count. [`Answers::room`] also resets
+    /// the count.
     pub(super) fn take_refused(&self) -> u32 {
         std::mem::take(&mut lock(&self.state).refused)
     }
 
-    /// Waits for at least one answer, and takes all that are queued. `None` when all appends are
+    /// Waits for at least one answer, and takes all queued answers. `None` when all appends are
     /// answered and no more will arrive.
     pub(super) async fn next(&self) -> Option<BytesMut> {
         loop {
@@ -320,7 +328,8 @@ mod tests {
         }
         let reader = answers.clone();
         let read = tokio::spawn(async move { decoded(reader.next().await.unwrap()).len() });
-        // Lets the spawned reader start waiting, so that a wake-up by the first answer would show.
+        // Yields so that the spawned reader starts waiting. The test can then detect whether the
+        // first answer wakes the reader.
         tokio::task::yield_now().await;
         let mut deferred = Vec::new();
         for reply in replies {
@@ -340,8 +349,8 @@ mod tests {
         let failed = |code, text| Err(Rejection::Failed(Failure::refused(code, text)));
         for (told, expected) in [
             (failed(ErrorCode::Conflict, "offset"), failed(ErrorCode::Conflict, "no JSON")),
-            // An acknowledgement passes unchanged: it means that an earlier attempt stored the
-            // append.
+            // An acknowledgement is not replaced by the refusal, because it means that an earlier
+            // attempt stored the append.
             (Ok(ack), Ok(ack)),
             (failed(ErrorCode::DiskFull, "full"), failed(ErrorCode::DiskFull, "full")),
         ] {

@@ -70,11 +70,11 @@ impl AppendContext {
         }
     }
 
-    /// Checks the caller's right to append a group, and the size of its records.
+    /// Checks that the caller may append this batch of records, and that no record is too large.
     fn check(&self, group: &Group) -> Result<(), Failure> {
         self.caller.check_append(group)?;
-        // Numbered streams are exempt: there the forwarding node, not the client, has filled in the
-        // session field.
+        // The session check is skipped on a `NumberedAppend` stream, because there the forwarding
+        // node, not the client, has filled in the session field.
         if !self.is_numbered {
             self.caller.check_session(group.header().session.unwrap_or(0))?;
         }
@@ -84,8 +84,8 @@ impl AppendContext {
         Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64))
     }
 
-    /// Charges `refused` appends to the client's rate limit for refusals, and sleeps if it is
-    /// exceeded.
+    /// Counts `refused` appends against the client's rate limit for refused appends. Sleeps if the
+    /// client has exceeded that limit.
     async fn delay_after_refusals(&self, refused: u32) {
         let wait = self.limits.delay_after_refusals(&self.caller.name, refused);
         // Skips a zero wait, because tokio's sleep would still take a millisecond.
@@ -181,8 +181,8 @@ async fn read_groups<S: Service>(
     mut recv: impl StreamReader,
 ) -> Result<(), Violation> {
     let mut chunks = ChunkQueue::default();
-    // Waits out the delay for appends refused on the client's earlier streams. Otherwise a client
-    // could evade that rate limit by opening new streams.
+    // If the client is throttled for refused appends on its earlier streams, waits before reading
+    // this stream. Otherwise a client could evade that rate limit by opening new streams.
     context.delay_after_refusals(0).await;
     let mut place = 0;
     loop {
@@ -241,16 +241,17 @@ async fn read_groups<S: Service>(
     }
 }
 
-/// Checks the caller's disk quota. Only callers with a restricted scope have one.
+/// Checks the caller's disk quota. Only callers with a restricted scope have a quota.
 pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Result<(), Failure> {
     if caller.scope.is_some() { service.check_quota(caller).await } else { Ok(()) }
 }
 
-/// Replaces an invalid append by a stand-in that the service can never store, because it expects an
-/// unreachable offset.
+/// Replaces an invalid append with a placeholder that the service can never store, because the
+/// placeholder's expected offset is unreachable.
 ///
-/// The append may be the retry of one that an earlier version accepted. The service checks for
-/// duplicates first, so it acknowledges such a retry. Otherwise the client gets `failure`.
+/// The append may be the retry of an append that an earlier version of graven accepted. The service
+/// checks for duplicates first, so it acknowledges such a retry. Otherwise the client gets
+/// `failure`.
 pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
     let mut builder = GroupBuilder::new();
     // Cannot fail: an empty record always fits into an empty builder.
@@ -265,8 +266,9 @@ const UNREACHABLE_OFFSET: u64 = u64::MAX - 1;
 
 /// Reads the `len` bytes of one append; `None` if the stream ends first.
 ///
-/// Sending too slowly is a violation, because an incomplete append holds memory budget. So is
-/// sending tiny pieces, because a tiny packet costs the node as much as a full one.
+/// Sending too slowly is a protocol violation, because an incomplete append holds memory budget.
+/// Sending tiny pieces is also a violation, because a tiny packet costs the node as much as a full
+/// one.
 async fn read_group(
     chunks: &mut ChunkQueue,
     recv: &mut impl StreamReader,
@@ -295,8 +297,8 @@ async fn read_group(
 
 /// Decodes an append and verifies its checksum. The error is a message for the user.
 pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, String> {
-    // Peeks at the record count in bytes 4..8 of the header. It is unverified here, and only
-    // decides whether the chunks are copied into one buffer.
+    // Peeks at the record count in bytes 4..8 of the header. The count is not verified here, and
+    // only decides whether the chunks are copied into one buffer.
     let count = peek::<8>(&parts).map_or(0, |head| u32::from_le_bytes([head[4], head[5], head[6], head[7]]));
     Group::parse_checked(body_for(parts, count as usize), crc).map_err(|cause| cause.to_string())
 }
@@ -319,8 +321,8 @@ pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
 async fn fill(chunks: &mut ChunkQueue, recv: &mut impl StreamReader, window: &ReceiveWindow) -> usize {
     let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
     let count = recv.read(&mut parts).await;
-    // Reported after each read, so that the flow-control window can grow in the middle of an
-    // append. One append may be hundreds of times larger than the window.
+    // Reports the bytes to flow control after each read, so that the receive window can grow in the
+    // middle of an append. One append may be hundreds of times larger than the window.
     window.read(parts[..count].iter().map(Bytes::len).sum());
     parts.into_iter().take(count).for_each(|part| chunks.push(part));
     count
@@ -336,16 +338,18 @@ impl Drop for CloseOnDrop<'_> {
 
 /// Minimum rate at which a client must send the bytes of an append: 512 kbit/s.
 const GROUP_BYTES_PER_SECOND: usize = 64 << 10;
-/// Maximum number of append streams on a connection. Each may buffer a flow-control window of
-/// unread bytes. A correct client needs one stream, and two while it replaces it.
+/// Maximum number of append streams on a connection. Each stream may buffer a flow-control window
+/// of unread bytes. A correct client needs one stream, or two while it switches to a new stream.
 const STREAMS_MAX: usize = 8;
-/// Memory charged for each append on top of its bytes, for its queue entries and its answer.
+/// Bytes that each append counts against the memory limits in addition to its own size. They cover
+/// the append's queue entries and its answer.
 pub(super) const GROUP_OVERHEAD_BYTES: usize = 256;
-/// Maximum number of chunks per read from a stream. Most systems return this many packets from one
-/// read of the socket.
+/// Maximum number of chunks per read from a QUIC stream. On most systems, one read of the socket
+/// returns at most this many packets.
 const CHUNKS_PER_READ: usize = 32;
-/// Number of pieces in which any append may arrive. It gets one more for every [`PIECE_BYTES`]
-/// received. Correct clients stay below that, because they fill their packets.
+/// Base limit on the number of chunks in which one append may arrive. The limit grows by one for
+/// every [`PIECE_BYTES`] received. Correct clients stay below the limit, because they fill their
+/// packets.
 const PIECES_FREE: usize = 32;
 const PIECE_BYTES: usize = 64;
 /// A client that pauses this long in the middle of an append is considered dead or hostile. Correct

@@ -78,6 +78,6 @@ async fn write(send: &mut quinn::SendStream, bytes: Bytes) -> Result<(), ChunkWr
     write_all(send, bytes, WRITE_STALL).await
 }
 
-/// A backup is aborted when its client reads nothing for this long. Otherwise the client would
-/// block a thread of the node.
+/// A backup is aborted when its client reads nothing for this long. Otherwise a stalled client
+/// would tie up one of the node's threads.
 const WRITE_STALL: Duration = Duration::from_secs(30);

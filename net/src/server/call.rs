@@ -37,8 +37,9 @@ pub(super) async fn serve<S: Service>(
             return operate(context, caller, request).await;
         }
         check_role(&caller, Action::Append)?;
-        // Waits for the client's request limits, but releases the permit at once. The embedding
-        // program may take long, and must not block the client's other requests.
+        // Waits until the client's request limits admit the call, but releases the concurrency
+        // permit at once. The application that embeds the node may take long to answer, and must
+        // not block the client's other requests.
         drop(streams::acquire_permit(context, &caller).await);
         context.service.call(caller, request).await
     };

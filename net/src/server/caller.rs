@@ -1,4 +1,4 @@
-//! An authenticated client, and the checks of its rights that need no replicated state.
+//! An authenticated client, and those permission checks that do not need the replicated state.
 
 use std::sync::Arc;
 
@@ -15,12 +15,13 @@ pub struct Caller {
     /// The client's name, from its certificate or access token.
     pub name: Arc<str>,
     pub role: Role,
-    /// The streams, keys and locks to which the client is restricted; `None` if it may use all.
+    /// The streams, keys and locks to which the client is restricted; `None` if the client is not
+    /// restricted.
     pub scope: Option<Arc<Scope>>,
 }
 
 impl Caller {
-    /// An unrestricted caller: only its role limits what it may do.
+    /// An unrestricted caller: only the role limits what the caller may do.
     pub fn new(name: impl Into<Arc<str>>, role: Role) -> Caller {
         Caller { name: name.into(), role, scope: None }
     }
@@ -59,7 +60,8 @@ impl Caller {
         self.check_scope(|scope| scope.allows(name, access), || format!("{} the {kind} {name:?}", verb(access)))
     }
 
-    /// Checks that the caller's scope gives `access` to the stream `name`. Does not check its role.
+    /// Checks that the caller's scope gives `access` to the stream `name`. Does not check the
+    /// caller's role.
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -67,8 +69,8 @@ impl Caller {
         self.check_scope(|scope| scope.allows_stream(name, access), || format!("{} the stream {name:?}", verb(access)))
     }
 
-    /// Checks that the caller is unrestricted, or that `allows` accepts its scope. `what` returns
-    /// the action for the error message "client X may not `what`".
+    /// Checks that the caller is unrestricted, or that the predicate `allows` accepts the caller's
+    /// scope. `what` returns the action for the error message "client X may not `what`".
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -82,11 +84,12 @@ impl Caller {
         Err(Failure::refused(ErrorCode::Forbidden, message).with("allowed", scope.to_string()))
     }
 
-    /// The tag in the high bits of this caller's session ids, which identifies their owner. It is a
-    /// hash of the caller's name, or 0 for an unrestricted caller.
+    /// The tag that marks append sessions as owned by this caller. It is stored in the high bits of
+    /// the session id. The tag is a hash of the caller's name, or 0 for an unrestricted caller.
     #[must_use]
     pub fn session_tag(&self) -> u32 {
-        // Tags must leave the top bit of a session id clear: that bit marks an idempotency key.
+        // The owner tag in a session id must leave the id's top bit clear, because that bit marks
+        // an idempotency key.
         const TAGS: u32 = (1 << (63 - SESSION_TAG_SHIFT)) - 1;
         if self.scope.is_some() { crc32fast::hash(self.name.as_bytes()) % TAGS + 1 } else { 0 }
     }
@@ -104,8 +107,9 @@ impl Caller {
         }
     }
 
-    /// Checks that a restricted caller opened this session. An append in a foreign session would
-    /// take a sequence number, and the owner's next append would be dropped as a duplicate.
+    /// Checks that a restricted caller uses only append sessions that it opened itself. An append
+    /// in another client's session would consume a sequence number, and the owner's next append
+    /// would be dropped as a duplicate.
     ///
     /// # Errors
     /// `forbidden`.

@@ -15,7 +15,8 @@ use crate::byte_budget::ByteBudget;
 use crate::lock::lock;
 use crate::rate_limit::TokenBucket;
 
-/// The node's capacity. Each limit is for all clients together, unless its comment says otherwise.
+/// The node's resource limits. Each limit applies to all clients together, unless the field's
+/// comment says otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Totals {
     /// Maximum number of connections that have completed their handshake.
@@ -61,28 +62,29 @@ impl State {
 struct Client {
     number: u64,
     connections: usize,
-    /// Number of the client's TCP connections. It may open one for each of its QUIC connections.
+    /// Number of the client's TCP connections. A client may open one TCP connection for each of its
+    /// QUIC connections.
     tcp_connections: usize,
     subscriptions: usize,
     sessions: TokenBucket,
     requests: TokenBucket,
     refusals: TokenBucket,
-    /// When the next of the client's append streams may be read. Used only while the client is
-    /// throttled for too many refused appends.
+    /// The earliest time at which the node may next read from one of this client's append streams.
+    /// Used only while the client is throttled for too many refused appends.
     next_read: Instant,
     violations: TokenBucket,
     /// Rate limit on new connections, applied after too many protocol violations.
     probation: TokenBucket,
-    /// Limits the bytes of the client's unanswered appends. An append is charged before it is read,
-    /// so a client that never completes its appends blocks only itself.
+    /// Limits the bytes of the client's unanswered appends. An append counts against this limit
+    /// before its bytes are read, so a client that never completes its appends blocks only itself.
     appends: Arc<ByteBudget>,
     active_requests: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
     local_appends: LocalAppends,
 }
 
-/// Limits for a client's appends over HTTP. All its HTTP requests share the limits of one QUIC
-/// connection.
+/// Limits for a client's appends over HTTP. All HTTP requests of one client together get the same
+/// limits as a single QUIC connection.
 #[derive(Debug, Clone)]
 pub(super) struct LocalAppends {
     /// A single permit, so that appends reach the service one at a time and in order.
@@ -115,19 +117,19 @@ impl Client {
         }
     }
 
-    /// Whether the client's rate limits have fully recovered, so that forgetting it changes
-    /// nothing.
+    /// Whether the client's rate limits have fully recovered, so that the node can drop its state
+    /// for this client without any effect.
     fn is_idle(&mut self, now: Instant) -> bool {
         [&mut self.sessions, &mut self.refusals, &mut self.violations].into_iter().all(|bucket| bucket.is_full(now))
     }
 }
 
-/// Why a client is denied another connection or subscription.
+/// Why a client is denied an additional connection or subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LimitReached {
     /// All clients together have reached the limit.
     All { limit: usize },
-    /// This client has reached its share of the limit.
+    /// This client has reached the part of the node-wide limit that a single client may use.
     Share { limit: usize },
 }
 
@@ -151,7 +153,8 @@ impl ClientLimits {
         Arc::new(ClientLimits { totals, state: Mutex::default() })
     }
 
-    /// Counts a connection of the named client, until the reservation is dropped.
+    /// Counts a connection of the named client against the connection limits, until the returned
+    /// `Reservation` is dropped.
     pub(super) fn connect(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
         if state.clients.len() >= CLIENTS_REMEMBERED {
@@ -168,8 +171,8 @@ impl ClientLimits {
         Ok(self.reserve(name, Resource::Connection))
     }
 
-    /// Counts a TCP connection, until the reservation is dropped. `None` if the client already has
-    /// as many TCP connections as QUIC connections.
+    /// Counts a TCP connection of the named client, until the returned `Reservation` is dropped.
+    /// `None` if the client already has as many TCP connections as QUIC connections.
     pub(super) fn connect_tcp(self: &Arc<Self>, name: &Arc<str>) -> Option<Reservation> {
         let mut state = lock(&self.state);
         let client = state.clients.get_mut(name).filter(|client| client.tcp_connections < client.connections)?;
@@ -177,7 +180,8 @@ impl ClientLimits {
         Some(self.reserve(name, Resource::TcpConnection))
     }
 
-    /// Counts a subscription, until the reservation is dropped.
+    /// Counts a subscription of the named client against the subscription limits, until the
+    /// returned `Reservation` is dropped.
     pub(super) fn subscribe(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
         let all = state.subscriptions;
@@ -199,8 +203,8 @@ impl ClientLimits {
         lock(&self.state).client(name, &self.totals).local_appends.clone()
     }
 
-    /// Applies the client's request rate limit: admits one request, or returns how long it must
-    /// wait. The limit is off while no other client is connected.
+    /// Applies the client's request rate limit. Either admits one request, or returns how long the
+    /// request must wait. The limit does not apply while no other client is connected.
     pub(super) fn request(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -225,8 +229,9 @@ impl ClientLimits {
         self.take_window(name, bytes, self.totals.window_bytes)
     }
 
-    /// Reserves `bytes` to enlarge a flow-control window that was enlarged before. This can use
-    /// only three quarters of the budget, so that other connections can still enlarge theirs once.
+    /// Reserves `bytes` to enlarge a flow-control window that was enlarged before. Such repeated
+    /// enlargements may use only three quarters of the node's window budget. The rest is kept for
+    /// the first enlargement of other connections' windows.
     pub(super) fn reserve_extra_window(self: &Arc<Self>, name: &Arc<str>, bytes: u64) -> Option<Reservation> {
         self.take_window(name, bytes, self.totals.window_bytes / 4 * 3)
     }
@@ -245,8 +250,8 @@ impl ClientLimits {
         })
     }
 
-    /// Applies the client's rate limit for new append sessions: admits one, or returns how long it
-    /// must wait.
+    /// Applies the client's rate limit for new append sessions. Either admits one session, or
+    /// returns how long the client must wait.
     pub(super) fn open_session(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -254,14 +259,14 @@ impl ClientLimits {
         if client.sessions.take(now) { Ok(()) } else { Err(client.sessions.wait(now)) }
     }
 
-    /// Charges `count` refused appends to the client's rate limit, without computing a delay. For
-    /// streams that have ended.
+    /// Counts `count` refused appends against the client's rate limit, without computing a delay.
+    /// Used for append streams that have already ended.
     pub(super) fn add_refusals(&self, name: &Arc<str>, count: u32) {
         lock(&self.state).client(name, &self.totals).refusals.force_take(count, Instant::now());
     }
 
-    /// Charges `count` refused appends to the client's rate limit. Returns how long the caller must
-    /// wait before it reads the stream again.
+    /// Counts `count` refused appends against the client's rate limit. Returns how long the caller
+    /// must wait before it reads the stream again.
     ///
     /// The delays of a throttled client's streams are staggered. If all streams resumed at once,
     /// their appends would delay other clients by many milliseconds.
@@ -279,7 +284,8 @@ impl ClientLimits {
         at - now
     }
 
-    /// Counts a connection that was closed for a protocol violation that no correct client causes.
+    /// Records that one of the client's connections was closed for a protocol violation. Only for
+    /// violations that a correct client cannot cause.
     pub(super) fn add_violation(&self, name: &Arc<str>) {
         let now = Instant::now();
         lock(&self.state).client(name, &self.totals).violations.force_take(1, now);
@@ -288,7 +294,8 @@ impl ClientLimits {
     /// Admits a new connection, or returns how long the client must wait.
     ///
     /// A client with many protocol violations gets one connection per second, until its token
-    /// bucket for violations has refilled by half. Only further violations prolong that.
+    /// bucket for violations has refilled by half. Further violations prolong this throttling, but
+    /// further connections do not.
     pub(super) fn admit(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -334,8 +341,8 @@ fn share(limit: usize) -> usize {
     (limit - limit / 4).max(1)
 }
 
-/// Counts a connection, a subscription or flow-control window bytes against the limits, until it is
-/// dropped.
+/// A guard that counts a connection, a subscription or flow-control window bytes against the node's
+/// limits, until the guard is dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
     limits: Arc<ClientLimits>,
@@ -371,46 +378,48 @@ impl Drop for Reservation {
     }
 }
 
-/// Append sessions that one client can open per second. Limited because the cluster keeps only a
-/// few thousand sessions, and each new one may evict another. A script that runs one command per
-/// record stays below the limit.
+/// Append sessions that one client can open per second. The rate is limited because the cluster
+/// keeps only a few thousand sessions, and each new session may evict an older one. A script that
+/// runs one command per record stays below the limit.
 const SESSIONS_PER_SECOND: u32 = 64;
-/// Append sessions that one client can open in a burst: one for each connection that it may have by
-/// default.
+/// Append sessions that one client can open in a burst. It equals the default connection limit of
+/// one client.
 const SESSIONS_AT_ONCE: u32 = 1536;
 /// Rate limit and burst size for one client's requests, while other clients are connected. At 50 us
-/// per request, one client can take a tenth of the thread that serves all clients.
+/// per request, one client can use a tenth of the time of the thread that serves all clients.
 const REQUESTS_PER_SECOND: u32 = 2048;
-/// Maximum number of concurrent requests of one client. A request takes about 20 us, so those of
-/// other clients wait for a millisecond at most.
+/// Maximum number of concurrent requests of one client. A request takes about 20 us, so other
+/// clients' requests wait for at most a millisecond behind them.
 const REQUESTS_AT_ONCE: usize = 64;
 /// Refused appends per second beyond which a client is throttled. Refusing an append costs the node
 /// as much as storing a record.
 const REFUSALS_PER_SECOND: u32 = 4096;
-/// Refused appends that a client may cause in a burst. Large, because a correct client has all its
-/// in-flight appends refused when its session ends or a conditional append fails.
+/// Refused appends that a client may cause in a burst. The number is large, because even a correct
+/// client can cause many refusals: when its session ends or a conditional append fails, all its
+/// in-flight appends are refused.
 const REFUSALS_AT_ONCE: u32 = 16_384;
 /// Maximum number of unanswered appends on a stream that is new, or whose last append was refused.
 /// One accepted append lifts the limit.
 ///
-/// The rate limit for refusals sees an append only when it is answered. Without this limit, a
-/// client could have sent a hundred thousand more by then.
+/// The rate limit for refused appends counts an append only once it is answered. Without this
+/// limit, a client could send a hundred thousand more appends before being throttled.
 pub(super) const UNTRUSTED_GROUPS: usize = 16;
-/// Interval at which the streams of a client that is throttled for refused appends are resumed. It
-/// is the time in which the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
+/// While a client is throttled for refused appends, the node resumes reading one of its streams per
+/// this interval. In that time, the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
 const READS_APART: Duration = Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
-/// Maximum delay that a throttled client's stream gets from queueing behind its other streams.
+/// The streams of a throttled client are resumed one after another. This is the maximum extra delay
+/// that one stream gets from waiting for the others.
 const EXTRA_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Rate limit for one client's connections that end in a protocol violation. Each costs the node a
-/// handshake, plus the work done before the violation.
+/// Rate limit for one client's connections that end in a protocol violation. Each such connection
+/// costs the node a handshake, plus the work done before the violation.
 const VIOLATIONS_PER_SECOND: u32 = 1;
 const VIOLATIONS_AT_ONCE: u32 = 16;
-/// Maximum number of concurrent snapshot downloads on a node. Each holds 2 MiB of buffers and an
-/// open file.
+/// Maximum number of concurrent snapshot downloads on a node. Each download holds 2 MiB of buffers
+/// and an open file.
 pub(super) const DOWNLOADS_MAX: usize = 16;
 /// Maximum number of concurrent snapshot downloads of one client, over all its connections.
 pub(super) const CLIENT_DOWNLOADS_MAX: usize = DOWNLOADS_MAX * 3 / 4;
-/// Once this many clients are tracked, idle ones are removed at each new connection.
+/// Once this many clients are tracked, each new connection triggers the removal of idle clients.
 const CLIENTS_REMEMBERED: usize = 4096;
 
 #[cfg(test)]

@@ -49,8 +49,8 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     let mut draining = context.draining.clone();
     let greeted = tokio::select! {
         greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(&context, &connection)) => greeted,
-        // At shutdown, do not wait for the client's hello. It may never come: a client dials
-        // several nodes, and does not greet all of them.
+        // At shutdown, do not wait for the client's hello message, which may never come. A client
+        // dials several nodes, and does not send a hello to all of them.
         _ = draining.wait_for(|draining| *draining) => {
             connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
             return;
@@ -59,8 +59,9 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     let version = match greeted {
         Ok(Ok(version)) => version,
         Ok(Err(sentence)) => {
-            // A connection closed before the hello is normal, and logged only for debugging: a
-            // client dials several nodes and keeps the first that answers.
+            // Clients often close a connection before sending their hello message, so this is
+            // logged only at debug level: a client dials several nodes and keeps the first that
+            // answers.
             if connection.close_reason().is_some() {
                 tracing::debug!(client = %caller.name, "connection lost before the hello: {sentence}");
             } else {
@@ -99,9 +100,9 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     }
 }
 
-/// Applies the rate limit for clients with many protocol violations. Returns `false` after closing
-/// a refused connection. The close is delayed, and the connection counts against the client's
-/// connection limit meanwhile.
+/// Applies the rate limit for clients with many protocol violations. If the connection is refused,
+/// waits, closes it and returns `false`. During the wait, the connection counts against the
+/// client's connection limit.
 async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection: &quinn::Connection) -> bool {
     let Err(wait) = context.client_limits.admit(&caller.name) else { return true };
     tokio::select! {
@@ -119,8 +120,8 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
     false
 }
 
-/// Returns the client that a verified certificate names. Fails unless
-/// it is a client certificate of this cluster.
+/// Returns the client identified by a verified certificate. Fails unless the certificate is a
+/// client certificate of this cluster.
 pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller, String> {
     match verified.identity {
         Identity::Client(client) if client.cluster == welcome.cluster => {
@@ -130,7 +131,7 @@ pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller,
     }
 }
 
-/// Receives the client's hello on the first stream, and answers it.
+/// Receives the client's hello message on the connection's first stream, and sends the reply.
 async fn exchange_hellos<S: Service>(
     context: &ServerContext<S>,
     connection: &quinn::Connection,
@@ -161,7 +162,7 @@ async fn exchange_hellos<S: Service>(
     }
 }
 
-/// Tells the client who the leader is, at first and after every leader change.
+/// Tells the client who the leader is, once at the start and again after every leader change.
 async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn::Connection) {
     let push = async {
         let mut send = connection.open_uni().await.ok()?;
@@ -173,13 +174,13 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
         }
     };
     let _: Option<()> = push.await;
-    // Announcements have stopped, because the connection or the service is closing. Returning now
-    // would cancel the connection's other streams.
+    // Leader announcements have stopped, because the connection or the service is closing. Waits
+    // for the connection to close, because returning now would cancel its other streams.
     connection.closed().await;
 }
 
 /// Accepts streams until the connection ends or the node shuts down. Returns `Some` if a stream
-/// violated the protocol, and the caller must close the connection.
+/// violated the protocol. The caller must then close the connection.
 async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
     (caller, origin, version): (&Caller, Origin, ClientVersion),
@@ -195,7 +196,7 @@ async fn accept_streams<S: Service>(
     let sending = SendWindow::new(connection.clone(), budget, context.transfer_bytes);
     let shared = Arc::new(StreamContext { appends, reading: Semaphore::new(REQUESTS_READ_AT_ONCE), sending, version });
     let mut draining = context.draining.clone();
-    // Dropping the set cancels its tasks. QUIC's limit on streams bounds their number.
+    // Dropping the `JoinSet` cancels its tasks. QUIC's stream limit bounds the number of tasks.
     let mut tasks = JoinSet::new();
     loop {
         tokio::select! {
@@ -222,13 +223,15 @@ async fn accept_streams<S: Service>(
 async fn drain(appends: &AppendContext, tasks: &mut JoinSet<Result<(), Violation>>) {
     let answered = async {
         while appends.connection.used() > 0 && tasks.join_next().await.is_some() {}
-        // Gives the answers time to arrive: closing the connection discards those still in transit.
+        // Gives the answers time to arrive: closing the connection discards answers that are still
+        // in transit.
         tokio::time::timeout(DELIVERY, async { while tasks.join_next().await.is_some() {} }).await
     };
     let _ = tokio::time::timeout(DRAIN, answered).await;
 }
 
-/// Maximum delay before refusing a connection of a client with many protocol violations.
+/// A client with many protocol violations has its new connections refused after a delay. This is
+/// the maximum of that delay.
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of requests on a connection that are read concurrently. It bounds the memory held
 /// by partly received requests.

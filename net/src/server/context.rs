@@ -57,7 +57,7 @@ impl<S> ServerContext<S> {
 #[derive(Debug)]
 pub(super) struct Violation {
     pub(super) sentence: String,
-    /// Whether the violation proves a faulty or hostile client, as opposed to another version or a
+    /// Whether the violation proves a faulty or hostile client, rather than a version mismatch or a
     /// bad network. After many such violations, the client's new connections are rate-limited.
     pub(super) is_deliberate: bool,
 }

@@ -18,7 +18,8 @@ pub(super) const RECEIVE_WINDOW_MIN: u64 = 64 << 10;
 /// The initial send window of a connection: large enough for several packets in flight.
 pub(super) const SEND_WINDOW_MIN: u64 = 128 << 10;
 
-/// A client's handle to the node-wide memory budget for enlarging QUIC flow-control windows.
+/// A client's handle to the node-wide memory budget from which QUIC flow-control windows are
+/// enlarged.
 #[derive(Debug, Clone)]
 pub(super) struct WindowBudget {
     pub(super) limits: Arc<ClientLimits>,
@@ -30,15 +31,15 @@ impl WindowBudget {
         self.limits.reserve_window(&self.name, bytes)
     }
 
-    /// Like `take`, but for a connection whose send window is already enlarged. It fails sooner, to
-    /// leave budget for other connections.
+    /// Like `take`, but for a connection whose send window is already enlarged. It fails before the
+    /// budget is fully used, to leave some budget for other connections.
     fn take_extra(&self, bytes: u64) -> Option<Reservation> {
         self.limits.reserve_extra_window(&self.name, bytes)
     }
 }
 
-/// The receive window of one connection. It doubles whenever a whole window was read quickly, as in
-/// TCP's receive buffer autotuning.
+/// The QUIC receive window of one connection. The window doubles whenever the node has read a full
+/// window of bytes in a short time, as in TCP's receive buffer autotuning.
 pub(super) struct ReceiveWindow {
     /// The connection whose window is adjusted. `None` for a forwarded stream and for TCP, where
     /// there is no window to adjust.
@@ -53,14 +54,14 @@ impl ReceiveWindow {
         ReceiveWindow { connection: Some(connection), budget, growth: Mutex::new(Growth::new(largest, Instant::now())) }
     }
 
-    /// A placeholder that never grows, for a stream without its own QUIC connection: one that
-    /// another node forwards, or one over TCP.
+    /// A dummy receive window that never grows. It is for streams that have no QUIC connection of
+    /// their own: streams that another node forwards, and streams over TCP.
     pub(super) fn of_another_connection(budget: WindowBudget) -> ReceiveWindow {
         let growth = Mutex::new(Growth::new(RECEIVE_WINDOW_MIN, Instant::now()));
         ReceiveWindow { connection: None, budget, growth }
     }
 
-    /// Awaits `ready` on behalf of a stream that is not read meanwhile. If that takes long, the
+    /// Awaits `ready`, during which the caller does not read its stream. If the wait is long, the
     /// receive window grows to its maximum, so that the stream's unread bytes do not block the
     /// connection's other streams.
     pub(super) async fn wait<T>(&self, ready: impl Future<Output = T>) -> T {
@@ -68,8 +69,8 @@ impl ReceiveWindow {
         loop {
             match tokio::time::timeout(LONG_WAIT, &mut ready).await {
                 Ok(done) => return done,
-                // Tried after every timeout, because the budget for larger windows may be exhausted
-                // at first.
+                // Tries to grow the window after every timeout, because the budget for larger
+                // windows may have been exhausted at the previous try.
                 Err(_) => self.grow(|growth, take| growth.widen(growth.largest, take)),
             }
         }
@@ -100,10 +101,12 @@ impl ReceiveWindow {
 struct Growth {
     largest: u64,
     window: u64,
-    /// Bytes read since `since`. Once they amount to a whole receive window, that window may grow.
+    /// Bytes read since the time `since`. Once a full receive window of bytes was read, the window
+    /// may grow.
     read: u64,
     since: Instant,
-    /// Budget reserved for growing beyond the minimum window; `None` until the first growth.
+    /// Memory budget reserved for the part of the receive window above its minimum size; `None`
+    /// until the window first grows.
     reserved: Option<Reservation>,
 }
 
@@ -113,7 +116,7 @@ impl Growth {
     }
 
     /// Called after a receive window's worth of bytes was read. Returns the window's new size if it
-    /// grows. It grows only if the bytes arrived quickly; otherwise the window is not the
+    /// grows. The window grows only if the bytes arrived quickly; otherwise the window is not the
     /// bottleneck.
     fn after_whole_window(
         &mut self,
@@ -140,8 +143,8 @@ impl Growth {
     }
 }
 
-/// The QUIC send window of one connection. It grows by a fixed share for each subscription, backup
-/// or snapshot download, as far as the node's budget allows.
+/// The QUIC send window of one connection. It grows by a fixed number of bytes for each
+/// subscription, backup or snapshot download, as far as the node's budget allows.
 ///
 /// This keeps the window from filling up. When it is full, quinn wakes the most recently blocked
 /// stream first, so slow subscriptions could delay other streams, even answers to appends, for
@@ -169,7 +172,7 @@ impl SendWindow {
     }
 
     /// Enlarges the send window for one more subscription, backup or snapshot download, if the
-    /// node's budget allows it. Dropping the result undoes that.
+    /// node's budget allows it. Dropping the returned `WindowShare` shrinks the window again.
     pub(super) fn add_transfer(&self) -> WindowShare<'_> {
         let mut state = lock(&self.state);
         let reserved = match state.transfers {
@@ -200,7 +203,8 @@ impl SendWindow {
     }
 }
 
-/// The bytes that one transfer added to a [`SendWindow`]. The window shrinks again on drop.
+/// The bytes that one subscription, backup or snapshot download has added to a [`SendWindow`].
+/// Dropping this value shrinks the window again.
 pub(super) struct WindowShare<'a> {
     window: &'a SendWindow,
     bytes: u64,
@@ -208,8 +212,8 @@ pub(super) struct WindowShare<'a> {
 }
 
 impl WindowShare<'_> {
-    /// Removes this share from the send window. Its memory budget stays reserved until drop,
-    /// because its bytes may still be in flight.
+    /// Shrinks the send window by the bytes that this transfer added. The memory budget for those
+    /// bytes stays reserved until `self` is dropped, because data may still be in flight.
     fn close(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if self.reserved.is_some() {
@@ -232,8 +236,8 @@ pub(super) struct LongPathWindow<'a> {
     window: &'a SendWindow,
     /// Bytes sent since the subscriber last reached the end of the log.
     sent: usize,
-    /// The enlargement of the send window. `Some(None)` if it was denied: it is not requested again
-    /// until the subscriber has caught up.
+    /// The bytes added to the send window for this subscriber. `Some(None)` if enlarging the window
+    /// was denied; it is not tried again until the subscriber has caught up.
     share: Option<Option<WindowShare<'a>>>,
 }
 
@@ -242,8 +246,8 @@ impl<'a> LongPathWindow<'a> {
         LongPathWindow { window, sent: 0, share: None }
     }
 
-    /// Counts `bytes` that are about to be sent. Beyond [`LONG_TRANSFER_BYTES`], tries to enlarge
-    /// the send window.
+    /// Counts `bytes` that are about to be sent. Once the count exceeds [`LONG_TRANSFER_BYTES`],
+    /// tries to enlarge the send window.
     pub(super) fn add_sent(&mut self, bytes: usize) {
         self.sent = self.sent.saturating_add(bytes);
         if self.sent > LONG_TRANSFER_BYTES {
@@ -258,18 +262,18 @@ impl<'a> LongPathWindow<'a> {
         }
     }
 
-    /// Frees the memory budget of the enlarged window, and restarts the count of sent bytes. Call
-    /// it only when the bytes in flight fit into the smaller window.
+    /// Frees the memory budget that was reserved for the enlarged send window, and resets the count
+    /// of sent bytes. Call this method only once the bytes in flight fit into the normal window.
     pub(super) fn release(&mut self) {
         (self.sent, self.share) = (0, None);
     }
 }
 
-/// A subscriber that is still behind after this many bytes gets a larger send window. The value is
-/// twice the point at which the client library switches to a connection with larger windows.
+/// A subscriber that has not caught up after receiving this many bytes gets a larger send window.
+/// The client library switches to a connection with larger windows after half as many bytes.
 const LONG_TRANSFER_BYTES: usize = 2 * CATCH_UP_BYTES;
 /// The receive window grows only if a client fills it within this time, or within two round trips.
-/// Filling the initial window this fast takes 650 kB/s.
+/// For the initial window, that corresponds to 650 kB/s.
 const FAST_READ: Duration = Duration::from_millis(100);
 /// If a QUIC stream is left unread for this long, the receive window grows to its maximum. That is
 /// rare: while there is a leader, appends do not wait this long.

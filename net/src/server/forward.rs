@@ -48,7 +48,7 @@ struct Head {
 }
 
 /// Encodes a caller: its [`Head`], followed by its scope if it is restricted. A leader of an
-/// earlier version refuses the bytes after the head, and so never ignores a restriction.
+/// earlier version refuses any bytes after the `Head`, so it cannot silently ignore the scope.
 fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
     let head = Head { name: caller.name.to_string(), role: caller.role };
     match (caller.scope.as_deref(), Origin::current()) {
@@ -58,8 +58,8 @@ fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
     }
 }
 
-/// Marker byte that follows a caller's [`Head`] if an [`Origin`] is attached. No encoded scope
-/// begins with this byte.
+/// Marker byte that follows the encoded [`Head`] of a forwarded stream if the client's [`Origin`]
+/// is attached. An encoded scope, which may follow instead, never begins with this byte.
 const HAS_ORIGIN: u8 = 0xFF;
 
 async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> {
@@ -76,8 +76,8 @@ async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> 
     Some((Caller { scope: Some(Arc::new(scope)), ..Caller::new(name, role) }, None))
 }
 
-/// A handle to the client listener, for requests that arrive by other routes: forwarded by another
-/// node, or over HTTP. It refuses them until
+/// A handle through which requests reach the client listener when another node forwards them, or
+/// when they arrive over HTTP. Such requests are refused until
 /// [`Server::serve_forwarded`](super::Server::serve_forwarded) attaches the listener. Clones share
 /// their state.
 #[derive(Clone, Default)]
@@ -98,13 +98,14 @@ impl ForwardedClients {
         }
     }
 
-    /// The attached listener; `None` before it has started and after it has stopped.
+    /// The client listener; `None` before the listener has started and after it has stopped.
     pub(super) fn get(&self) -> Option<Arc<dyn Serve>> {
         self.0.get().and_then(Weak::upgrade)
     }
 
     pub(super) fn set(&self, server: Weak<dyn Serve>) {
-        // Fails only for a second listener. A node has one listener for clients.
+        // `set` fails only if a listener is already attached. That cannot happen, because a node
+        // has only one client listener.
         let _ = self.0.set(server);
     }
 }
@@ -185,7 +186,8 @@ async fn serve_as<S: Service>(
     }
 }
 
-/// Relays a client's stream to the leader and the answers back, until the leader ends the stream.
+/// Relays a client's stream to the leader, and relays the leader's answers back, until the leader
+/// ends the stream.
 pub(super) async fn relay<S: Service>(
     context: &ServerContext<S>,
     caller: &Caller,
@@ -202,8 +204,9 @@ pub(super) async fn relay<S: Service>(
         }
     };
     if caller.scope.is_some() {
-        // Restricted clients may not send numbered appends. The leader does not check their session
-        // field, because it expects a node to have derived it from the caller's name.
+        // Restricted clients may not open a `NumberedAppend` stream. The leader does not check the
+        // session field of such appends, because it expects that a node has derived the field from
+        // the caller's name.
         let kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
         let Some(kind) = kind.filter(|kind| *kind != StreamKind::NumberedAppend as u8) else { return };
         if stream.send.write_all(&[kind]).await.is_err() {
@@ -220,7 +223,7 @@ pub(super) async fn relay<S: Service>(
     }
 }
 
-/// Tells the client that its request did not reach the leader, so that it can retry.
+/// Tells the client that its request did not reach the leader, so that the client can retry.
 async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
     let failure = Failure::refused(ErrorCode::Unavailable, format!("the leader was not reached: {cause}"));
     let kind = streams::read_kind(&mut recv).await.and_then(StreamKind::from_u8);
@@ -230,7 +233,8 @@ async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
         Some(StreamKind::Call | StreamKind::Operation) => {
             wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&CallReply::Failed(failure))
         }
-        // Other kinds are only reset. The client retries appends and uploads after a lost stream.
+        // Streams of other kinds are reset without an error message. The client retries appends and
+        // uploads after a lost stream.
         _ => return drop(send.reset(CLOSE_SHUTDOWN.into())),
     };
     if let Ok(reply) = reply
@@ -256,7 +260,8 @@ async fn copy(mut from: RecvStream, mut to: SendStream) {
     }
 }
 
-/// Sends this node's own request to the leader, as the caller `name` with the role admin.
+/// Sends a request to the leader on this node's own behalf. The leader sees a caller with the name
+/// `name` and the role admin.
 ///
 /// # Errors
 /// The leader cannot be reached, or did not answer in time. It may have received the request.
@@ -382,7 +387,8 @@ pub async fn change_key_at(
 }
 
 /// A stream on which a node forwards the appends of its HTTP clients to the leader. These appends
-/// need no session: answers refer to their position in the stream.
+/// need no session, because each answer identifies its append by the append's position on the
+/// stream.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ForwardedAppends {
@@ -433,9 +439,9 @@ impl GroupSender {
 }
 
 impl AnswerReceiver {
-    /// Waits for more answers, which may arrive in any order. Each comes with its append's position
-    /// in the stream, from 1, or with 0 if it rejects the whole stream. Empty when the stream has
-    /// ended.
+    /// Waits for more answers, which may arrive in any order. Each answer comes with the position
+    /// of its append on the stream, from 1. Position 0 means that the leader rejects the whole
+    /// stream. Returns an empty list when the stream has ended.
     pub async fn next(&mut self) -> Vec<(u64, Result<Ack, Rejection>)> {
         let mut answers = Vec::new();
         while answers.is_empty() {
@@ -474,6 +480,7 @@ const ACCEPTED: u8 = 1;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node waits for the answer to a request that it sent to another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of an encoded caller: a name of 64 bytes, a role, an origin and the largest scope.
+/// Maximum size of the encoded client identity at the start of a forwarded stream: a name of 64
+/// bytes, a role, the client's address and credential, and the largest scope.
 const HEAD_BYTES_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 64 << 10;

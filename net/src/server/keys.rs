@@ -165,7 +165,8 @@ async fn write(send: &mut quinn::SendStream, reply: &KeyReply) {
     }
 }
 
-/// Timeout for receiving a value. The largest one, 1 MiB, takes 16 s at the slowest supported rate.
+/// Timeout for receiving a value. The largest value, 1 MiB, takes 16 s at the slowest supported
+/// rate.
 const VALUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A list or a watch is ended if the client takes longer than this to accept a page. The client can
 /// continue after the last revision that it received.

@@ -1,9 +1,9 @@
 //! Withholds records with metadata above 64 KiB from clients of protocol version 1.
 //!
-//! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. It gets the records
-//! before the large one, and then `too_large`. Likewise, a backup by a client older than version 3
-//! ends at the first transaction entry, and one by a client older than version 4 at the first Kafka
-//! transaction entry.
+//! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. So the node sends the
+//! records before the large record, and then the error `too_large`. Likewise, a backup by a client
+//! older than version 3 ends at the first transaction entry, and one by a client older than version
+//! 4 at the first Kafka transaction entry.
 
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec, Kind,
@@ -24,9 +24,9 @@ impl ClientVersion {
         self.0 >= LARGE_META_VERSION || frame.header().required_features & FEATURE_LARGE_META == 0
     }
 
-    /// Truncates `frames` before the first record that the client is too old to read, ignoring
-    /// records before the offset `from`. If it truncates, returns the failure to send after the
-    /// remaining frames.
+    /// Cuts `frames` off before the first record that the client's protocol version cannot read.
+    /// Records before the offset `from` are not checked. If anything was cut off, returns the
+    /// failure to send after the remaining frames.
     pub(super) fn cut_records(self, frames: &mut Vec<Frame>, from: u64) -> Option<Failure> {
         for at in 0..frames.len() {
             if self.reads(&frames[at]) {
@@ -48,8 +48,8 @@ impl ClientVersion {
         None
     }
 
-    /// Like [`ClientVersion::cut_records`], but removes only whole entries, because a backup needs
-    /// them unchanged.
+    /// Like [`ClientVersion::cut_records`], but removes only whole log entries, because a backup
+    /// needs unmodified entries.
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
         let is_newer = |frame: &Frame| {
             self.0 < TRANSACTIONS_VERSION && frame.header().has_commands()
@@ -66,7 +66,7 @@ impl ClientVersion {
     }
 }
 
-/// Whether an entry belongs to a Kafka transaction.
+/// Whether a log entry belongs to a Kafka transaction.
 fn is_staged(frame: &Frame) -> bool {
     let changes_ids = |it: &Frame| it.body().slice(0..it.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
     match frame.header().kind {
@@ -76,14 +76,15 @@ fn is_staged(frame: &Frame) -> bool {
     }
 }
 
-/// Whether an entry creates a stream for scheduled records, whose name older clients reject.
+/// Whether a log entry creates a hidden stream for scheduled records. Older clients reject the name
+/// of such a stream.
 fn creates_hidden(frame: &Frame) -> bool {
     const STREAMS_PREFIX: [u8; 4] = 4u32.to_le_bytes();
     if frame.header().kind != Kind::Cursor {
         return false;
     }
-    // Searches for the hidden prefix after a zero byte. That byte is the high byte of the name's
-    // length; names contain no zero bytes.
+    // Searches the entry's body for a zero byte followed by the name prefix of hidden streams. The
+    // zero byte is the high byte of the name's length, and names themselves contain no zero bytes.
     let (body, name) = (frame.body().concat(), [&[0], HIDDEN_PREFIX.as_bytes()].concat());
     body.starts_with(&STREAMS_PREFIX) && body.windows(name.len()).any(|bytes| bytes == name)
 }
@@ -97,7 +98,8 @@ fn too_large(what: &str, offset: u64) -> Failure {
 }
 
 /// A copy of `frame` with only the records before the offset `until`; `None` if there are none.
-/// Oversized metadata is truncated, which is safe because the client skips those records.
+/// Oversized metadata in the copied records is truncated. That is safe, because such records
+/// precede the subscription's start and the client skips them.
 fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
     let Header { kind, term, index, base_offset, timestamp_ms, .. } = *frame.header();
     let (mut offsets, mut chunks, mut count) = (base_offset..until, Vec::new(), 0);
@@ -105,7 +107,7 @@ fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
         let mut builder = GroupBuilder::new();
         for (record, _) in group.records().zip(&mut offsets) {
             let meta = record.meta();
-            // Cannot fail: the result is no larger than the original group.
+            // Cannot fail: the rebuilt batch of records is no larger than the original batch.
             let _ = builder.push(&meta[..meta.len().min(MAX_META_BYTES)], &record.payload());
         }
         if builder.count() == 0 {
@@ -127,7 +129,8 @@ mod tests {
 
     use super::*;
 
-    /// A frame with a group for each list of metadata sizes.
+    /// Builds a log entry with one batch of records for each element of `groups`. Each element
+    /// lists the metadata sizes of that batch's records.
     fn frame(base_offset: u64, groups: &[&[usize]]) -> Frame {
         let group = |sizes: &&[usize]| {
             let mut builder = GroupBuilder::new();

@@ -35,18 +35,18 @@ pub struct ServerConfig {
     pub listen: SocketAddr,
     /// Upper limit for path MTU discovery.
     pub mtu: Mtu,
-    /// Key for stateless resets, with which clients notice a restart of the node at once.
+    /// Key for QUIC stateless resets. They let clients notice a restart of the node at once.
     pub reset_key: Option<ResetKey>,
-    /// Maximum number of client connections. Further ones are closed with an error message.
+    /// Maximum number of client connections. Further connections are closed with an error message.
     pub max_connections: usize,
     /// Maximum number of subscriptions of all clients together. Backups and key watches count, too.
     pub max_subscriptions: usize,
-    /// Maximum number of concurrent TLS handshakes over QUIC, and as many over TCP. Once half are
-    /// in use, clients must first prove their address with a QUIC retry. When all are in use, the
-    /// oldest handshake of the host with the most handshakes is aborted.
+    /// Maximum number of concurrent TLS handshakes. The limit applies separately to QUIC and to
+    /// TCP. Above half of the limit, clients must first prove their address with a QUIC retry. At
+    /// the limit, the node aborts the oldest handshake of the host that has the most handshakes.
     pub max_handshakes: usize,
     /// Rate limit for new handshakes, with a burst of `max_connections`. One host can use half of
-    /// it.
+    /// the rate.
     pub handshakes_per_second: u32,
     /// Timeout of a TLS handshake, and of the client's hello message after it.
     pub handshake_timeout: Duration,
@@ -61,15 +61,15 @@ pub struct ServerConfig {
     /// Maximum number of open streams on a connection: appends, subscriptions and requests
     /// together.
     pub max_streams: u32,
-    /// Maximum bytes of unanswered appends on one connection. A single larger append is accepted
-    /// when no other is in flight.
+    /// Maximum bytes of unanswered appends on one connection. An append larger than this limit is
+    /// accepted if no other append is in flight.
     pub connection_bytes: usize,
     /// Maximum bytes of unanswered appends over all connections. Must be several times the largest
     /// append, so that one partly received append leaves room for others.
     pub total_bytes: usize,
     /// Maximum bytes of unanswered appends of one client; capped at three quarters of
     /// `total_bytes`. Must be less than the capacity of the service's queue, so that one client
-    /// cannot fill it.
+    /// cannot fill that queue.
     pub client_bytes: usize,
     /// Maximum payload size of a record. An append with a larger record is refused as a whole.
     pub max_record_bytes: usize,
@@ -98,7 +98,8 @@ impl ServerConfig {
             total_bytes: 128 << 20,
             client_bytes: 96 << 20,
             max_record_bytes: 1 << 20,
-            // A client may read its snapshot from a pipe that another program fills slowly.
+            // The timeout is generous, because a client may read the snapshot from a pipe that
+            // another program fills slowly.
             upload_idle: Duration::from_secs(30),
         }
     }
@@ -152,8 +153,8 @@ impl Server {
         service: S,
         source: Option<Arc<dyn BulkSource>>,
     ) -> Result<Server, StartError> {
-        // Subscribes before reading the current certificate, so that no renewal is missed in
-        // between.
+        // Subscribes to certificate renewals before reading the current certificate, so that no
+        // renewal is missed in between.
         let renewals = tls.watch();
         let credentials = tls.current();
         let Identity::Node(node) = credentials.identity().clone() else {
@@ -244,7 +245,7 @@ impl Server {
     }
 
     /// Attaches this listener to `clients`. Requests that arrive over HTTP or from other nodes are
-    /// then served with the same checks and limits as direct ones.
+    /// then served with the same checks and limits as requests from directly connected clients.
     pub fn serve_forwarded(&self, clients: &ForwardedClients) {
         clients.set(self.forwarded.clone());
     }
@@ -296,7 +297,7 @@ impl Drop for Server {
     }
 }
 
-/// What the clients of a [`Server`] hold at one moment, as [`Server::stats`] returns it.
+/// The resources that the clients of a [`Server`] currently use, as returned by [`Server::stats`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ServerStats {
@@ -315,7 +316,7 @@ pub struct ServerStats {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum StartError {
-    /// The certificate is of another kind than a node's, for example a client's.
+    /// The configured certificate is not a node's certificate, but for example a client's.
     #[error(
         "the certificate belongs to {0}; a node needs a node's certificate, made by `graven init` or `graven certs node`"
     )]
@@ -334,8 +335,8 @@ pub enum StartError {
     Thread(#[source] io::Error),
 }
 
-/// QUIC's settings for connections from `remote`. With `bulk`, they also accept other nodes that
-/// fetch log entries and snapshots.
+/// QUIC's settings for connections from `remote`. If `bulk` is set, the settings also accept other
+/// nodes that fetch log entries and snapshots.
 fn quic_config(
     config: &ServerConfig,
     credentials: &Credentials,
@@ -352,14 +353,15 @@ fn quic_config(
         // Starts with minimal flow-control windows. Only an authenticated client can enlarge them.
         transport.receive_window(var_int(RECEIVE_WINDOW_MIN)).send_window(SEND_WINDOW_MIN);
     }
-    // quinn also counts the handshakes that wait in the admission queue.
+    // quinn's limit on pending connections also counts the handshakes that wait in graven's
+    // admission queue, so room for those is added.
     let incoming = config.max_handshakes + INCOMING_MAX;
     quic.transport_config(transport)
         .max_incoming(incoming)
         .incoming_buffer_size(INCOMING_BYTES_MAX)
         .incoming_buffer_size_total(INCOMING_BYTES_MAX * incoming as u64);
-    // Disables QUIC connection migration, which is more often an attack than a moving laptop. A
-    // client whose address changes reconnects instead.
+    // Disables QUIC connection migration, because an address change is more often an attack than a
+    // client that has moved. A client whose address changes reconnects instead.
     quic.migration(false);
     Ok(quic)
 }
@@ -410,8 +412,8 @@ async fn accept<S: Service>(
             }
         };
         // Loopback clients get large datagrams only if the budget allows a large flow-control
-        // window. The minimum window holds just two or three of them, so the sender would keep
-        // waiting for delayed ACKs.
+        // window. The minimum window holds just two or three such datagrams, so the sender would
+        // keep waiting for delayed ACKs.
         let gets_large_datagrams = address.ip().to_canonical().is_loopback()
             && context.client_limits.has_window(context.receive_bytes.saturating_add(context.transfer_bytes));
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);
@@ -420,8 +422,9 @@ async fn accept<S: Service>(
             let handshake = boxed(shake_hands(context.clone(), incoming, quic, slot));
             let Some(connection) = context.handshake_threads.run(handshake).await else { return };
             match bulk.filter(|_| tls::agreed_alpn(&connection).is_some_and(|name| name == ALPN_BULK)) {
-                // Another node fetches log entries or snapshots. It is exempt from the client
-                // limits, so that clients cannot keep it from repairing its log.
+                // The connection is from another node that fetches log entries or snapshots. It is
+                // exempt from the client limits, so that clients cannot keep that node from
+                // repairing its log.
                 Some(bulk) => {
                     let trusted = context.tls.trust_peer(&connection);
                     tokio::select! {
@@ -438,8 +441,8 @@ async fn accept<S: Service>(
     while tasks.join_next().await.is_some() {}
 }
 
-/// Completes a TLS handshake; `None` if it fails, or is evicted to make room for another one. If
-/// `quic` is set, it overrides the endpoint's settings.
+/// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
+/// another handshake. If `quic` is set, it overrides the endpoint's settings.
 async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     incoming: quinn::Incoming,
@@ -495,7 +498,7 @@ fn refusal(cause: &ConnectionError) -> Option<String> {
 const OTHER_HOSTS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// How long a node that shuts down waits for its QUIC close frames to reach the clients.
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
-/// Maximum number of initial packets that quinn holds until [`accept`] decides about them.
+/// Maximum number of initial packets that quinn holds until [`accept`] accepts or drops them.
 const INCOMING_MAX: usize = 256;
 /// Maximum bytes that quinn buffers for each connection attempt that is not accepted yet: enough
 /// for a client's first handshake packets.

@@ -1,7 +1,7 @@
 //! Appends and requests of the node's HTTP clients.
 //!
 //! An HTTP caller has the same limits as a QUIC client of the same name. Requests that a follower
-//! forwards for its HTTP clients are subject to them, too.
+//! forwards for its HTTP clients are subject to the same limits.
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ impl ForwardedClients {
     /// order in which their futures were first polled.
     ///
     /// `done` gets the results when all are known. It may run on the service's thread, so it must
-    /// not block. It is dropped without a call only if the service has seen none of the appends.
+    /// not block. `done` is dropped without being called only if the service has seen none of the
+    /// appends.
     pub fn append_all(&self, caller: &Caller, groups: Vec<Group>, done: AppendsDone) -> BoxFuture<'static, ()> {
         match self.server() {
             Ok(server) => server.append_all(caller.clone(), groups, done),
@@ -65,8 +66,8 @@ impl ForwardedClients {
         }
     }
 
-    /// Acquires one of the caller's permits for concurrent requests. For HTTP requests that bypass
-    /// the listener but must still count against that limit.
+    /// Acquires a permit under the caller's limit on concurrent requests. Used for HTTP requests
+    /// that do not go through the client listener, but must still count against that limit.
     ///
     /// # Errors
     /// The node is starting or stopping.
@@ -76,7 +77,8 @@ impl ForwardedClients {
         Ok(permits.acquire_owned().await.ok())
     }
 
-    /// The caller's client number, by which the appends of different clients are scheduled fairly.
+    /// The number that identifies the caller on this node. The node uses it to schedule the appends
+    /// of different clients fairly.
     ///
     /// # Errors
     /// The node is starting or stopping.
@@ -84,7 +86,8 @@ impl ForwardedClients {
         Ok(self.server()?.limits().appends(&caller.name).0)
     }
 
-    /// Checks a restricted caller's disk quota, for records that bypass the listener.
+    /// Checks the disk quota of a caller with a restricted scope. Used for appends that do not go
+    /// through the client listener.
     ///
     /// # Errors
     /// As [`Service::check_quota`], or the node is starting or stopping.
@@ -105,8 +108,8 @@ pub(super) async fn append_all<S: Service>(
     done: AppendsDone,
 ) {
     let check = |group| check_role(caller, Action::Append).and_then(|()| caller.check_append(group));
-    // The result of each append that passes the checks starts as "outcome unknown", until its
-    // answer arrives.
+    // Appends that fail the checks get their error now. All other appends start with the result
+    // "outcome unknown", which their answer replaces.
     let mut results: Vec<_> =
         groups.iter().map(|group| Err(check(group).map_or_else(Rejection::Failed, |()| Rejection::Unsure))).collect();
     let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
@@ -124,8 +127,8 @@ pub(super) async fn append_all<S: Service>(
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    // Charges all appends to the budget at once. Waiting for more budget while holding some could
-    // deadlock.
+    // Reserves memory budget for all appends at once. Waiting for more budget while holding some
+    // could deadlock.
     let len = allowed.iter().map(|(_, group)| cost(group)).sum();
     let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
     let quota = check_quota(&context.service, caller).await;

@@ -79,8 +79,9 @@ pub trait Service: Send + Sync + 'static {
     /// reading the stream, and offers the same batch again when [`Service::ready`] resolves.
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy>;
 
-    /// Accepts several appends in order, like [`Service::append`], and removes them from `appends`.
-    /// The listener offers the remaining ones again when [`Service::ready`] resolves.
+    /// Accepts several appends in order, like [`Service::append`], and removes the accepted ones
+    /// from `appends`. The listener offers the remaining appends again when [`Service::ready`]
+    /// resolves.
     fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
         let mut rest = std::mem::take(appends).into_iter();
         if let Some(Busy(back)) = rest.find_map(|(group, reply)| self.append(group, reply).err()) {
@@ -88,8 +89,8 @@ pub trait Service: Send + Sync + 'static {
         }
     }
 
-    /// Validates the records of an append to a named stream, before [`Service::append`]. May wait.
-    /// The default accepts all.
+    /// Validates the records of an append to a named stream, before [`Service::append`]. The future
+    /// may wait. The default implementation accepts all records.
     ///
     /// # Errors
     /// The reason why the append must not be stored. If the append is a retry and is already
@@ -98,8 +99,9 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Checks a restricted caller's quota before [`Service::append`]. May wait. The default refuses
-    /// the group, because the service may not know about restrictions.
+    /// Checks the disk quota of a caller with a restricted scope, before [`Service::append`]. The
+    /// future may wait. The default implementation refuses the append, because a service that does
+    /// not override it may not know about scopes.
     ///
     /// # Errors
     /// As [`Service::check`].
@@ -156,8 +158,8 @@ pub trait Service: Send + Sync + 'static {
         )))
     }
 
-    /// Puts or deletes a key. The listener has checked the caller's role. By default changes are
-    /// refused.
+    /// Puts or deletes a key. The listener has checked the caller's role. The default
+    /// implementation refuses all key changes.
     fn change_key(&self, _caller: Caller, _write: KeyWrite) -> impl Future<Output = KeyReply> + Send {
         std::future::ready(KeyReply::Failed(no_keys()))
     }
@@ -186,14 +188,14 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err(Failure::refused(ErrorCode::Usage, "this node does not know the request")))
     }
 
-    /// Returns the next page of a get, a list or a watch. For a watch it waits up to a second for
-    /// changes. By default reads are refused.
+    /// Returns the next page of a key get, list or watch. For a watch, waits up to a second for
+    /// changes. The default implementation refuses all key reads.
     fn keys(&self, _range: KeyRange) -> impl Future<Output = Result<KeyPage, Failure>> + Send {
         std::future::ready(Err(no_keys()))
     }
 
-    /// [`Service::keys`] without the keys that `caller` may not read. The default refuses a
-    /// restricted caller.
+    /// Like [`Service::keys`], but omits the keys that `caller` may not read. The default
+    /// implementation refuses callers with a restricted scope.
     fn keys_of(&self, caller: &Caller, range: KeyRange) -> impl Future<Output = Result<KeyPage, Failure>> + Send {
         async move {
             caller.check_unrestricted("use this node")?;
@@ -210,16 +212,19 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err("this node does not forward streams".to_owned()))
     }
 
-    /// Whether the listener records each request's [`Origin`] for the audit log.
+    /// Whether the listener should record each request's [`Origin`] (address and credential) for
+    /// the audit log.
     fn audits(&self) -> bool {
         false
     }
 
-    /// Watches who the leader is. The listener announces every change to all clients.
+    /// Returns a channel that holds the current leader. The listener announces every leader change
+    /// to all clients.
     fn leader(&self) -> watch::Receiver<LeaderView>;
 }
 
-/// The service's queue is full. Hands back the append and its reply handle, for a later retry.
+/// The error for a full service queue. It returns the append and its reply handle to the listener,
+/// which retries later.
 #[derive(Debug)]
 pub struct Busy(pub Box<(Group, AppendReply)>);
 
@@ -229,7 +234,7 @@ pub struct Busy(pub Box<(Group, AppendReply)>);
 pub struct Opened<F> {
     /// Offset of the subscription's first record.
     pub from: u64,
-    /// Yields the log entries to send, starting with the one that contains the record `from`.
+    /// Yields the log entries to send, starting with the entry that contains the record `from`.
     pub feed: F,
 }
 
@@ -252,7 +257,8 @@ fn no_snapshots() -> Failure {
     Failure::refused(ErrorCode::Usage, "this node does not support named snapshots")
 }
 
-/// Receives the bytes of a snapshot. Dropping it before [`SnapshotSink::finish`] discards them.
+/// Receives the bytes of a snapshot. Dropping the sink before [`SnapshotSink::finish`] discards the
+/// received bytes.
 pub trait SnapshotSink: Send + 'static {
     /// Stores the next bytes of the snapshot, at most 1 MiB. May block on the disk.
     ///
@@ -260,8 +266,8 @@ pub trait SnapshotSink: Send + 'static {
     /// The bytes cannot be stored. The sink has discarded the whole snapshot.
     fn put(&mut self, bytes: &[u8]) -> Result<(), Failure>;
 
-    /// Commits the snapshot, and resolves to the answer for the client. The listener calls it after
-    /// it has stored all bytes and verified their digest.
+    /// Commits the snapshot, and resolves to the answer for the client. The listener calls this
+    /// method after it has passed all bytes to the sink and verified their digest.
     fn finish(self: Box<Self>) -> Pin<Box<dyn Future<Output = PutAnswer> + Send>>;
 }
 
@@ -284,23 +290,25 @@ pub trait SnapshotBody: Send + 'static {
     fn chunk(&mut self, number: u64) -> Result<Bytes, Failure>;
 }
 
-/// The source of a subscription's log entries. The listener polls it as fast as the client reads.
+/// The source of a subscription's log entries. The listener polls the feed as fast as the client
+/// reads.
 pub trait Feed: Send + 'static {
-    /// The next item. A batch of frames has about `max_bytes` at most, but at least one frame. At
-    /// the end of the log this waits for new records.
+    /// Returns the subscription's next item. A batch of log entries has at most about `max_bytes`,
+    /// but always at least one entry. At the end of the log, waits for new records.
     ///
     /// Returns [`FeedItem::Progress`] after a second without another item, so that the client knows
     /// its position. The future is dropped only together with the feed.
     fn next(&mut self, max_bytes: usize) -> impl Future<Output = FeedItem> + Send;
 
-    /// Whether the [`FeedItem::Trimmed`] at `from` is a gap that trims of single streams have left
-    /// in the log. `false` if the log itself, or the stream being read, was trimmed.
+    /// Whether the [`FeedItem::Trimmed`] at `from` reports a gap in the middle of the log, caused
+    /// by trimming single streams. `false` if the whole log or the subscribed stream was trimmed.
     fn is_gap(&self, _from: u64) -> bool {
         false
     }
 
-    /// In a subscription to a set of streams: the stream that the last [`FeedItem::Trimmed`] refers
-    /// to. The item's `to` is then an offset in that stream. `None` if the whole log was trimmed.
+    /// In a subscription to a set of streams, returns the name of the stream that the last
+    /// [`FeedItem::Trimmed`] refers to. That item's `to` is then an offset in this stream. `None`
+    /// if the whole log was trimmed.
     fn trimmed_stream(&self) -> Option<&str> {
         None
     }
@@ -314,7 +322,7 @@ pub enum FeedItem {
     Frames(Vec<Frame>),
     /// The records `from..to` were trimmed.
     Trimmed { from: u64, to: u64 },
-    /// A heartbeat: there are no new records, and all before this offset were returned.
+    /// A heartbeat: there are no new records, and all records before this offset were returned.
     Progress { next_offset: u64 },
     /// Every record committed so far was returned.
     CaughtUp { next_offset: u64 },

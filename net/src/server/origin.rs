@@ -1,7 +1,7 @@
 //! The address and credential of a request's sender, for the audit log.
 //!
-//! The origin belongs to the task that serves the request, not to its [`Caller`](super::Caller):
-//! programs that embed a node build and match that struct.
+//! The origin is stored in a task-local variable, not in [`Caller`](super::Caller). Programs that
+//! embed a node construct and destructure `Caller`, so a new field would break them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,13 +32,14 @@ pub enum Credential {
 }
 
 impl Origin {
-    /// A caller at `address` with this credential.
+    /// The origin of a caller that connected from `address` with this credential.
     #[must_use]
     pub fn new(credential: Credential, address: SocketAddr) -> Origin {
         Origin { credential, address: (address.ip().to_canonical(), address.port()) }
     }
 
-    /// A caller at `address` with this certificate in DER, if any.
+    /// The origin of a caller at `address`. `certificate` is the caller's certificate in DER, if it
+    /// presented one.
     #[must_use]
     pub fn of_certificate(certificate: Option<&[u8]>, address: SocketAddr) -> Origin {
         let fingerprint = certificate.and_then(|der| digest(&SHA256, der).as_ref().try_into().ok());
@@ -46,7 +47,7 @@ impl Origin {
     }
 
     /// Runs `request` with `origin` as its task-local origin. From feature level 8, requests
-    /// forwarded to the leader carry it too.
+    /// forwarded to the leader also carry the origin.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

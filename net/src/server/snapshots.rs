@@ -21,7 +21,8 @@ use crate::chunk_writer::{finish, write_all};
 use crate::task::JoinHandle;
 use crate::{task, wire};
 
-/// Receives a snapshot upload and answers it. An `Err` describes a protocol violation.
+/// Receives a snapshot upload and sends the result to the client. An `Err` describes a protocol
+/// violation.
 pub(super) async fn put<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -113,7 +114,8 @@ fn damaged(what: &str) -> Failure {
     Failure::refused(ErrorCode::Damaged, format!("{what}; nothing was stored, put it again"))
 }
 
-/// An upload's sink, which moves to a blocking thread for each write to the disk.
+/// The sink that stores an uploaded snapshot. It moves to a blocking thread for each write to the
+/// disk.
 enum Writing {
     Idle(Box<dyn SnapshotSink>),
     Busy(JoinHandle<(Box<dyn SnapshotSink>, Result<(), Failure>)>),
@@ -144,7 +146,8 @@ impl Writing {
     }
 }
 
-/// Drops the sink on a blocking thread, because discarding its bytes may wait for the disk.
+/// Drops the sink on a blocking thread, because discarding a partial snapshot may wait for the
+/// disk.
 fn discard(sink: Box<dyn SnapshotSink>) {
     drop(task::spawn_blocking(move || drop(sink)));
 }
@@ -169,8 +172,8 @@ async fn send_snapshot<S: Service>(
     send: &mut quinn::SendStream,
     widen: impl FnOnce(),
 ) -> Result<(), Failure> {
-    // The empty name requests the saved state of an embedded state machine, which needs the same
-    // role as a backup.
+    // The empty name requests the saved state of an embedded state machine, and downloading that
+    // state needs the same role as a backup.
     let action = if request.name.is_empty() { Action::Backup } else { Action::GetSnapshot };
     check_role(&caller, action)?;
     let downloads = context.client_limits.downloads(&caller.name);
@@ -239,8 +242,8 @@ async fn read_block(
     let (mut bytes, mut filled) = (vec![0; head.len()], 0);
     while filled < bytes.len() {
         let Ok(Some(read)) = recv.read(&mut bytes[filled..]).await else { return Ok(None) };
-        // Reported after each read, so that the flow-control window can grow in the middle of a
-        // block. Through a small window, one block takes many round trips.
+        // Reports the bytes to flow control after each read, so that the receive window can grow in
+        // the middle of a block. With a small window, one block would take many round trips.
         window.read(read);
         filled += read;
     }

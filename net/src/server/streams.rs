@@ -116,8 +116,8 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
         }
     }
     let permit = acquire_permit(context, &caller).await;
-    // Long polls for a lock give their permit back: they wait for other clients, and would block
-    // this client's other requests meanwhile.
+    // A long poll for a lock releases its concurrency permit at once. It waits for other clients,
+    // and would block this client's other requests meanwhile.
     let _permit = permit.filter(|_| !matches!(request, Request::ClaimLock(_) | Request::LockHolder { .. }));
     context.service.unary(caller, request).await
 }
@@ -153,8 +153,8 @@ async fn serve_subscription<S: Service>(
     request: SubscribeRequest,
     mut send: quinn::SendStream,
 ) {
-    // An idle subscription writes nothing, so no failed write would reveal that the client is gone.
-    // `stopped` does.
+    // An idle subscription writes nothing, so write errors cannot reveal that the client is gone.
+    // The future `stopped` resolves in that case.
     let stopped = send.stopped();
     let serve = async {
         // The subscription slot and the send window stay reserved until the client has acknowledged
@@ -180,7 +180,8 @@ async fn serve_snapshot<S: Service>(
     mut send: quinn::SendStream,
 ) {
     let stopped = send.stopped();
-    // The enlargement of the send window. Kept until the client has acknowledged all bytes.
+    // The extra send window reserved for this transfer. It is kept until the client has
+    // acknowledged all bytes.
     let mut window = None;
     let serve = async {
         let widen = || {
@@ -200,8 +201,8 @@ async fn until_stopped<T>(stopped: impl Future<Output = T>, serve: impl Future<O
     }
 }
 
-/// Serves a backup. It takes a subscription slot, because it costs the node at least as much as a
-/// subscription.
+/// Serves a backup. A backup counts against the subscription limit, because it costs the node at
+/// least as much as a subscription.
 async fn serve_backup<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -243,7 +244,8 @@ async fn read_request<S>(
     message.unwrap_or_else(|_| Err(format!("a request did not end within {:?}", context.handshake_timeout)))
 }
 
-/// Reads the first byte of a stream, its kind; `None` if the stream has ended or was reset.
+/// Reads the first byte of a stream, which gives the stream's kind. `None` if the stream has ended
+/// or was reset.
 pub(super) async fn read_kind(recv: &mut quinn::RecvStream) -> Option<u8> {
     let mut kind = [0];
     recv.read_exact(&mut kind).await.ok()?;

@@ -14,8 +14,8 @@ use crate::wire;
 
 /// Serves a subscription until it is complete or the client has disconnected.
 ///
-/// `long_path` enlarges the send window while the client catches up. The caller drops it when the
-/// client has acknowledged everything.
+/// `long_path` enlarges the send window while the client catches up. The caller drops `long_path`
+/// when the client has acknowledged everything.
 pub(super) async fn serve<S: Service>(
     service: &S,
     (caller, version): (Caller, ClientVersion),
@@ -29,12 +29,14 @@ pub(super) async fn serve<S: Service>(
     };
     send.write_chunk(ItemHead::Begin { from }.encode()).await?;
     loop {
-        // Backpressure: the next batch is requested only after quinn has accepted the previous one.
-        // A slow client therefore costs two batches of memory, counting the feed's read-ahead.
+        // Backpressure: the next batch is requested only after quinn has accepted the previous
+        // batch. A slow client therefore costs two batches of memory, counting the feed's
+        // read-ahead.
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(mut frames) => {
-                // Strips the command section of transaction entries. Subscribers do not need it,
-                // and older clients would report it as damage.
+                // Strips the command section (the part other than records) from the log entries of
+                // transactions. Subscribers do not need that section, and older clients would
+                // report it as damage.
                 for frame in frames.iter_mut().filter(|frame| frame.header().has_commands()) {
                     *frame = frame.without_commands();
                 }
@@ -70,7 +72,7 @@ pub(super) async fn serve<S: Service>(
         send.write_chunk(head.encode()).await?;
         if is_at_end {
             // The write above succeeded after the send window shrank, so the bytes in flight fit
-            // into the small window. The budget for the large one can be freed.
+            // into the small window. The memory budget for the enlarged window can now be freed.
             long_path.release();
         }
         if head == ItemHead::Done {

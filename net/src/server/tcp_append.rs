@@ -1,7 +1,7 @@
 //! Accepts append streams over TCP: see [`crate::append_io`].
 //!
-//! Each TCP connection is one append stream. Its client is also connected over QUIC, where it has
-//! exchanged hellos and receives leader announcements. TCP and QUIC connections share the
+//! Each TCP connection is one append stream. The client also has a QUIC connection, on which it has
+//! exchanged hello messages and receives leader announcements. TCP and QUIC connections share the
 //! per-client limits.
 
 use std::io;
@@ -25,8 +25,9 @@ use crate::task::boxed;
 use crate::tls::{ALPN_APPEND, Credentials, Trusted, Verified, lapsed};
 use crate::{append_io, transport};
 
-/// Binds the same port for UDP and TCP. With port 0, tries several ports to find one that is free
-/// for both. A failure to bind TCP is not fatal, and is returned in the inner result.
+/// Binds the same port for UDP and TCP. With port 0, tries several ports to find a port that is
+/// free for both protocols. A failure to bind TCP is not fatal, and is returned in the inner
+/// result.
 ///
 /// # Errors
 /// The port is in use for UDP.
@@ -65,7 +66,7 @@ async fn free(mut listener: io::Result<TcpListener>, address: SocketAddr) -> Tcp
     }
 }
 
-/// Accepts TCP connections until the node shuts down, then waits for the open ones to end.
+/// Accepts TCP connections until the node shuts down, then waits for the open connections to end.
 pub(super) async fn accept<S: Service>(
     (listener, address): (io::Result<TcpListener>, SocketAddr),
     mut renewals: watch::Receiver<Arc<Credentials>>,
@@ -85,8 +86,8 @@ pub(super) async fn accept<S: Service>(
             accepted = listener.accept() => accepted,
             Some(_) = tasks.join_next() => continue,
             Ok(()) = renewals.changed() => {
-                // If the renewed certificate is unusable, keeps the old one. The QUIC listener logs
-                // the error.
+                // If the renewed certificate is unusable, keeps the old certificate. The QUIC
+                // listener logs the error.
                 current = acceptor(&renewals.borrow_and_update()).ok().or(current);
                 continue;
             }
@@ -106,7 +107,8 @@ pub(super) async fn accept<S: Service>(
     while tasks.join_next().await.is_some() {}
 }
 
-/// Completes a TLS handshake; `None` if it fails, or is evicted to make room for another one.
+/// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
+/// another handshake.
 async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
@@ -114,8 +116,8 @@ async fn shake_hands<S>(
     (slot, of_quic): (HandshakeSlot, Arc<Admission>),
 ) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
     let handshake = async {
-        // Queued QUIC handshakes go first, because their clients have no connection yet. This
-        // client can append over QUIC meanwhile.
+        // Queued QUIC handshakes go before this TCP handshake, because their clients have no
+        // connection yet. The TCP client can append over QUIC meanwhile.
         let _ = tokio::time::timeout(GIVE_WAY_MAX, of_quic.wait_for_queued()).await;
         slot.wait_in_queue().await;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
@@ -180,12 +182,13 @@ async fn serve_appends<S: Service>(
     }
 }
 
-/// With port 0: how many ports are tried for one that is free for both UDP and TCP. The last one is
-/// kept even without TCP.
+/// If the configured port is 0, up to this many ports are tried to find a port that is free for
+/// both UDP and TCP. If no such port is found, the last port is used for UDP only.
 const PORT_CHOICES: u32 = 16;
-/// How long a TCP handshake waits for queued QUIC handshakes: half of the client's timeout.
+/// Maximum time for which a TCP handshake is delayed in favour of queued QUIC handshakes. It is
+/// well below the client's timeout for the TCP dial.
 const GIVE_WAY_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
-/// Delay before the next `accept` after one has failed.
+/// Delay before accepting TCP connections again after `accept` has failed.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);

@@ -1,7 +1,8 @@
 //! Runs TCP append streams on another thread than the listener's.
 //!
-//! With few processors, handing each append to the thread that proposes it, and its answer back,
-//! costs more than a second thread gains (`docs/decisions/transport.md`).
+//! With few processors, it is faster to serve these streams on the Raft thread. Passing each append
+//! and its answer between two threads would cost more than the second thread gains
+//! (`docs/decisions/transport.md`).
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -20,9 +21,10 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl TcpExecutor {
     /// Creates the handle, and a future that runs the streams on whichever thread polls it. The
-    /// future yields to that thread's other tasks after every 61 polls of streams.
+    /// future yields to that thread's other tasks after every 61 polls of the streams' tasks.
     pub fn new() -> (TcpExecutor, impl Future<Output = ()>) {
-        // The limit on connections bounds the queue.
+        // The channel needs no bound of its own, because the connection limit bounds the number of
+        // queued tasks.
         let (tasks, mut queue) = mpsc::unbounded_channel::<Task>();
         let streams = async move {
             let spawning = async {

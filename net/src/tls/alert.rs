@@ -1,4 +1,4 @@
-//! TLS alerts: the reason that one side of a handshake sends when it refuses the other.
+//! TLS alerts, with which one side of a handshake says why it refuses the other side.
 
 use quinn::ConnectionError;
 
@@ -13,7 +13,8 @@ pub(crate) struct Alert {
 }
 
 impl Alert {
-    /// The alert in the error of a connection; `None` when the connection ended for another reason.
+    /// Extracts the TLS alert from a connection error; `None` if the connection ended for another
+    /// reason.
     pub(crate) fn of(error: &ConnectionError) -> Option<Alert> {
         let (code, is_ours, sentence) = match error {
             ConnectionError::TransportError(error) => (u64::from(error.code), true, sentence(&error.reason)),
@@ -22,7 +23,7 @@ impl Alert {
             }
             _ => return None,
         };
-        // RFC 9001, 4.8: an alert is a QUIC error code from 0x100 on.
+        // RFC 9001, 4.8: QUIC reports a TLS alert as the error code 0x100 plus the alert's number.
         let number = code.checked_sub(0x100).filter(|number| *number < 0x100)?;
         Some(Alert { number, is_ours, sentence })
     }

@@ -28,8 +28,8 @@ use crate::text_file;
 pub struct Authority {
     cluster: u128,
     certificate_pem: String,
-    /// The trusted CA certificates, oldest first: this authority's and, during a CA rotation, the
-    /// other authority's.
+    /// The trusted CA certificates, oldest first. During a CA rotation these are the old and the
+    /// new CA's certificates; otherwise only this CA's.
     trusted_pem: String,
     key: KeyPair,
     validity: Option<Validity>,
@@ -44,8 +44,8 @@ impl Authority {
         Self::create_named(cluster, format!("graven {cluster:032x}"))
     }
 
-    /// Creates another authority of the same cluster. Its name differs, because verifiers look up
-    /// an authority by its name.
+    /// Creates a new authority for the same cluster, for a CA rotation. The new authority gets a
+    /// different name, because verifiers look up an authority by its name.
     ///
     /// # Errors
     /// As [`Authority::create`].
@@ -116,8 +116,8 @@ impl Authority {
         Ok(Self { cluster, trusted_pem: certificate_pem.clone(), certificate_pem, key, validity: None })
     }
 
-    /// Writes `ca.crt` and `ca.key` into `dir`, the key readable by its owner only. Existing files
-    /// are never overwritten.
+    /// Writes `ca.crt` and `ca.key` into `dir`. Only the owner can read the key file. Existing
+    /// files are never overwritten.
     ///
     /// # Errors
     /// [`AuthorityError::Write`] when a file exists already or cannot be written.
@@ -127,14 +127,15 @@ impl Authority {
         write_new(&dir.join(AUTHORITY_CERTIFICATE), self.certificate_pem.as_bytes(), Secrecy::Public)
     }
 
-    /// The id of the cluster. Every certificate that this authority issues carries it.
+    /// The id of the cluster. Every certificate that this authority issues contains this id.
     #[must_use]
     pub fn cluster(&self) -> u128 {
         self.cluster
     }
 
-    /// The contents of the `ca` file for nodes and clients: this authority's certificate and,
-    /// during a CA rotation, the other authority's.
+    /// The contents of the `ca` file for nodes and clients. Normally that is this authority's
+    /// certificate. During a CA rotation, it holds the certificates of both the old and the new
+    /// authority.
     #[must_use]
     pub fn trusted_pem(&self) -> &str {
         &self.trusted_pem
@@ -146,7 +147,8 @@ impl Authority {
         &self.certificate_pem
     }
 
-    /// Sets the validity of the certificates to issue, which is two years by default.
+    /// Sets the validity period of the certificates that this authority will issue. The default is
+    /// two years.
     #[must_use]
     pub fn with_validity(mut self, validity: Validity) -> Self {
         self.validity = Some(validity);
@@ -154,8 +156,8 @@ impl Authority {
     }
 
     /// Creates a key and a certificate for node `id`, called `name`. The certificate lists
-    /// `addresses` (host names or IP addresses, without their ports) for people and other tools.
-    /// graven verifies only the name, so a node may change its address.
+    /// `addresses` (host names or IP addresses, without their ports) only for the benefit of people
+    /// and other tools. graven verifies only the name, so a node may change its address.
     ///
     /// # Errors
     /// When `name` is not a valid name, `id` is zero, or an address is not ASCII.
@@ -192,7 +194,8 @@ impl Authority {
         self.issue(name, identity.uri(), Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
     }
 
-    /// [`Authority::issue_client`] for a client that may use only the names in `scope`.
+    /// Like [`Authority::issue_client`], but restricts the client to the streams, keys and locks in
+    /// `scope`.
     ///
     /// # Errors
     /// As [`Authority::issue_client`]; [`AuthorityError::Address`] if [`Scope::check`] fails.
@@ -224,22 +227,24 @@ impl Authority {
     }
 }
 
-/// The stage of a CA rotation. The new authority is stored in a subdirectory of the old one's
-/// directory. Each later stage creates an empty marker file there, so every step is atomic.
+/// The stage of a CA rotation. The new authority is stored in a subdirectory of the old authority's
+/// directory. Each later stage is entered by creating an empty marker file in that subdirectory, so
+/// every transition is atomic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replacement {
     /// No rotation is in progress.
     None,
-    /// Both authorities are trusted, and the old one signs.
+    /// Both the old and the new authority are trusted, and the old authority still signs
+    /// certificates.
     Renewed,
-    /// Both authorities are trusted, and the new one signs.
+    /// Both the old and the new authority are trusted, and the new authority signs certificates.
     Switched,
     /// Only the new authority is trusted. Its files are about to replace the old authority's.
     Retired,
 }
 
 impl Replacement {
-    /// The subdirectory of the new authority.
+    /// The subdirectory that holds the new authority during a CA rotation.
     pub const DIR: &str = "second";
     /// The file that marks [`Replacement::Switched`].
     pub const SWITCHED: &str = "signs";
@@ -269,7 +274,8 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Writes both files, the key readable by its owner only. Existing files are never overwritten.
+    /// Writes the certificate file and the key file. Only the owner can read the key file. Existing
+    /// files are never overwritten.
     ///
     /// # Errors
     /// [`AuthorityError::Write`] when a file exists already or cannot be written.
@@ -341,10 +347,11 @@ pub const AUTHORITY_KEY: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const AUTHORITY_LIFE: Duration = DAY.saturating_mul(3652);
-/// Two years: long enough that a renewal is never urgent, short enough that operators practise it.
+/// Default lifetime of a certificate: two years. That is long enough that a renewal is never
+/// urgent, and short enough that operators stay practised in renewing.
 const CERTIFICATE_LIFE: Duration = DAY.saturating_mul(730);
-/// A new certificate is valid at once on hosts whose clocks are at most this far behind the issuing
-/// host's.
+/// New certificates are backdated by this much, so that they are valid at once on hosts whose
+/// clocks run behind.
 const CLOCK_SLACK: Duration = Duration::from_secs(60 * 60);
 
 enum Secrecy {
@@ -399,7 +406,8 @@ fn write_new(file: &Path, bytes: &[u8], secrecy: Secrecy) -> Result<(), Authorit
     #[cfg(unix)]
     {
         use std::os::unix::fs::OpenOptionsExt;
-        // The mode is set when the file is created, so that the key is never readable for others.
+        // The file's permissions are set when the file is created, so that the key is never
+        // readable for others.
         options.mode(match secrecy {
             Secrecy::Secret => 0o600,
             Secrecy::Public => 0o644,

@@ -19,14 +19,14 @@ pub struct CertReport {
     /// The file that contains the certificate. A file with several certificates gives several
     /// reports.
     pub file: PathBuf,
-    /// The holder, or the reason for which the certificate has no valid identity.
+    /// The certificate's holder, or the reason why the certificate has no valid identity.
     pub identity: Result<Identity, String>,
     pub not_before: UnixTime,
     pub not_after: UnixTime,
     pub expired: bool,
     /// The result of verifying this node or client certificate against the CA certificates among
-    /// the checked files. `None` if there were none, or if this is not a node or client
-    /// certificate.
+    /// the checked files. `None` if the files contain no CA certificate, or if this is not a node
+    /// or client certificate.
     pub chain: Option<Result<(), String>>,
 }
 
@@ -72,8 +72,8 @@ impl CertReport {
     }
 
     /// Whether the certificate can be used at the time `now`. It must have an identity and be
-    /// within its validity period. If a CA certificate was among the checked files, it must also
-    /// have been signed by one.
+    /// within its validity period. If a CA certificate was among the checked files, the certificate
+    /// must also be signed by such a CA.
     #[must_use]
     pub fn usable(&self, now: UnixTime) -> bool {
         let vouched = self.chain.as_ref().is_none_or(Result::is_ok);
@@ -112,8 +112,8 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
         let Dates { not_before, not_after } = dates(&der).unwrap_or(epoch);
         let chain = match &identity {
             Ok(Identity::Node(_) | Identity::Client(_)) if !roots.is_empty() => {
-                // The signature is checked at a time when the certificate is valid, because
-                // `expired` is reported separately.
+                // Verifies the signature as of a time within the certificate's validity period,
+                // because expiry is reported separately.
                 let moment = now.clamp(not_before, not_after.max(not_before));
                 Some(vouched(&roots, &der, identity.as_ref().map_or(0, Identity::cluster), moment))
             }
@@ -132,8 +132,8 @@ fn roots(mut files: Vec<Vec<CertificateDer<'static>>>) -> RootCertStore {
         files.retain(has_root);
     }
     let mut roots = RootCertStore::empty();
-    // Certificates that rustls rejects as trust anchors are skipped. Certificates signed by them
-    // are then reported as not verifiable.
+    // CA certificates that rustls rejects as trust anchors are skipped. Certificates signed by such
+    // a CA are then reported as not verifiable.
     roots.add_parsable_certificates(files.into_iter().flatten());
     roots
 }

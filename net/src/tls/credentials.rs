@@ -33,8 +33,8 @@ use crate::text_file::{wide_encoding, without_mark};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TlsFiles {
-    /// The certificate of the cluster's authority in PEM form, against which the other side is
-    /// verified.
+    /// The PEM file with the certificate of the cluster's authority. The other side of each
+    /// connection is verified against it.
     pub ca: PathBuf,
     /// The certificate of the node or client, signed by the authority.
     pub certificate: PathBuf,
@@ -42,7 +42,7 @@ pub struct TlsFiles {
 }
 
 /// The identity of this node or client, loaded from [`TlsFiles`] and replaced when the files
-/// change. Clones share it.
+/// change. Clones share the same credentials.
 #[derive(Clone)]
 pub struct TlsIdentity {
     shared: Arc<Shared>,
@@ -58,12 +58,14 @@ struct Shared {
 
 /// What the most recent reload found in the certificate and key files.
 struct Seen {
-    /// The files' latest contents, valid or not, so that the same invalid contents are reported
-    /// only once.
+    /// The latest contents of the certificate and key files, valid or not. They are kept so that
+    /// the same invalid contents are reported only once.
     contents: Contents,
-    /// Why the files' latest contents were rejected; `None` if they are in use.
+    /// Why the latest contents of the certificate and key files were rejected; `None` if those
+    /// contents are in use.
     invalid: Option<String>,
-    /// Why the files could not be read at the last attempt; `None` if they could.
+    /// Why the certificate and key files could not be read at the last reload; `None` if they were
+    /// read.
     unreadable: Option<String>,
 }
 
@@ -95,8 +97,8 @@ impl TlsIdentity {
         &self.shared.users
     }
 
-    /// Loads the files again if they have changed. It reads and compares three small files, so it
-    /// may be called every few seconds.
+    /// Reloads the certificate, key and CA files if they have changed. This method only reads and
+    /// compares three small files, so it may be called every few seconds.
     ///
     /// # Errors
     /// When the files changed and cannot be used. The previous credentials stay in use; the same
@@ -129,8 +131,8 @@ impl TlsIdentity {
         Ok(())
     }
 
-    /// Why the last [`TlsIdentity::reload_if_changed`] could not use the files on disk; `None` if
-    /// they are in use.
+    /// Why the last [`TlsIdentity::reload_if_changed`] could not use the certificate files on disk;
+    /// `None` if those files are in use.
     #[must_use]
     pub fn reload_error(&self) -> Option<String> {
         let seen = lock(&self.shared.seen);
@@ -165,9 +167,9 @@ impl fmt::Debug for TlsIdentity {
 /// Whether [`TlsIdentity::reload_if_changed`] has switched to new credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
-    /// The files have not changed, and the credentials stay in use.
+    /// The certificate files have not changed, and the current credentials stay in use.
     Unchanged,
-    /// The files changed, and new handshakes use them.
+    /// The certificate files have changed, and new handshakes use the new credentials.
     Replaced,
 }
 
@@ -215,7 +217,8 @@ impl Credentials {
         self.roots.roots.iter().any(|root| &root.subject[..] == name)
     }
 
-    /// Whether a trusted authority has signed `leaf`, even if it has expired since.
+    /// Whether a trusted authority has signed the certificate `leaf`. It does not matter whether
+    /// `leaf` has expired.
     #[cfg(feature = "peer")]
     pub(super) fn vouches_for(&self, leaf: &CertificateDer<'_>) -> bool {
         dates(leaf).is_ok_and(|dates| {
@@ -223,8 +226,8 @@ impl Credentials {
         })
     }
 
-    /// Whether programs that verify host names accept the certificate for `host`, a host name or an
-    /// IP address.
+    /// Whether the certificate is valid for `host`, a host name or an IP address. This matters only
+    /// to other programs, which verify host names.
     #[must_use]
     pub fn names_host(&self, host: &str) -> bool {
         let (Some(leaf), Ok(host)) = (self.key.cert.first(), ServerName::try_from(host.trim_end_matches('.'))) else {
@@ -243,7 +246,7 @@ impl Credentials {
     }
 
     /// Like [`Credentials::quic_server`], for a port that several protocols share. [`agreed_alpn`]
-    /// tells which of them a connection has negotiated.
+    /// tells which protocol a connection has negotiated.
     ///
     /// # Errors
     /// As [`Credentials::quic_server`].
@@ -302,9 +305,10 @@ impl Credentials {
         self.quic_client_noting(alpn, Arc::default())
     }
 
-    /// Like [`Credentials::quic_client`], but if the handshake fails because a different node
-    /// answers, stores that node's identity in `answered`. The identity is only a hint: the
-    /// handshake ends before the other side proves that it has the certificate's key.
+    /// Like [`Credentials::quic_client`], but records which node answered. If the handshake fails
+    /// because the wrong node answers, that node's identity is stored in `answered`. The identity
+    /// is only a hint, because the handshake ends before the other side proves that it has the
+    /// certificate's key.
     pub(crate) fn quic_client_noting(
         &self,
         alpn: &[u8],
@@ -392,7 +396,8 @@ pub struct Verified {
     pub identity: Identity,
     /// When the certificate expires: the last second in which it is valid.
     pub not_after: UnixTime,
-    /// The names to which a client is restricted; `None` if it may use all.
+    /// The streams, keys and locks to which a client is restricted; `None` if the client is not
+    /// restricted.
     pub scope: Option<super::Scope>,
 }
 
@@ -478,7 +483,8 @@ pub enum TlsError {
     NotSigned { certificate: PathBuf, ca: PathBuf, reason: String },
     #[error("{} is not the key of {}; use the pair `graven certs` made together", key.display(), certificate.display())]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
-    /// On a reload, the new certificate belongs to a different node or client than the one in use.
+    /// On a reload, the new certificate identifies a different node or client than the current
+    /// certificate.
     #[error("{} now belongs to {theirs}, but this is {ours}, which keeps its old certificate; restart it if the change is intended", file.display())]
     OtherIdentity {
         file: PathBuf,
@@ -508,8 +514,8 @@ impl Contents {
     }
 }
 
-/// Maximum size of a certificate or key file, enough for a chain of several certificates. It
-/// protects against a mistaken path to a huge file.
+/// Maximum size of a certificate or key file, enough for a chain of several certificates. The limit
+/// keeps a wrong path from loading a huge file.
 const FILE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
@@ -532,7 +538,8 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
     Ok(without_mark(&bytes).to_vec())
 }
 
-/// Whether `pem` holds a private key that needs a passphrase, in either form that openssl writes.
+/// Whether `pem` holds a private key that needs a passphrase, in either of the two encrypted
+/// formats that openssl writes.
 pub(super) fn is_encrypted(pem: &[u8]) -> bool {
     [&b"BEGIN ENCRYPTED PRIVATE KEY"[..], b"Proc-Type: 4,ENCRYPTED"]
         .iter()
@@ -554,8 +561,8 @@ pub(super) fn parse_certificates(file: &Path, pem: &[u8]) -> Result<Vec<Certific
     Ok(parsed)
 }
 
-/// Describes the fault in a PEM file. The parser's own errors are not used: they quote the text,
-/// which may be a private key even where a certificate is expected.
+/// Describes the fault in a PEM file. The parser's own error messages are not used, because they
+/// quote the file's text. Even a file that should hold a certificate may hold a private key.
 fn pem_flaw(cause: &pem::Error, text: &[u8]) -> String {
     let has = |word: &str| text.windows(word.len()).any(|part| part == word.as_bytes());
     let is_one_line = text.trim_ascii().iter().filter(|byte| **byte == b'\n').count() < 2;
@@ -574,14 +581,14 @@ fn pem_flaw(cause: &pem::Error, text: &[u8]) -> String {
 #[must_use]
 pub fn looks_like_key(value: &str) -> bool {
     let is_key_text = |c: char| c.is_ascii_alphanumeric() || "+/=\\ \n\r".contains(c);
-    // A DER-encoded key begins with an ASN.1 SEQUENCE. That reads `MI`, `MH` or `MC` in base64, and
-    // `30` in hexadecimal.
+    // A DER-encoded key begins with an ASN.1 SEQUENCE. So it starts with `MI`, `MH` or `MC` in
+    // base64, and with `30` in hexadecimal.
     let begins = ["MI", "MH", "MC", "30"].iter().any(|start| value.trim_start().starts_with(start));
     value.contains("PRIVATE KEY") || (value.len() >= KEY_CHARS_MIN && begins && value.chars().all(is_key_text))
 }
 
 /// Redacts anything in `message` that looks like a private key. People paste keys in place of a
-/// file name, and parse errors then quote them.
+/// file name, and parse errors then quote the key.
 #[must_use]
 pub fn hide_keys(message: &str) -> String {
     let is_between = |c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c);
@@ -592,7 +599,8 @@ pub fn hide_keys(message: &str) -> String {
     message.split_inclusive(is_between).map(hide).collect()
 }
 
-/// Shorter text is not taken for a private key: every key that TLS uses is longer in base64.
+/// Minimum length of a text that is treated as a possible private key. Every key that TLS uses is
+/// longer than this in base64.
 const KEY_CHARS_MIN: usize = 60;
 
 fn parse_roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, TlsError> {

@@ -17,7 +17,8 @@ use x509_parser::prelude::FromDer;
 
 use super::{Scope, UnixTime};
 
-/// The holder of a certificate, as the cluster's authority signed it.
+/// The holder of a certificate, as named in the certificate that the cluster's authority has
+/// signed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Identity {
@@ -186,7 +187,8 @@ pub fn check_name(name: &str) -> Result<(), IdentityError> {
     Err(IdentityError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
 }
 
-/// The host name in a node's certificate. It does not depend on the node's address.
+/// The synthetic host name in a node's certificate. It is derived from the node's name, not from
+/// its address.
 #[must_use]
 pub fn server_name(node_name: &str) -> String {
     format!("{node_name}{NODE_DOMAIN}")

@@ -23,8 +23,8 @@ fn error(why: impl ToString) -> SignatureError {
 }
 
 impl Credentials {
-    /// Signs `message`, which must not begin with a space. That keeps it distinct from the messages
-    /// that TLS signs with the same key.
+    /// Signs `message`, which must not begin with a space. The messages that TLS signs with the
+    /// same key begin with spaces, so the two kinds of signature cannot be confused.
     ///
     /// # Errors
     /// The key is of another kind than those that `graven certs` makes.
@@ -36,8 +36,8 @@ impl Credentials {
     }
 }
 
-/// Checks that the node with this `certificate`, in DER, has signed `message`, and returns that
-/// node. Does not check who signed the certificate: see [`check_authority`].
+/// Checks that `message` was signed by the node that holds `certificate`, which is in DER. Returns
+/// that node's identity. Does not check who signed the certificate: see [`check_authority`].
 ///
 /// # Errors
 /// The certificate is not a node's, or the signature is wrong.
@@ -50,8 +50,8 @@ pub fn check_signature(certificate: &[u8], message: &[u8], signature: &[u8]) -> 
     key.verify(message, signature).map(|()| node).map_err(|_| error("the signature is wrong"))
 }
 
-/// Checks that one of the `authorities` has signed `certificate`, which may have expired since. All
-/// are in DER.
+/// Checks that one of the `authorities` has signed `certificate`. The certificate may have expired.
+/// All certificates are in DER.
 ///
 /// # Errors
 /// None of them has.

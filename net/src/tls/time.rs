@@ -35,8 +35,8 @@ impl From<UnixTime> for rustls::pki_types::UnixTime {
 
 impl fmt::Display for UnixTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Converts days to a civil date, in 400-year eras that begin on the first of March of year
-        // 0.
+        // Converts days since 1970 to a calendar date. The algorithm uses 400-year eras, counted
+        // from 1 March of year 0.
         let (days, seconds) = (self.0.div_euclid(86_400), self.0.rem_euclid(86_400));
         let shifted = days.saturating_add(719_468);
         let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));

@@ -1,8 +1,8 @@
 //! Tracks which certificate authority each open connection depends on.
 //!
-//! A handshake verifies a certificate once. Its connection must still end when the certificate
-//! expires, or when its authority is removed from the `ca` file. During a CA rotation, operators
-//! also need to know who still uses the old authority.
+//! A handshake verifies a certificate once. But the connection must also end later when the
+//! certificate expires, or when its authority is removed from the `ca` file. During a CA rotation,
+//! operators also need to know who still uses the old authority.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,11 +17,12 @@ use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
 use crate::rate_limit::LogLimiter;
 
-/// Maximum number of clients, and of addresses, whose use of a CA a node tracks.
+/// Maximum number of clients, and of addresses, for which a node tracks the CA that they use.
 const USERS_MAX: usize = 4096;
-/// How long a disconnected client is still listed as using its CA: a day, to cover nightly jobs.
+/// How long a node remembers which CA a disconnected client used. A day, so that nightly jobs are
+/// included.
 const USE_SECONDS: i64 = 86_400;
-/// How long an address stays listed after it has refused this node's certificate.
+/// How long a node remembers that a caller at some address refused the node's certificate.
 const REFUSAL_SECONDS: i64 = 3600;
 
 /// The verified certificate of an open connection.
@@ -30,7 +31,7 @@ pub struct Trusted {
     changes: watch::Receiver<Arc<Credentials>>,
     leaf: CertificateDer<'static>,
     issuer: Vec<u8>,
-    /// The client's name; `None` for a node.
+    /// The name of the client that presented the certificate; `None` if a node presented it.
     client: Option<String>,
 }
 
@@ -49,14 +50,16 @@ pub(super) struct Users {
     /// The number of open connections and the time of the last use, keyed by client name and CA
     /// name.
     clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
-    /// When a caller at each address last refused this node's certificate.
+    /// For each IP address, the last time at which a caller from that address refused this node's
+    /// certificate.
     refusals: BTreeMap<IpAddr, UnixTime>,
     /// Rate limit for log lines about failed handshakes.
     lines: LogLimiter,
 }
 
 impl TlsIdentity {
-    /// Begins to watch the certificate that the other side of a connection has presented.
+    /// Starts tracking the certificate that the other side of a connection has presented, so that
+    /// the connection can be closed once the certificate is no longer valid.
     #[must_use]
     pub fn trust(&self, leaf: CertificateDer<'static>) -> Trusted {
         let issuer = issuer_of(&leaf).unwrap_or_default();
@@ -76,7 +79,8 @@ impl TlsIdentity {
         Trusted { tls: self.clone(), changes: self.watch(), leaf, issuer, client }
     }
 
-    /// [`TlsIdentity::trust`] for a QUIC connection; `None` if it has no certificate.
+    /// [`TlsIdentity::trust`] for a QUIC connection; `None` if the other side presented no
+    /// certificate.
     pub(crate) fn trust_peer(&self, connection: &quinn::Connection) -> Option<Trusted> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
         Some(self.trust(chain.into_iter().next()?))
@@ -112,7 +116,8 @@ impl TlsIdentity {
         tracing::info!(%address, "{protocol} client refused: {why}{more}");
     }
 
-    /// Resolves when this side's certificate is replaced by one of another authority.
+    /// Resolves when this node's or client's own certificate is replaced by a certificate from a
+    /// different authority.
     ///
     /// The HTTP and Kafka ports then close their connections. That exposes clients with an outdated
     /// `ca.crt` while the CA rotation can still be cancelled.
@@ -126,7 +131,7 @@ impl TlsIdentity {
         }
     }
 
-    /// During a CA rotation: a description of each client that still depends on the old CA.
+    /// Describes each client that still depends on the old CA during a CA rotation.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {
         let (current, now) = (self.current(), UnixTime::now());
@@ -149,13 +154,14 @@ impl Trusted {
         &self.leaf
     }
 
-    /// Resolves when the connection must be closed.
+    /// Resolves when the certificate expires or its authority is no longer trusted. The connection
+    /// must then be closed.
     pub async fn lapsed(&self) -> Lapse {
         let not_after = dates(&self.leaf).map_or(UnixTime(0), |dates| dates.not_after);
         let mut changes = self.changes.clone();
         let distrusted = async {
-            // Checks first, because the CA file may have been reloaded between the handshake and
-            // the call of `trust`.
+            // Checks the authority once before waiting for changes, because the CA file may have
+            // been reloaded between the handshake and the call of `trust`.
             let mut is_trusted = self.tls.current().has_authority(&self.issuer);
             while is_trusted && changes.changed().await.is_ok() {
                 is_trusted = self.tls.current().vouches_for(&self.leaf);

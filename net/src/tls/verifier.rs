@@ -78,8 +78,8 @@ pub(super) fn reason(error: &Error) -> String {
     }
 }
 
-/// Extracts the readable message from the close reason of a connection whose certificate was
-/// refused. The result is a single line, because it is written to logs and terminals.
+/// Extracts the readable message from a QUIC close reason that reports a refused certificate. The
+/// result is a single line, because it is written to logs and terminals.
 ///
 /// The close reason is rustls' printed error, which wraps the message in `Other(OtherError(..))`.
 pub(crate) fn sentence(reason: &str) -> String {
@@ -93,8 +93,8 @@ pub(crate) fn sentence(reason: &str) -> String {
 
 /// The prefix and suffix that rustls prints around the message of a custom verifier's error.
 const WRAPPED: (&str, &str) = ("Other(OtherError(", "))");
-/// Close reasons are truncated to this length. It exceeds this module's own messages, to leave room
-/// for those of other software.
+/// Close reasons are truncated to this length. The limit is longer than this module's own messages,
+/// to leave room for messages from other software.
 const REASON_CHARS_MAX: usize = 300;
 
 #[derive(Debug)]
@@ -158,9 +158,9 @@ struct Servers {
 }
 
 impl Servers {
-    /// The error for a node of this cluster whose CA this side does not trust. That node has
-    /// verified its certificate against its own `ca.crt` at startup, so the local `ca.crt` is
-    /// probably outdated.
+    /// Builds the error for a node of this cluster whose certificate is signed by a CA that is not
+    /// trusted locally. That node verified its certificate against its own `ca.crt` at startup, so
+    /// the local `ca.crt` is probably outdated.
     fn unknown_authority(&self, cause: &Error, der: &CertificateDer<'_>) -> Option<Error> {
         let identity = Identity::of_certificate(der).ok().filter(|identity| identity.cluster() == self.cluster)?;
         let is_unknown = matches!(
@@ -237,8 +237,8 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-/// Checks that a certificate belongs to `cluster`. The signature does not prove it: the `ca` file
-/// may hold authorities of several clusters.
+/// Checks that a certificate belongs to `cluster`. A valid signature is not enough, because the
+/// `ca` file may hold authorities of several clusters.
 fn check_cluster(der: &CertificateDer<'_>, cluster: u128) -> Result<(), Error> {
     match Identity::of_certificate(der) {
         Ok(identity) if identity.cluster() == cluster => Ok(()),
