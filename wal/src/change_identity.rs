@@ -2,9 +2,9 @@
 //!
 //! Every segment's header block holds the cluster, node and incarnation, and all headers must
 //! agree. A crash could leave only some of them changed, so the old and the new identity are first
-//! written to a journal, the file `adopting`. While it exists, only [`change_identity()`] opens the
-//! log, and completes the change. The caller removes the journal with [`finish`] once its own state
-//! for the new identity is durable.
+//! written to a journal, the file `adopting`. While the journal exists, only [`change_identity()`]
+//! opens the log, and completes the change. The caller removes the journal with [`finish`] once its
+//! own state for the new identity is durable.
 //!
 //! A header block is changed in place. Identity and checksum are in different sectors, so a power
 //! failure may update only one of them. Such a block is accepted if its checksum is right for
@@ -36,7 +36,7 @@ const JOURNAL_BYTES: usize = 128;
 pub struct IdentityChange {
     /// The identity before the change, which some segment headers may still have.
     pub from: Identity,
-    /// The identity that all segment headers have once the change is complete.
+    /// The identity that all segment headers have once the change of identity is complete.
     pub to: Identity,
 }
 
@@ -62,8 +62,8 @@ pub fn pending<D: Disk>(disk: &D) -> Result<Option<IdentityChange>, OpenError> {
 }
 
 /// Changes the log's cluster and node identity to `to`, and opens the log. If an earlier change is
-/// unfinished, completes that one and ignores `to`; [`Recovered::identity`] has the outcome.
-/// [`Wal::open`] refuses the log until [`finish`] is called.
+/// unfinished, completes the earlier change and ignores `to`; [`Recovered::identity`] holds the
+/// resulting identity. [`Wal::open`] refuses the log until [`finish`] is called.
 ///
 /// The log is opened with its old identity first, so nothing is changed if that fails.
 /// [`Options::expect_cluster`] and [`Options::expect_node`] are ignored.
@@ -130,7 +130,8 @@ impl IdentityChange {
         let mut block = [0; OPENING_BYTES as usize];
         file.read_exact_at(0, &mut block).map_err(io_at("read", id, 0))?;
         let Some(after) = self.rewritten(&block) else { return Ok(()) };
-        // Write even if the new identity is there already, because it may not have been synced.
+        // Write even if the new identity is in the header block already, because that block may not
+        // have been synced.
         file.write_at(0, &after).map_err(io_at("write", id, 0))?;
         file.sync_data().map_err(io_at("sync", id, 0))
     }

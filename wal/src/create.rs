@@ -25,7 +25,7 @@ pub(crate) fn create<D: Disk>(
         LockError::Held { pid } => CreateError::Locked { pid },
         LockError::Io(cause) => CreateError::Io { operation: "take the lock", cause },
     })?;
-    // Check again under the lock: another process may have created a log since.
+    // Check again under the lock: another process may have created a log since the first check.
     check_empty(disk)?;
     let bytes = first_segment(disk, identity, &options, first)?;
     let io = |operation| move |cause| CreateError::Io { operation, cause };
@@ -91,7 +91,7 @@ fn first_segment<D: Disk>(
             segment: 1,
             position,
             // Nothing is synced yet when these records are written: the whole file is synced once,
-            // before it gets its final name.
+            // before the file gets its final name.
             watermark: 0,
             known_commit: 0,
             head_crc: head_crc(frame.head()),
@@ -104,7 +104,7 @@ fn first_segment<D: Disk>(
         bytes.resize((position + extent(frame.encoded_len())) as usize, 0);
         before = LogBase::after(header);
     }
-    // Leave half of the segment free, which is always enough for its footer.
+    // Leave half of the segment free, which is always enough for the segment's footer.
     if bytes.len() as u64 > OPENING_BYTES + options.segment_bytes / 2 {
         return Err(CreateError::First("more than half a segment"));
     }

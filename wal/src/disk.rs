@@ -64,7 +64,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Durably removes a leftover temporary file, if there is one, before its name is used again.
     ///
     /// The directory sync matters: unsynced name changes survive a power failure independently. If
-    /// a later rename survived without this removal, it would publish the old, incomplete file.
+    /// a later rename survived without this removal, the rename would publish the old, incomplete
+    /// file.
     ///
     /// # Errors
     /// A disk error.
@@ -75,7 +76,8 @@ pub trait Disk: Clone + Send + Sync + 'static {
         }
     }
 
-    /// Creates a subdirectory, if it does not exist; files in it are named `directory/file`.
+    /// Creates a subdirectory, if it does not exist; files in the subdirectory are named
+    /// `directory/file`.
     ///
     /// # Errors
     /// A disk error.
@@ -154,12 +156,12 @@ pub trait DiskFile: Send + Sync + 'static {
     /// succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Starts to write these bytes to the disk without waiting, so that a later
+    /// Starts to write the given byte range to the disk without waiting, so that a later
     /// [`DiskFile::sync_data`] has less to do. Only a hint; errors are reported by that sync.
     fn write_back(&self, _at: u64, _len: u64) {}
 
     /// Protects the file's content while this handle is open, even if the file is removed:
-    /// [`DiskFile::give_back`] on another handle then does not truncate it.
+    /// [`DiskFile::give_back`] on another handle then does not truncate the file.
     ///
     /// # Errors
     /// `NotFound` if the file was removed already.
@@ -167,8 +169,8 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Truncates a removed file at `from` to free its space, unless another handle protects it with
-    /// [`DiskFile::hold`]. Returns whether it truncated the file.
+    /// Truncates a removed file at `from` to free its space, unless another handle protects the
+    /// file with [`DiskFile::hold`]. Returns whether it truncated the file.
     fn give_back(&self, _from: u64) -> bool {
         false
     }
@@ -212,7 +214,7 @@ pub trait DiskFile: Send + Sync + 'static {
 
 /// A read-only memory map of a file that is still being written.
 ///
-/// Callers read only bytes that are completely written; those never change again.
+/// Callers read only bytes that are completely written; written bytes never change again.
 pub trait DiskMap: Send + Sync + 'static {
     /// The bytes `from..to`, without copying if possible. `written` is the length of the file's
     /// immutable prefix, and `to` must not exceed it.
@@ -225,8 +227,9 @@ pub trait DiskMap: Send + Sync + 'static {
     /// Loads the bytes `from..to` into memory, so that later reads do not wait for the disk.
     fn populate(&self, from: u64, to: u64);
 
-    /// Loads the bytes `from..to` into memory, returning an error for a bad block. Call it before
-    /// touching them: touching an unreadable mapped byte kills the process with SIGBUS.
+    /// Loads the bytes `from..to` into memory, returning an error for a bad block. Call this method
+    /// before accessing mapped bytes: touching an unreadable mapped byte kills the process with
+    /// SIGBUS.
     ///
     /// # Errors
     /// A disk error. [`is_unreadable`] tells whether the bytes are damaged.
@@ -239,11 +242,12 @@ pub trait DiskMap: Send + Sync + 'static {
     /// for a file that this process has no permission to write.
     fn is_resident(&self, from: u64, to: u64) -> bool;
 
-    /// A weak reference that stays alive as long as this map, or bytes borrowed from it, exist.
+    /// A weak reference that stays alive as long as this memory map exists, or any bytes borrowed
+    /// from the map exist.
     fn lease(&self) -> Lease;
 
-    /// Whether no borrowed bytes of this map exist any more. The caller must own the only reference
-    /// to the map.
+    /// Whether all bytes borrowed from this memory map have been dropped. The caller must own the
+    /// only reference to the map.
     fn is_unborrowed(&mut self) -> bool;
 }
 
@@ -264,8 +268,8 @@ pub enum WriteMode {
     Direct,
 }
 
-/// The block size of direct I/O. It suffices for common devices; smaller writes would force some
-/// into a read-modify-write.
+/// The block size of direct I/O. This size suffices for common devices; smaller writes would force
+/// some devices into a read-modify-write.
 pub const DIRECT_BYTES: u64 = 4096;
 
 /// Why [`Disk::lock`] failed: contention, or an I/O error.
@@ -289,7 +293,8 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// The directory at `path`, which need not exist yet. Does not access it.
+    /// Creates a handle for the directory at `path`, which need not exist yet. Does not access the
+    /// file system.
     #[must_use]
     pub fn open(path: impl Into<PathBuf>) -> RealDisk {
         RealDisk { path: Arc::new(path.into()) }
@@ -417,8 +422,8 @@ impl Disk for RealDisk {
         let noted =
             lock.file.set_len(0).and_then(|()| lock.file.write_all(format!("{}\n", std::process::id()).as_bytes()));
         match noted {
-            // The lock is held even without the process id in the file, and a full disk must not
-            // keep a node from starting.
+            // Ignore a failure to write the process id: the lock is held anyway, and a full disk
+            // must not keep a node from starting.
             Err(error) if is_full(&error) => {}
             noted => noted?,
         }
@@ -456,7 +461,7 @@ impl Disk for RealDisk {
 /// Turns off copy-on-write for a new file on btrfs (`chattr +C`).
 ///
 /// With copy-on-write, writes into preallocated space can still fail on a full disk. The flag also
-/// disables btrfs checksums, but all files of a data directory have their own.
+/// disables btrfs checksums, but all files of a data directory have their own checksums.
 #[cfg(target_os = "linux")]
 fn overwrite_in_place(file: &File) {
     const BTRFS: i64 = 0x9123_683e;
@@ -465,7 +470,8 @@ fn overwrite_in_place(file: &File) {
     if rustix::fs::fstatfs(file).is_ok_and(is_btrfs)
         && let Ok(flags) = rustix::fs::ioctl_getflags(file)
     {
-        // Best effort: without the flag the file still works, but writes may fail on a full disk.
+        // Best effort: without the no-copy-on-write flag the file still works, but writes may fail
+        // on a full disk.
         let _ = rustix::fs::ioctl_setflags(file, flags | rustix::fs::IFlags::NOCOW);
     }
 }
@@ -592,10 +598,10 @@ impl DiskFile for RealFile {
     }
 
     fn give_back(&self, from: u64) -> bool {
-        // Truncate only if no name is left: the file may have other hard links.
+        // Truncate only if the file has no directory entry left: it may have other hard links.
         let is_unnamed = self.file.metadata().is_ok_and(|found| found.nlink() == 0);
-        // Readers that called `hold` have a shared lock, so the exclusive lock succeeds only
-        // without them. No new reader can open a removed file.
+        // Readers that called `hold` have a shared lock, so the exclusive lock succeeds only if
+        // there is no such reader. No new reader can open a removed file.
         let is_ours = || rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
         is_unnamed && is_ours() && self.file.set_len(from).is_ok()
     }
@@ -628,8 +634,9 @@ impl DiskFile for RealFile {
 mod tests {
     use super::*;
 
-    /// A child process between `fork` and `exec` shares its parent's descriptors. That must not
-    /// keep the lock held; a duplicated descriptor stands in for the child.
+    /// A child process between `fork` and `exec` shares its parent's descriptors. The child's
+    /// descriptor must not keep the lock held. In this test, a duplicated descriptor simulates the
+    /// child.
     #[test]
     fn a_lock_is_free_when_dropped_though_another_process_has_its_file() {
         let dir = tempfile::tempdir().expect("temporary directory");

@@ -21,7 +21,8 @@ impl fmt::Display for SegmentId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Location {
-    /// The data directory itself, its lock, or a file in it that is no segment.
+    /// The data directory itself, its lock file, or another file in the directory that is not a
+    /// segment.
     Directory,
     /// A segment file, with the byte position of the failed operation.
     Segment {
@@ -48,7 +49,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// A damaged range of a segment: its bytes are not those that were written.
+/// A damaged range of a segment, whose bytes differ from the bytes that were written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     /// The segment whose file contains the damaged bytes.
@@ -88,7 +89,7 @@ impl fmt::Display for Damage {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CreateError {
-    /// The directory is not empty; choose another one, or empty it.
+    /// The directory is not empty; choose another directory, or empty this directory.
     #[error("the data directory is not empty: it holds {found}")]
     NotEmpty {
         /// The name of one of the files in the directory, as an example.
@@ -183,25 +184,25 @@ pub enum OpenError {
     MissingSegment {
         /// The id of the missing segment; the lowest one if several are missing.
         segment: SegmentId,
-        /// The index after the last entry that could be read.
+        /// The index after the last log entry that could be read before the missing segment.
         first_index: u64,
     },
     /// Bytes that were synced have changed on the disk. See [`crate::repair`].
     #[error("the log is damaged: {0}; nothing was changed, the entries can be fetched from peers")]
     Damaged(Damage),
-    /// All checksums are right, but an entry does not continue the one before it: the files are
-    /// from different logs.
+    /// All checksums are right, but an entry does not follow from the previous entry: the segment
+    /// files are from different logs.
     #[error("segment {segment} byte {at}: entry {index} does not continue the log before it")]
     WrongChain {
         /// The segment in which the mismatch was found.
         segment: SegmentId,
         /// Byte position of the entry's record in the file; 0 if the segment header mismatches.
         at: u64,
-        /// Index of the entry that does not match the log before it.
+        /// Index of the entry that does not follow from the preceding entries.
         index: u64,
     },
-    /// The log ends in a torn write. Recovery saves a copy of such bytes before it truncates them,
-    /// but the disk has no space for the copy. Nothing was changed.
+    /// The log ends in a torn write. Recovery saves a copy of the torn bytes before truncating
+    /// them, but the disk has no space for the copy. Nothing was changed.
     #[error(
         "segment {segment} ends in an unfinished write of {bytes} bytes at byte {at}, and the disk has no space for a copy of it; free {bytes} bytes and open again"
     )]
@@ -210,7 +211,7 @@ pub enum OpenError {
         segment: SegmentId,
         /// Byte position in the segment's file at which the torn write began.
         at: u64,
-        /// Length of the torn write, and so the disk space to free.
+        /// Length of the torn write, which is also the amount of disk space that must be freed.
         bytes: u64,
     },
     /// The `LOCK` file is held, usually by a node that is running on this directory.
@@ -278,7 +279,8 @@ pub enum AppendError {
         segment: SegmentId,
         /// Byte position in the segment's file; 0 if no position applies.
         at: u64,
-        /// The disk error that closed the log; shared, because every later call returns it too.
+        /// The disk error that closed the log; shared, because every later call returns the same
+        /// error.
         #[source]
         cause: Arc<io::Error>,
     },
@@ -286,14 +288,15 @@ pub enum AppendError {
     /// states and control entries. Free some space and retry.
     #[error("the disk is full: no space for another segment of {segment_bytes} bytes")]
     DiskFull {
-        /// The configured segment size: the least space to free.
+        /// The configured segment size, which is the minimum amount of disk space that must be
+        /// freed.
         segment_bytes: u64,
     },
     /// The entry's index, term, offset or chain hash does not follow from the previous entry.
     /// Nothing was written.
     #[error("entry {index} does not continue entry {} ({what})", index - 1)]
     WrongChain {
-        /// Index of the first entry of the batch that does not match.
+        /// Index of the first entry in the batch that does not follow from its predecessor.
         index: u64,
         /// Which field does not match, such as "its term is lower".
         what: &'static str,
@@ -306,7 +309,7 @@ pub enum AppendError {
         /// Index of the log's last entry; an append may start at `last + 1` at most.
         last: u64,
     },
-    /// Refused, nothing was written: the entry would replace one that is committed or already
+    /// Refused, nothing was written: the entry would replace an entry that is committed or already
     /// trimmed.
     #[error("entry {index} would replace a committed or trimmed one: entries up to {settled} are committed or trimmed")]
     Settled {
@@ -321,11 +324,11 @@ pub enum AppendError {
     HardStateBack {
         /// The term of the hard state that was refused.
         term: u64,
-        /// The term and vote that the log has, and keeps.
+        /// The log's current term and vote, which stay unchanged.
         current: crate::HardState,
     },
-    /// The append would overwrite entries, and the entry before them could not be read to check
-    /// that the new ones continue it. Nothing was written.
+    /// The append would overwrite existing entries, but the entry just before the overwritten range
+    /// could not be read to verify the hash chain. Nothing was written.
     #[error("entry {index} cannot be read to continue from it: {cause}")]
     Unreadable {
         /// Index of the unreadable entry, one below the first entry of the batch.
@@ -350,7 +353,7 @@ impl AppendError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The entry was trimmed: it is before the first one of the log.
+    /// The entry was trimmed: its index is below the log's first index.
     #[error("entry {index} was trimmed: the log starts at {first}")]
     Trimmed {
         /// The index that the caller asked for.
@@ -369,8 +372,8 @@ pub enum ReadError {
     /// The entry, or data needed to find it, is damaged.
     #[error("damaged: {0}")]
     Damaged(Damage),
-    /// The segment could not be opened. That is no damage: the system may lack memory or file
-    /// descriptors.
+    /// The segment could not be opened. This does not indicate damage: the system may lack memory
+    /// or file descriptors.
     #[error("segment {segment} cannot be read now: {cause}")]
     Unavailable {
         /// The segment whose file could not be opened or mapped.

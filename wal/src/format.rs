@@ -11,7 +11,8 @@ pub(crate) const FORMAT_VERSION: u32 = 1;
 /// Size of the header block at the start of a segment file. Most disks write this many bytes at
 /// once.
 pub(crate) const OPENING_BYTES: u64 = 4096;
-/// Records begin at multiples of this, which limits the search for records after damage.
+/// Alignment of records in a segment file. After damage, only multiples of this value must be
+/// searched for records.
 pub(crate) const BOUNDARY: u64 = 64;
 /// Size of the fixed header ("prefix") that precedes each record in a segment file.
 pub(crate) const PREFIX_BYTES: usize = 64;
@@ -24,8 +25,8 @@ pub(crate) const TWIN_BLOCK: u64 = 4096;
 pub(crate) const SMALL_RECORD: u64 = PREFIX_BYTES as u64 + SMALL_PAYLOAD as u64;
 /// Size of the trailer: the last record of a sealed segment file, which points to the footer.
 pub(crate) const TRAILER_BYTES: u64 = SMALL_RECORD;
-/// Spacing of the sparse index: one entry is indexed per this many bytes of records. A lookup scans
-/// at most this far.
+/// Spacing of the sparse index: one entry is indexed per this many bytes of records. A search for
+/// an entry scans at most this many bytes.
 pub(crate) const POINT_SPACING: u64 = 128 << 10;
 
 pub(crate) const OPENING_MAGIC: [u8; 8] = *b"GRVNSEG\0";
@@ -141,7 +142,8 @@ impl RecordKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Prefix {
     pub(crate) kind: RecordKind,
-    /// 1 for the second copy of a hard state, which is written twice; 0 for all other records.
+    /// Which copy of a hard state this record is (hard states are written twice): 1 for the second
+    /// copy, 0 for the first copy and for all other records.
     pub(crate) copy: u8,
     pub(crate) salt: u64,
     pub(crate) segment: u64,
@@ -206,13 +208,13 @@ impl Prefix {
         })
     }
 
-    /// Whether these bytes begin like a prefix: a cheap test before [`Prefix::decode`].
+    /// Whether these bytes begin like a record prefix: a cheap test before [`Prefix::decode`].
     pub(crate) fn looks_like(bytes: &[u8]) -> bool {
         bytes.starts_with(&PREFIX_MAGIC)
     }
 
-    /// Whether this prefix belongs to the second copy of the hard state whose first copy is at file
-    /// position `first`.
+    /// Whether this record prefix belongs to the second copy of the hard state whose first copy is
+    /// at file position `first`.
     pub(crate) fn second_copy_of(&self, first: u64) -> bool {
         self.kind == RecordKind::HardState && self.copy == 1 && u64::from(self.head_crc) * BOUNDARY == first
     }
@@ -231,7 +233,7 @@ impl Prefix {
         (first, bytes)
     }
 
-    /// The end of the record, where the next one begins.
+    /// The file position after this record, where the next record begins.
     pub(crate) fn end(&self) -> u64 {
         match (self.kind, self.copy) {
             (RecordKind::HardState, 0) => twin_of(self.position) + SMALL_RECORD,
@@ -245,7 +247,7 @@ pub(crate) fn extent(payload_len: usize) -> u64 {
     (PREFIX_BYTES as u64 + payload_len as u64).next_multiple_of(BOUNDARY)
 }
 
-/// The file position of a hard state's second copy, given that of its first copy.
+/// The file position of a hard state's second copy, given the position of its first copy.
 pub(crate) fn twin_of(position: u64) -> u64 {
     (position + SMALL_RECORD).next_multiple_of(TWIN_BLOCK)
 }
@@ -270,7 +272,7 @@ pub(crate) fn decode_reset(payload: &[u8]) -> Option<LogBase> {
     (payload.len() == SMALL_PAYLOAD).then(|| Fields { bytes: payload, at: 0 }.base()).filter(is_possible)
 }
 
-/// Whether the index and the offset are at most [`MAX_INDEX`].
+/// Whether the log index and the log offset in `base` are at most [`MAX_INDEX`].
 fn is_possible(base: &LogBase) -> bool {
     base.index <= MAX_INDEX && base.next_offset <= MAX_INDEX
 }
@@ -315,25 +317,26 @@ impl Point {
     }
 }
 
-/// The footer of a sealed segment: a summary that spares recovery from reading the records. It
-/// omits entries that were overwritten.
+/// The footer of a sealed segment: a summary that spares recovery from reading the records. The
+/// summary omits entries that were overwritten.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Footer {
     /// Whether the segment has a reset record, which discards all earlier entries of the log.
     pub(crate) reset: bool,
     /// The entry just before the log's first entry, at the time when the segment was sealed.
     pub(crate) base: LogBase,
-    /// The log's last entry when the segment was sealed; it may be in an earlier segment.
+    /// The log's last entry when the segment was sealed; that entry may be in an earlier segment.
     pub(crate) tail: LogBase,
     pub(crate) hard_state: HardState,
     pub(crate) known_commit: u64,
     /// Whether the next segment's file was durable at its full length when this footer was written.
-    /// If true, a shorter next file is damaged. Old versions wrote false: then a next file too
-    /// short for a header block was never used.
+    /// If true, a shorter next file is damaged. Old versions wrote false; in that case, a next file
+    /// that is too short for a header block counts as never used.
     pub(crate) successor_ready: bool,
     pub(crate) runs: Vec<TermRun>,
     pub(crate) memberships: Vec<u64>,
-    /// The segment's sparse index. Decoding does not load it, but notes where it is in the file.
+    /// The segment's sparse index. Decoding a footer does not load the index, but only records its
+    /// file position.
     pub(crate) points: Points,
 }
 
@@ -373,7 +376,8 @@ impl Footer {
         out
     }
 
-    /// Decodes the payload at position `at` of the file; `None` if its numbers are impossible.
+    /// Decodes a footer's payload, which was read from file position `at`; `None` if it holds
+    /// impossible values.
     pub(crate) fn decode(payload: &[u8], at: u64) -> Option<Footer> {
         if payload.len() < Footer::payload_len(0, 0, 0) {
             return None;
@@ -381,7 +385,7 @@ impl Footer {
         let mut from = Fields { bytes: payload, at: 0 };
         let reset = from.u64() != 0;
         let counts = [from.u64(), from.u64(), from.u64()].map(|count| usize::try_from(count).unwrap_or(usize::MAX));
-        // Check the counts first, so that the products below cannot overflow.
+        // Check the element counts first, so that the multiplications below cannot overflow.
         if counts.iter().any(|count| *count > payload.len())
             || payload.len() != Footer::payload_len(counts[0], counts[1], counts[2])
         {
@@ -415,13 +419,14 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: HardState) {
 }
 
 fn put_base(out: &mut Vec<u8>, base: &LogBase) {
-    // The format reserves 16 bytes for the chain hash. XXH3-64 needs 8, so a zero follows it.
+    // The format reserves 16 bytes for the chain hash. XXH3-64 needs 8, so the other 8 bytes are
+    // zero.
     for number in [base.index, base.term, base.chain.0, 0, base.next_offset, base.timestamp_ms] {
         out.extend_from_slice(&number.to_le_bytes());
     }
 }
 
-/// Reads consecutive fields. The caller must have checked the length.
+/// Reads consecutive fields from a byte slice. The caller must have checked the slice's length.
 struct Fields<'a> {
     bytes: &'a [u8],
     at: usize,

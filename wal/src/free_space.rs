@@ -3,17 +3,17 @@
 use crate::format::{OPENING_BYTES, extent};
 use crate::segment_fill::least_capacity;
 
-/// An estimate of the space left for client records, from which callers reserve space for entries
-/// before they append them.
+/// An estimate of the disk space left for client records. Callers reserve space from this estimate
+/// before they append entries.
 ///
 /// There is no limit until the allocation of a segment fails. From then on only the segments
-/// allocated before are available. The last of them is reserved for hard states and control
-/// entries.
+/// allocated before are available. The last of those segments is reserved for hard states and
+/// control entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeSpace {
     /// `None` while new segments can be allocated, so that there is no limit.
     left: Option<Left>,
-    /// Size of the largest segment that can be allocated without deleting spare ones, if known.
+    /// Size of the largest segment that can be allocated without deleting spare segments, if known.
     largest_segment: Option<u64>,
 }
 
@@ -34,15 +34,16 @@ impl Default for FreeSpace {
 }
 
 impl FreeSpace {
-    /// Space in which every frame fits: the state while new segments can be allocated.
+    /// Unlimited free space, in which every frame fits. This is the state as long as new segments
+    /// can be allocated.
     #[must_use]
     pub fn unlimited() -> FreeSpace {
         FreeSpace { left: None, largest_segment: None }
     }
 
     /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. An
-    /// entry cannot use both, so the space counts as full if each is below `margin`, or below an
-    /// eighth of a segment.
+    /// entry cannot span segments, so the disk counts as full if both amounts are below `margin`,
+    /// or below an eighth of a segment.
     pub(crate) fn left(active: u64, segments: u64, segment_bytes: u64, margin: u64) -> FreeSpace {
         let full = active.max(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
         FreeSpace {
@@ -71,8 +72,8 @@ impl FreeSpace {
     }
 
     /// Whether a leader should accept a new frame of `frame_len` bytes. Unlike
-    /// [`FreeSpace::reserve`], it does not count on deleting spare segments, which are the margin
-    /// for entries in flight.
+    /// [`FreeSpace::reserve`], this check assumes that no spare segment is deleted, because spare
+    /// segments are the safety margin for entries in flight.
     #[must_use]
     pub fn admits(mut self, frame_len: usize) -> bool {
         self.largest_segment.is_none_or(|largest| least_capacity(frame_len) <= largest) && self.reserve(frame_len)
@@ -90,7 +91,8 @@ impl FreeSpace {
             left.segments -= 1;
             left.active = fresh - bytes;
         } else {
-            // The frame gets a larger segment of its own, for which spare ones are deleted.
+            // The frame is too large for a normal segment and needs a larger one. Spare segments
+            // are deleted to make space for that segment.
             let needed = least_capacity(frame_len).div_ceil(left.segment_bytes);
             let Some(segments) = left.segments.checked_sub(needed) else { return false };
             (left.active, left.segments) = (0, segments);

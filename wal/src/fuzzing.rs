@@ -1,7 +1,7 @@
-//! Entry points for fuzzers and property tests: each parses untrusted bytes. None may panic or
-//! exceed its memory limits, whatever the input.
+//! Entry points for fuzzers and property tests: each parses untrusted bytes. No entry point may
+//! panic or exceed its memory limits, whatever the input.
 //!
-//! Only the targets in `fuzz/` and the tests of this crate call them.
+//! Only the targets in `fuzz/` and the tests of this crate call these functions.
 
 use bytes::Bytes;
 use graven_frame::{Body, Frame, Group, HeaderSpec, Kind, decode_header};
@@ -36,7 +36,7 @@ pub fn frame(bytes: &[u8]) {
 }
 
 /// Fuzz target: decodes `bytes` as a record prefix and as a segment footer, and checks that valid
-/// ones survive a round trip.
+/// values survive a round trip.
 pub fn prefix(bytes: &[u8]) {
     if let Some(Ok(block)) = bytes.get(..PREFIX_BYTES).map(TryInto::try_into)
         && let PrefixFound::Good(prefix) = Prefix::decode(block)
@@ -55,8 +55,8 @@ pub fn prefix(bytes: &[u8]) {
     }
 }
 
-/// Fuzz target: decodes `bytes` as a segment's header block, and checks that a valid one survives a
-/// round trip.
+/// Fuzz target: decodes `bytes` as a segment's header block, and checks that a valid block survives
+/// a round trip.
 pub fn opening(bytes: &[u8]) {
     match Opening::decode(bytes) {
         OpeningFound::Good(opening) => {
@@ -76,7 +76,8 @@ pub fn recovery(bytes: &[u8]) {
     let options = Options { segment_bytes: 16 << 10, ..Options::default() };
     let _ = inspect::verify(&disk);
     if let Ok(entries) = inspect::entries(&disk) {
-        // The small log has far fewer entries, so more would mean an endless loop.
+        // The test log has far fewer than 10,000 entries, so reaching that count would mean an
+        // endless loop.
         assert!(entries.take(10_000).count() < 10_000, "the listing ends");
     }
     let Ok((mut wal, recovered)) = Wal::open(disk.clone(), options.clone()) else { return };

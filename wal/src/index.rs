@@ -1,12 +1,12 @@
 //! Sparse index of the entries, shared by the writer and its readers.
 //!
 //! There is one index point for about 128 KiB of records. Entries superseded by a new leader stay
-//! in the files, but are not in the index. An entry that supersedes others always has its own point
-//! (see [`crate::walk`]). Invariants, checked by [`LogIndex::check`] in tests:
+//! in the files, but are not in the index. An entry that supersedes others always has its own index
+//! point (see [`crate::walk`]). Invariants, checked by [`LogIndex::check`] in tests:
 //!
 //! - the entries of the segments follow each other without a gap, from `base.index + 1` to `last`;
-//! - a segment with entries has a point for its first one, and points ascend by index and by
-//!   position.
+//! - a segment with entries has an index point for its first entry, and points ascend by index and
+//!   by position.
 //!
 //! The points of a sealed segment are read from its footer through the memory map ([`Points`]), so
 //! a segment needs only a few hundred bytes of memory. The footer's checksum is verified when the
@@ -23,7 +23,7 @@ use crate::format::{Footer, OPENING_BYTES, POINT_BYTES, POINT_SPACING, Point};
 use crate::types::{LogBase, TermRun};
 use crate::view::{Source, View, unread};
 
-/// The sparse index of one segment. It omits entries that were overwritten.
+/// The sparse index of one segment. The index omits entries that were overwritten.
 pub(crate) struct SegmentIndex {
     pub(crate) view: Arc<View>,
     pub(crate) capacity: u64,
@@ -83,8 +83,8 @@ impl SegmentIndex {
         if self.points.first().is_some_and(|first| first.index >= from) {
             self.points = Points::default();
         } else if self.last >= from {
-            // The segment's last entries were overwritten. A footer cannot be changed, so keep the
-            // index points that remain valid in memory.
+            // The segment's last entries were overwritten. A footer cannot be changed, so copy the
+            // remaining valid index points into memory.
             let mut points = self.points.to_vec(&self.view);
             points.retain(|point| point.index < from);
             self.points = Points::Resident(points);
@@ -114,10 +114,10 @@ impl SegmentIndex {
 /// The sparse index of one segment, either in memory or in the segment's footer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Points {
-    /// Held in memory: for the active segment, and for sealed ones whose last entries were
-    /// overwritten.
+    /// The index points are in memory. Used for the active segment, and for sealed segments whose
+    /// last entries were overwritten.
     Resident(Vec<Point>),
-    /// Read on demand from the footer of a sealed segment.
+    /// The index points are read on demand from the footer of a sealed segment.
     InFile(PointsInFile),
 }
 
@@ -164,8 +164,8 @@ impl Points {
         }
     }
 
-    /// The index points available without disk access: all if they are in memory, else just the
-    /// first.
+    /// The index points that are available without disk access: all points if they are held in
+    /// memory, otherwise only the first point.
     pub(crate) fn known(&self) -> &[Point] {
         match self {
             Points::Resident(points) => points,
@@ -174,7 +174,7 @@ impl Points {
     }
 
     /// All index points, read from the footer if necessary. If that read fails, returns only the
-    /// first point: readers then scan from the segment's start, until scrubbing repairs it.
+    /// first point: readers then scan from the segment's start, until scrubbing repairs the footer.
     pub(crate) fn to_vec(&self, view: &Arc<View>) -> Vec<Point> {
         match self {
             Points::Resident(points) => points.clone(),
@@ -204,8 +204,8 @@ impl PointsInFile {
         self.at + (self.count * POINT_BYTES) as u64
     }
 
-    /// Reads the index points from the footer, which may block on the disk. Avoid calling it with
-    /// the index locked; only the rare overwrite of entries does so.
+    /// Reads the index points from the footer, which may block on the disk. Avoid calling this
+    /// method with the index locked; only the rare overwrite of entries does so.
     fn read(&self, source: &Source) -> io::Result<EncodedPoints> {
         source.slice(self.at, self.end()).map(EncodedPoints)
     }
@@ -233,8 +233,8 @@ impl EncodedPoints {
     }
 }
 
-/// The in-memory half of an index lookup. [`Lookup::resolve`] completes it after the index is
-/// unlocked, because that may read the disk.
+/// The result of the in-memory part of a sparse index lookup. [`Lookup::resolve`] completes the
+/// lookup after the index is unlocked, because completing it may read the disk.
 pub(crate) struct Lookup {
     view: Arc<View>,
     /// Index of the last entry in the segment that was found.
@@ -326,11 +326,12 @@ pub(crate) struct Located {
     pub(crate) source: Source,
     pub(crate) position: u64,
     pub(crate) index: u64,
-    /// Index at which this scan must stop; reading that entry needs a new index lookup.
+    /// Log index at which this scan must stop; reading the entry at that index needs a new lookup
+    /// in the sparse index.
     pub(crate) until: u64,
     /// The next point of the sparse index, if it is in the same segment.
     pub(crate) next: Option<Point>,
-    /// The point of the sparse index that the lookup found.
+    /// The point of the sparse index at which the search for the wanted entry began.
     pub(crate) point: Point,
 }
 
@@ -356,7 +357,7 @@ impl LogIndex {
         self.last = header.index;
     }
 
-    /// Removes all entries with an index of at least `from`.
+    /// Removes all entries with a log index of at least `from` from the sparse index.
     fn cut(&mut self, from: u64) {
         for segment in self.segments.iter_mut().rev() {
             let Some((first, last)) = segment.range() else { continue };
@@ -370,7 +371,7 @@ impl LogIndex {
         }
     }
 
-    /// Removes all entries and continues after `base`.
+    /// Removes all entries from the sparse index, so that the log continues after the entry `base`.
     pub(crate) fn reset(&mut self, base: LogBase) {
         for segment in &mut self.segments {
             segment.cut(1);
@@ -394,7 +395,8 @@ impl LogIndex {
         self.segments.push(segment);
     }
 
-    /// Looks up entry `index`. Does not wait for the disk; [`Lookup::resolve`] may.
+    /// Looks up entry `index` in the sparse index. Does not wait for the disk, but the later
+    /// [`Lookup::resolve`] may wait.
     pub(crate) fn locate(&self, index: u64) -> Option<Lookup> {
         self.look_up(|point| point.index, index).filter(|lookup| index <= lookup.last)
     }
@@ -431,7 +433,7 @@ impl LogIndex {
         runs
     }
 
-    /// The id and capacity of the first segment, if deleting it is a valid way to trim the log
+    /// The id and capacity of the first segment, if that segment can be deleted to trim the log
     /// before `index`.
     ///
     /// All of the segment's entries must be below `index`, and recovery must still be able to tell
@@ -471,7 +473,7 @@ impl LogIndex {
             if first != next {
                 return Err("a gap between two segments");
             }
-            // Points in a footer were checked when it was decoded.
+            // Index points in a footer were already checked when the footer was decoded.
             let resident = match &segment.points {
                 Points::Resident(points) => points.as_slice(),
                 Points::InFile(_) => &[],
@@ -490,7 +492,7 @@ impl LogIndex {
     }
 }
 
-/// Whether index and position increase from point to point.
+/// Whether the log index and the file position increase from each index point to the next.
 pub(crate) fn ascend(points: impl Iterator<Item = Point>) -> bool {
     let mut before: Option<Point> = None;
     for point in points {

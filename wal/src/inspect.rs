@@ -1,8 +1,8 @@
 //! Inspects a log without opening, locking or changing it.
 //!
-//! [`scan`] reads as much as opening would; [`verify`] reads every record of a closed log;
-//! [`entries`] lists all entries in the files, including superseded ones. On the log of a running
-//! node the last write may be incomplete, and look like a torn one.
+//! [`scan`] reads the same data as opening the log would; [`verify`] reads every record of a closed
+//! log; [`entries`] lists all entries in the files, including superseded ones. On the log of a
+//! running node the last write may be incomplete, and look like a torn write.
 
 use std::sync::atomic::Ordering;
 
@@ -30,7 +30,7 @@ pub use crate::salvage::Consent;
 pub struct Inspection {
     /// The cluster and node that own the log, as stored in its segment headers.
     pub identity: Identity,
-    /// All segment files by ascending id, with the preallocated spare ones last.
+    /// All segment files by ascending id, with the preallocated spare files last.
     pub segments: Vec<SegmentInfo>,
     /// The Raft term and vote that were written last.
     pub hard_state: HardState,
@@ -46,7 +46,8 @@ pub struct Inspection {
     pub damage: Vec<Damage>,
     /// Damage that lost no data, such as one of the two copies of a hard state.
     pub healed: Vec<Damage>,
-    /// Bytes of a torn write at the end of the log, which opening would truncate.
+    /// Bytes of a torn write at the end of the log, which recovery would truncate when the log is
+    /// opened.
     pub torn_bytes: u64,
     /// Bytes after the end of the log that are left from an earlier use of a recycled segment file.
     pub stale_bytes: u64,
@@ -61,15 +62,15 @@ pub struct SegmentInfo {
     pub file_bytes: u64,
     /// Whether the segment is complete, still being appended to, or an unused spare.
     pub state: SegmentState,
-    /// Random number that distinguishes the segment's records from those of an earlier use of the
+    /// Random number that distinguishes the segment's records from records of an earlier use of the
     /// file; 0 for a spare file.
     pub salt: u64,
     /// The log's last entry at the time when this segment was begun.
     pub opened_at: LogBase,
     /// The Raft term and vote at the time when this segment was begun.
     pub hard_state: HardState,
-    /// Indexes of the segment's first and last entry, ignoring overwritten ones; `None` if there
-    /// are none.
+    /// Indexes of the segment's first and last entry, ignoring overwritten entries; `None` if the
+    /// segment has no entries.
     pub entries: Option<(u64, u64)>,
     /// File position after the segment's last record; 0 for a spare file.
     pub written: u64,
@@ -80,7 +81,7 @@ pub struct SegmentInfo {
 /// The stage of a segment file's life: first prepared, then active, then sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentState {
-    /// Complete; other segments follow it.
+    /// The segment is complete, and later segments follow it.
     Sealed,
     /// The last segment in use, to which new records are appended.
     Active,
@@ -99,8 +100,8 @@ pub struct EntryInfo {
     pub header: Header,
 }
 
-/// Inspects a log as quickly as opening does: reads all records of the last segment, but only the
-/// footers of the others.
+/// Inspects a log quickly, reading the same data as recovery: all records of the last segment, but
+/// only the footers of earlier segments.
 ///
 /// # Errors
 /// As [`crate::Wal::open`], except that damage is in the result and a locked log is accepted.
@@ -195,7 +196,8 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     })
 }
 
-/// Reports the unreadable disk blocks that `damage` does not cover yet. No entry was lost in them.
+/// Reports the unreadable disk blocks that `damage` does not cover yet. These blocks held no log
+/// entries.
 fn refused_elsewhere<D: Disk>(disk: &TolerantDisk<D>, damage: &[Damage], last_index: u64) -> Vec<Damage> {
     let damage_of = |refused: Refused| {
         let (from, to, segment) = (refused.from, refused.to, SegmentId(segment_of(&refused.name)?));

@@ -38,14 +38,14 @@ pub struct Wal<D: Disk> {
     pub(crate) closed: Option<AppendError>,
     /// Scratch buffer for the encoded record prefixes of an append, kept to reuse its allocation.
     pub(crate) staging: Vec<[u8; PREFIX_BYTES]>,
-    /// With direct I/O: the in-memory copy of the previous segment, kept for reuse by the next
-    /// segment. The `Lease` shows whether readers still use the copy, and the `u64` is its written
-    /// length.
+    /// With direct I/O: the in-memory copy of the previous segment, kept so that the next segment
+    /// can reuse the memory. The `Lease` shows whether readers still use the copy, and the `u64` is
+    /// the copy's written length.
     pub(crate) retired: Option<(Mirror, Lease, u64)>,
     /// Trim target: segments whose entries all have a lower index are due for deletion.
     pub(crate) release_to: u64,
-    /// Weak reference to a token owned by the running segment repair. It allows only one repair at
-    /// a time.
+    /// Weak reference to a token owned by the running segment repair. The token limits the log to
+    /// one repair at a time.
     pub(crate) repairing: std::sync::Weak<()>,
     pub(crate) _lock: D::Lock,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Active<F> {
     /// All bytes before this position are durable.
     pub(crate) synced: u64,
     /// A record in the segment attests that all bytes before this position were synced. Recovery
-    /// treats corruption before it as damage, not as a torn write.
+    /// treats corruption before this position as damage, not as a torn write.
     pub(crate) proven: u64,
     /// Whether the footer is written, so that the next record goes into another segment.
     pub(crate) sealed: bool,
@@ -75,9 +75,10 @@ pub(crate) struct Active<F> {
 impl<F: DiskFile> Active<F> {
     /// Writes at file position `at`, which must not be before `self.written`.
     ///
-    /// Direct I/O writes whole blocks. The first block is rewritten with the bytes that it already
-    /// has, so that a power failure leaves each sector old or new. The last block is padded with
-    /// zeros, at least a record prefix's worth, to mark the end of the log.
+    /// Direct I/O writes whole blocks. The first block is rewritten with its existing bytes
+    /// unchanged, so that each sector holds either its old or its new content after a power
+    /// failure. The last block is padded with zeros, at least a record prefix's worth, to mark the
+    /// end of the log.
     pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         let Some(mirror) = &mut self.mirror else { return self.file.write_vectored_at(at, slices) };
         let len: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
@@ -110,8 +111,8 @@ impl<D: Disk> Wal<D> {
     /// Locks the directory, recovers the log and opens it.
     ///
     /// # Errors
-    /// If there is no log, it is locked, damaged, from a newer version or of another node, or the
-    /// disk fails.
+    /// If there is no log, or the disk fails. Also if the log is locked, is damaged, is from a
+    /// newer version, or belongs to another node.
     pub fn open(disk: D, options: Options) -> Result<(Wal<D>, Recovered), OpenError> {
         crate::open::open(disk, options)
     }
@@ -120,7 +121,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// An entry with an index that the log already has supersedes that entry and all later ones.
     /// Each entry's chain hash must continue from the entry before it. Bodies are not verified: the
-    /// caller must have done that.
+    /// caller must have verified them.
     ///
     /// # Errors
     /// After any error but [`AppendError::Closed`] nothing was written.
@@ -142,8 +143,8 @@ impl<D: Disk> Wal<D> {
     /// Writes a hard state. Durable after the next [`Wal::sync`].
     ///
     /// # Errors
-    /// If the term would decrease, the vote would change within a term, the reserve is used up, or
-    /// the log is closed.
+    /// If the term would decrease, the vote would change within a term, the space reserved for a
+    /// full disk is used up, or the log is closed.
     pub fn set_hard_state(&mut self, hard_state: HardState) -> Result<(), AppendError> {
         self.check_open()?;
         let current = self.hard_state;
@@ -185,7 +186,7 @@ impl<D: Disk> Wal<D> {
     /// The segments of the old entries are deleted by [`Wal::release_before`].
     ///
     /// # Errors
-    /// If the reserve of the disk is used up, or the log is closed.
+    /// If the space reserved for a full disk is used up, or the log is closed.
     pub fn reset(&mut self, base: LogBase) -> Result<(), AppendError> {
         self.check_open()?;
         self.make_room(|_| SMALL_RECORD)?;
@@ -230,7 +231,7 @@ impl<D: Disk> Wal<D> {
 
     /// Whether the last sync is not yet recorded in the log. Recovery needs that record to tell
     /// damage from a torn write. If true, the caller should call [`Wal::write_sync_point`] unless
-    /// it writes something else within 10 ms.
+    /// the caller writes something else within 10 ms.
     #[must_use]
     pub fn sync_point_due(&self) -> bool {
         let Active { written, synced, proven, .. } = self.active;
@@ -239,12 +240,13 @@ impl<D: Disk> Wal<D> {
             && synced > proven
             && self.options.sync != SyncMethod::UnsafeNone
             // If the active segment is full, recording the sync needs a new segment. The last spare
-            // one is reserved for a full disk and must not be used for that.
+            // segment is reserved for a full disk and must not be used for a sync point.
             && (self.takes_sync_point() || self.pool.len() > 1)
     }
 
     /// Whether the active segment has room for a sync point, the empty record that marks earlier
-    /// writes as synced. Appends leave room for one, but repeated restarts can use that room up.
+    /// writes as synced. Appends leave room for one sync point, but repeated restarts can use that
+    /// room up.
     fn takes_sync_point(&self) -> bool {
         self.fill().takes(0)
     }
@@ -253,8 +255,8 @@ impl<D: Disk> Wal<D> {
         Fill::of(&self.shared.read(), self.active.written, self.active.sealed, self.active.capacity)
     }
 
-    /// Writes and syncs a sync point: an empty record which attests that everything before it was
-    /// synced. Recovery then treats corruption before it as damage, not as a torn write.
+    /// Writes and syncs a sync point: an empty record which attests that all earlier records were
+    /// synced. Recovery then treats corruption in those records as damage, not as a torn write.
     ///
     /// If the active segment is sealed or full, begins the next segment instead, whose header block
     /// attests the same. Does nothing unless [`Wal::sync_point_due`].
@@ -289,7 +291,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Does one step of preallocating and zero-filling spare segment files, writing at most
-    /// `budget_bytes` of zeros. Call it when the log is idle.
+    /// `budget_bytes` of zeros. Call this method when the log is idle.
     ///
     /// # Errors
     /// The first error other than a full disk closes the log for good.
@@ -304,9 +306,9 @@ impl<D: Disk> Wal<D> {
         state.map_err(|failure| self.close_for(failure))
     }
 
-    /// Zero-fills a part of the active segment's unused space, if the segment went into use before
-    /// it was completely filled. Allocating spare segments has priority. Returns whether it wrote
-    /// anything.
+    /// Zero-fills a part of the active segment's unused space, if the segment became active before
+    /// its zero-filling was complete. Allocating spare segments has priority. Returns whether
+    /// anything was written.
     fn fill_active(&mut self, budget_bytes: u64) -> Result<bool, Failure> {
         let mut from = self.active.filled.max(self.active.written);
         if self.options.sync.mode() == WriteMode::Direct {
@@ -322,11 +324,11 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Whether the caller should refuse new client records, because no further segment can be
-    /// allocated and the allocated ones are nearly used up.
+    /// allocated and the allocated segments are nearly used up.
     ///
-    /// It turns true while about 16 MiB are left for entries in flight, if that much was allocated.
-    /// Appends fail only when they would need the last spare segment, which is reserved. It turns
-    /// false once another segment can be allocated.
+    /// The result becomes true when about 16 MiB are still left for entries in flight, if that much
+    /// was allocated. Appends fail only when they would need the last spare segment, which is
+    /// reserved. The result becomes false once another segment can be allocated.
     #[must_use]
     pub fn disk_full(&self) -> bool {
         self.free_space().is_full()
@@ -358,7 +360,7 @@ impl<D: Disk> Wal<D> {
         self.pool.len() > 0
     }
 
-    /// The configured segment size. An entry that exceeds it gets a larger segment.
+    /// The configured segment size. An entry that exceeds this size gets a larger segment.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes
@@ -388,7 +390,8 @@ impl<D: Disk> Wal<D> {
         self.durable_index
     }
 
-    /// Index, term, chain hash and offset of the last entry written, as needed to build the next.
+    /// Index, term, chain hash and offset of the last entry written, which are needed to build the
+    /// next entry.
     #[must_use]
     pub fn tail(&self) -> LogBase {
         self.tail
@@ -473,7 +476,8 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Allocates the segments that `frames` need, or fails if the disk is full. Returns, for each
-    /// new segment, the position in `frames` at which it begins and its capacity.
+    /// new segment, the position in `frames` of the segment's first frame, and the segment's
+    /// capacity.
     fn admit(&mut self, frames: &[Frame]) -> Result<Vec<(usize, u64)>, AppendError> {
         let records = frames.iter().any(|frame| !frame.header().kind.may_use_reserve());
         let cuts = self.fill().plan(frames, self.options.segment_bytes);
@@ -495,8 +499,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Rotates to the next segment if a metadata record does not fit into the active one. `span`
-    /// gives the record's size from its file position.
+    /// Rotates to the next segment if a metadata record does not fit into the active segment.
+    /// `span` gives the record's size from its file position.
     fn make_room(&mut self, span: impl Fn(u64) -> u64) -> Result<(), AppendError> {
         if self.fill().takes(span(self.active.written)) {
             return Ok(());
@@ -513,8 +517,8 @@ impl<D: Disk> Wal<D> {
             segment: self.active.view.id,
             position,
             watermark: self.active.synced,
-            // Cap the commit index at the last durable entry, because recovery takes it as proof
-            // that the entries up to it were synced.
+            // Cap the commit index at the last durable entry, because recovery takes a stored
+            // commit index as proof that all committed entries were synced.
             known_commit: self.noted_commit.min(self.durable_index),
             head_crc: 0,
             body_crc,
@@ -527,8 +531,9 @@ impl<D: Disk> Wal<D> {
         let Some(first) = frames.first() else { return Ok(()) };
         let mut staging = std::mem::take(&mut self.staging);
         staging.clear();
-        // The new entries may overwrite durable ones. Lower the durable index before building the
-        // record prefixes, because it caps the commit index stored in them.
+        // The new entries may overwrite durable entries. Lower the durable index before building
+        // the record prefixes, because the durable index caps the commit index that the prefixes
+        // store.
         self.durable_index = self.durable_index.min(first.header().index - 1);
         let mut at = self.active.written;
         for frame in frames {
@@ -556,7 +561,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Adds written entries to the index, so that readers see them.
+    /// Adds written entries to the sparse index, which makes them visible to readers.
     fn publish(&mut self, frames: &[Frame], start: u64) {
         let mut at = start;
         let mut index = self.shared.write();
@@ -577,7 +582,7 @@ impl<D: Disk> Wal<D> {
         let at = self.active.written;
         let written = if self.active.recycled && !self.active.sealed {
             // A reused file still holds old records. End the write with zeros where the next record
-            // would begin, so that recovery does not mistake an old record for the next one. The
+            // would begin, so that recovery does not mistake an old record for a new record. The
             // next write overwrites the zeros.
             let mut marked = slices.to_vec();
             marked.push(IoSlice::new(&PADDING[..PREFIX_BYTES]));
@@ -596,7 +601,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// With `O_DSYNC`, marks everything written as durable. Call it after `self.tail` is updated.
+    /// If the file was opened with `O_DSYNC`, marks everything written as durable. Call this method
+    /// after `self.tail` is updated.
     fn note_stable(&mut self) {
         if self.options.sync == SyncMethod::Dsync {
             self.mark_synced();
@@ -645,8 +651,9 @@ pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static st
 /// position in 32 bits, in units of 64 bytes.
 const MAX_SEGMENT_BYTES: u64 = 64 << 30;
 /// Free space below which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
-/// flight to this log, and sends more until it learns that the disk is full. The margin also covers
-/// space wasted at the ends of small segments, and one entry of the largest size.
+/// flight to this log, and sends more entries until the leader learns that the disk is full. The
+/// margin also covers space wasted at the ends of small segments, and one entry of the largest
+/// size.
 const FULL_MARGIN_BYTES: u64 = (16 << 20) + (256 << 10);
 
 impl<D: Disk> std::fmt::Debug for Wal<D> {

@@ -1,5 +1,5 @@
 //! Memory maps of segment files, and the in-memory copy of a segment that is written with direct
-//! I/O. Contains the `unsafe` code for these, and for [`start_writing`].
+//! I/O. Contains the `unsafe` code for both, and for [`start_writing`].
 //!
 //! Segments are written by positional writes and read through these maps. That is sound because:
 //!
@@ -26,15 +26,15 @@ use crate::disk::{DiskMap, Lease};
 /// A mapped segment file.
 pub(crate) struct FileMap {
     raw: Arc<MmapRaw>,
-    /// Cached `Bytes` over the part of the file that was written at an earlier read. Most reads
-    /// just slice it.
+    /// Cached `Bytes` that cover the part of the file that had been written when the cache was last
+    /// updated. Most reads only take a slice of these bytes.
     known: RwLock<Bytes>,
     /// The mapped file; `None` for the anonymous memory that mirrors a segment under direct I/O.
     file: Option<File>,
     /// Bytes faulted in since the last `MADV_DONTNEED` on this map.
     loaded: AtomicU64,
     /// Bitmap of the pages faulted in since the last `MADV_DONTNEED`, so that later reads skip
-    /// loading them.
+    /// loading those pages.
     pages: Vec<AtomicU64>,
 }
 
@@ -44,28 +44,29 @@ pub(crate) struct FileMap {
 const GIVE_BACK_BYTES: u64 = 8 << 20;
 
 /// In-memory copy of the active segment under direct I/O ([`crate::WriteMode::Direct`]). Readers
-/// use it until the segment is sealed, and the writer takes whole aligned blocks from it.
+/// use the copy until the segment is sealed, and the writer writes whole aligned blocks from the
+/// copy to the file.
 ///
-/// It reserves address space for a whole segment; pages are allocated on their first write. The
-/// next segment reuses the memory unless readers still borrow from it. Bytes after the write
+/// The copy reserves address space for a whole segment; pages are allocated on their first write.
+/// The next segment reuses the memory unless readers still borrow from it. Bytes after the write
 /// position may be left from the previous segment, and are zeroed before use.
 pub(crate) struct Mirror {
     raw: Arc<MmapRaw>,
 }
 
 impl Mirror {
-    /// Zeroed memory for a segment of this capacity.
+    /// Allocates zeroed memory for the in-memory copy of a segment with this capacity.
     pub(crate) fn new(capacity: u64) -> io::Result<Mirror> {
         let len = usize::try_from(capacity).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let raw = MmapRaw::from(MmapOptions::new().len(len).map_anon()?);
-        // A direct write pins each page that it writes from, so huge pages make it cheaper. Failure
-        // does not matter.
+        // A direct write pins each memory page of its source buffer, so huge pages make direct
+        // writes cheaper. This is only a hint, so errors are ignored.
         #[cfg(target_os = "linux")]
         let _ = raw.advise(memmap2::Advice::HugePage);
         Ok(Mirror { raw: Arc::new(raw) })
     }
 
-    /// Whether no reader borrows from this memory, so that the next segment may reuse it.
+    /// Whether this memory is free of borrows by readers, so that the next segment may reuse it.
     pub(crate) fn is_unborrowed(&mut self) -> bool {
         // Unlike reading the reference count, `get_mut` synchronises: all reads through dropped
         // references happen before the memory is written again.
@@ -81,8 +82,8 @@ impl Mirror {
         let (from, to) = (from as usize, to as usize);
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
         // SAFETY: `from..to` is inside the live, writable mapping (asserted above). Readers borrow
-        // only bytes before the write position, and the caller passes a range after it. `&mut self`
-        // excludes borrows from `Mirror::block`.
+        // only bytes before the write position, and the caller passes a range after that position.
+        // `&mut self` excludes borrows from `Mirror::block`.
         unsafe { std::ptr::write_bytes(self.raw.as_mut_ptr().add(from), 0, to - from) };
     }
 
@@ -99,7 +100,7 @@ impl Mirror {
             assert!(slice.len() <= self.raw.len().saturating_sub(next), "{} bytes at {next} of a segment", slice.len());
             // SAFETY: the destination is inside the live mapping (asserted above), which is private
             // and writable. Readers borrow only bytes before the write position, and the caller
-            // guarantees that `at` is not before it. `&mut self` excludes borrows from
+            // guarantees that `at` is not before that position. `&mut self` excludes borrows from
             // `Mirror::block`. So no reference points into the destination, and `slice` cannot
             // overlap it.
             unsafe {
@@ -109,18 +110,19 @@ impl Mirror {
         }
     }
 
-    /// The bytes `from..to`, for writing them to the file.
+    /// Borrows the bytes `from..to` of the in-memory copy, so that they can be written to the
+    /// segment file.
     pub(crate) fn block(&self, from: u64, to: u64) -> &[u8] {
         let (from, to) = (from as usize, to as usize);
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
         // SAFETY: inside the live mapping (asserted above). Bytes before the write position never
-        // change; those after it are changed only by `Mirror::put` and `Mirror::zero`, which need
+        // change; later bytes are changed only by `Mirror::put` and `Mirror::zero`, which need
         // `&mut self`, while this borrow holds `&self`.
         unsafe { std::slice::from_raw_parts(self.raw.as_ptr().add(from), to - from) }
     }
 }
 
-/// The first `len` bytes of a map.
+/// The first `len` bytes of a memory map, all of which have been written.
 struct Written {
     raw: Arc<MmapRaw>,
     len: usize,
@@ -255,8 +257,8 @@ impl DiskMap for FileMap {
         let mut at = from as usize / page * page;
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
-            // `len` is bounded with the smallest page size, because under emulation the kernel's
-            // pages may be smaller than `page`. The bound is still a multiple of `page`.
+            // Limit `len` using the smallest page size, because under emulation the kernel's pages
+            // may be smaller than `page`. The limit is still a multiple of `page`.
             let len = (to - at).min(PAGES_AT_ONCE * PAGE as usize);
             // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary.
             // `mincore` writes one byte per page, and `len` covers at most `pages.len()` pages.
@@ -282,8 +284,8 @@ impl DiskMap for FileMap {
     fn is_unborrowed(&mut self) -> bool {
         *self.known.get_mut().unwrap_or_else(PoisonError::into_inner) = Bytes::new();
         // Unlike reading the reference count, `get_mut` synchronises: all reads through borrowed
-        // bytes happen before writes into the reused file. It also fails while a weak reference
-        // (`Lease`) exists, so callers must drop those first.
+        // bytes happen before writes into the reused file. `get_mut` also fails while a weak
+        // reference (`Lease`) exists, so callers must drop all leases first.
         Arc::get_mut(&mut self.raw).is_some()
     }
 }
@@ -296,7 +298,7 @@ const PAGES_AT_ONCE: usize = 128;
 /// The smallest page size of supported systems.
 const PAGE: u64 = 4096;
 
-/// Chunk size of the plain reads that replace `MADV_POPULATE_READ` where it is unavailable.
+/// Chunk size of the plain reads that replace `MADV_POPULATE_READ` on systems that lack it.
 const READ_BYTES: usize = 64 << 10;
 
 /// Starts to write the bytes `at..at + len` of a file to the disk, without waiting for it.

@@ -35,10 +35,10 @@ pub(crate) struct Surveyed {
     pub(crate) id: u64,
     pub(crate) len: u64,
     pub(crate) opening: OpeningFound,
-    /// Whether the file holds records with its segment id. Searched only if the header block is
-    /// missing, damaged or left from another segment.
+    /// Whether the file holds records that carry the file's segment id. Recovery searches for
+    /// records only if the header block is missing, damaged or left over from another segment.
     pub(crate) records: RecordsIn,
-    /// File position at which a torn first write into the file ends; 0 if no records were found.
+    /// The end position of a possibly torn first write into the file; 0 if no records were found.
     pub(crate) used_to: u64,
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn lock<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
     })
 }
 
-/// Fails if a process has locked the directory. Does not lock it.
+/// Fails if a process has locked the data directory. Does not take the lock.
 pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
     let holder = disk.lock_holder(LOCK_NAME).map_err(io_at("read the lock of", 0, 0))?;
     holder.map_or(Ok(()), |pid| Err(OpenError::Locked { pid }))
@@ -122,9 +122,9 @@ pub(crate) fn replay_all<D: Disk>(
             (SegmentVerdict::Use, Some(opening)) => opening,
             _ => return Err(refuse(segment, *verdict, replay, next)),
         };
-        // A segment's header names the last entry of the preceding segment, so the next header is
-        // usable only if no segment is missing in between. The next iteration reports a missing
-        // segment.
+        // A segment's header block names the last entry of the preceding segment. So use the next
+        // file's header only if its segment id is consecutive. If a segment is missing, the next
+        // loop iteration reports that.
         let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
         replay.segment(disk, opening, segment.len, next)?;
     }
@@ -210,8 +210,8 @@ pub(crate) fn survey<D: Disk>(disk: &D, ids: &[u64]) -> Result<Vec<Surveyed>, Op
     Ok(surveyed)
 }
 
-/// Returns the log's cluster and node identity. Fails unless all segment headers agree on it, and
-/// it is the one that `options` expect.
+/// Returns the log's cluster and node identity. Fails unless all segment headers have the same
+/// identity, and that identity matches `options`.
 pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Identity, OpenError> {
     for segment in surveyed {
         if let OpeningFound::Newer(seen) = segment.opening {
@@ -250,8 +250,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Bad => OpeningIs::Broken,
             OpeningFound::Newer(_) => OpeningIs::Newer,
             OpeningFound::Good(opening) if opening.identity != *identity => OpeningIs::Foreign,
-            // A reused file still has the header of a trimmed segment, which is normal. The header
-            // of any other segment means that the file was misplaced.
+            // A reused file still has the header block of a trimmed segment, which is normal. A
+            // header block that names any other segment means that the file was renamed or copied.
             OpeningFound::Good(opening) if opening.segment != segment.id && opening.segment < lowest => {
                 OpeningIs::Recycled
             }
@@ -259,8 +259,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Good(_) => OpeningIs::Ours,
         };
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;
-        // A segment must have had a durable header block if it is the log's first, or if a later
-        // segment is in use.
+        // A segment must have had a durable header block if it is the log's first segment, or if a
+        // later segment is in use.
         let begun_later = at == 0 || last_begun.is_some_and(|last| last > at);
         let position = if in_line { Position::InLine } else { Position::AfterGap };
         segment_verdict(FoundSegment { opening, position, begun_later, records: segment.records })
@@ -272,10 +272,12 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
 ///
 /// A segment is sealed only after its successor's file was created. So a missing or truncated file
 /// after a sealed segment may have held entries. The exception is a footer of an old version,
-/// without [`crate::format::Footer::successor_ready`]: a short file after it was never used.
+/// without [`crate::format::Footer::successor_ready`]: a short file after such a footer was never
+/// used.
 ///
 /// A segment is first written only after its predecessor was sealed and synced. So a torn first
-/// write anywhere but directly after a sealed segment means that durable entries are lost.
+/// write in a file that does not directly follow a sealed segment means that durable entries are
+/// lost.
 pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Surveyed]) -> Result<(), OpenError> {
     let (id, first_index) = (SegmentId(ended.view.id + 1), replay.tail.index + 1);
     let unfinished = |found: &&Surveyed| found.id > ended.view.id && found.records != RecordsIn::None;
@@ -340,8 +342,8 @@ fn settle<D: Disk>(
     for (at, bytes) in &ended.repairs {
         file.write_at(*at, bytes).map_err(io_at("write", id, *at))?;
     }
-    // After a failed sync the page cache may have marked bytes as clean that never reached the
-    // disk. Only writing them again makes the next sync cover them.
+    // After a failed sync the page cache may hold bytes that are marked as clean but never reached
+    // the disk. Rewrite the bytes so that the next sync covers them.
     replay.report.rewritten_bytes = rewrite(&file, id, ended.proven, ended.at)?;
     if ended.sealed {
         replay.report.rewritten_bytes += rewrite(&file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
@@ -449,8 +451,8 @@ fn reopen<D: Disk>(
     Ok((file, Some(mirror)))
 }
 
-/// Overwrites a torn write with zeros, so that a later recovery does not find its records after
-/// newly appended ones.
+/// Overwrites a torn write with zeros, so that a later recovery does not find the torn write's
+/// records after newly appended records.
 fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), OpenError> {
     let zeroes = vec![0; STEP_BYTES.min((used_to - at) as usize)];
     let mut next = at;
@@ -477,8 +479,8 @@ fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, Op
 /// Chunk size for reading, rewriting and zeroing ranges of a segment.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Adds the spare segment files of the previous run to the pool. Removes those whose ids do not
-/// follow on consecutively, because using them would leave a gap.
+/// Adds the spare segment files of the previous run to the pool. Removes spare files whose ids are
+/// not consecutive, because using them would leave a gap in the segment ids.
 fn take_prepared<D: Disk>(
     disk: &D,
     pool: &mut Pool<D>,
@@ -495,8 +497,8 @@ fn take_prepared<D: Disk>(
         if next == Some(id) {
             let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
             if found.unfinished_to > 0 {
-                // This file has a torn first write, which was never acknowledged. Save a copy and
-                // erase it, as for any torn write.
+                // This file has a torn first write, which was never acknowledged. Save a copy of
+                // the written bytes and then erase them, as for any torn write.
                 torn_tail::save(disk, &file, id, (0, found.unfinished_to), report)?;
                 wipe(&file, id, 0, found.unfinished_to)?;
                 file.sync_data().map_err(io_at("sync", id, 0))?;

@@ -3,9 +3,9 @@
 //!
 //! A prepared segment has its final name and its space, but no header block yet. Preparation runs
 //! in small steps while the log is idle. First all spare files are allocated, so that appends
-//! always find one. Then they are filled with zeros, because the first write to an allocated block
-//! changes metadata. A reused file is only read into the page cache, so that partial page writes
-//! need no disk read.
+//! always find a spare file. Then the files are filled with zeros, because the first write to an
+//! allocated block changes metadata. A reused file is only read into the page cache, so that
+//! partial page writes need no disk read.
 //!
 //! The last prepared segment is the reserve for a full disk: only hard states and control entries
 //! may use it.
@@ -56,8 +56,8 @@ impl<F> Prepared<F> {
         Prepared { id, file, capacity, recycled: false, filled: 0, warmed: 0 }
     }
 
-    /// A spare file with unknown content. It will be zero-filled from the start, and is treated as
-    /// if it held old records.
+    /// A spare file with unknown content. The file will be zero-filled from its beginning, and is
+    /// treated as if it held old records.
     fn unknown(id: u64, file: F, capacity: u64) -> Prepared<F> {
         Prepared { recycled: true, ..Prepared::fresh(id, file, capacity) }
     }
@@ -79,7 +79,7 @@ pub(crate) struct FoundPrepared {
     pub(crate) len: u64,
     /// Whether the file was kept for reuse, and still has the header block of a trimmed segment.
     pub(crate) recycled: bool,
-    /// File position at which a torn first write into the file ends; 0 if there was none.
+    /// The end position of a torn first write into the file; 0 if there was no such write.
     pub(crate) unfinished_to: u64,
 }
 
@@ -89,9 +89,10 @@ pub(crate) struct Pool<D: Disk> {
     mode: WriteMode,
     segment_bytes: u64,
     target: usize,
-    /// Maximum number of spare files. A trimmed segment's file is recycled only below this number.
+    /// Maximum number of spare files. A trimmed segment's file is recycled only if the pool has
+    /// fewer files than this.
     most: usize,
-    /// Whether reused files are loaded into the page cache; not with direct I/O.
+    /// Whether reused segment files are prefetched into the page cache; false with direct I/O.
     warms: bool,
     next_id: u64,
     waiting: VecDeque<Prepared<D::File>>,
@@ -129,9 +130,9 @@ impl<D: Disk> Pool<D> {
         self.no_space
     }
 
-    /// Adds a spare file from the previous run to the pool; its id must be the next one. Returns
-    /// false if the file is too short and the disk is too full to extend it. [`Pool::create`]
-    /// retries later.
+    /// Adds a spare file from the previous run to the pool; the file must have the next consecutive
+    /// segment id. Returns false if the file is too short and the disk is too full to extend it.
+    /// [`Pool::create`] retries later.
     pub(crate) fn take_over(
         &mut self,
         found: &FoundPrepared,
@@ -142,7 +143,8 @@ impl<D: Disk> Pool<D> {
         let len = found.len.max(self.segment_bytes);
         if found.len < len {
             // The file is short, for example after a power failure during its creation. Extend and
-            // sync it, because the previous segment's footer will attest its full length.
+            // sync the file, because the previous segment's footer will state that this file has
+            // its full length.
             match file.allocate(len).and_then(|()| file.sync_data()).map_err(Failure::at("allocate", found.id, len)) {
                 Err(failure) if failure.is_full() => {
                     self.no_space = true;
@@ -168,14 +170,15 @@ impl<D: Disk> Pool<D> {
         Prepared { id, file, capacity, recycled: true, filled: capacity, warmed }
     }
 
-    /// Renames the file of a trimmed segment to make it a spare. No reader may still have it
-    /// mapped. Returns false if the pool is full or the file has the wrong size.
+    /// Renames the file of a trimmed segment to turn the file into a spare segment. The caller must
+    /// ensure that no reader still maps the file. Returns false if the pool is full or the file has
+    /// the wrong size.
     ///
     /// The content stays as it is. Recovery recognises the file as a spare because its old header
     /// block has a lower id than all segments in use.
     pub(crate) fn recycle(&mut self, id: u64, capacity: u64, counters: &Counters) -> Result<bool, Failure> {
-        // On a full disk keep no more files than necessary, so that the space is free for other
-        // uses.
+        // On a full disk keep no more spare files than necessary, so that the space is free for
+        // other uses.
         let most = if self.no_space { self.target } else { self.most };
         if capacity != self.segment_bytes || self.waiting.len() >= most {
             return Ok(false);
@@ -213,7 +216,7 @@ impl<D: Disk> Pool<D> {
         Ok(())
     }
 
-    /// Extends the spare file at position `at` to at least `capacity` bytes.
+    /// Extends the spare file at position `at` in the pool to at least `capacity` bytes.
     fn extend(&mut self, at: usize, capacity: u64, counters: &Counters) -> Result<(), Failure> {
         let (prepared, wanted) = (&mut self.waiting[at], capacity.max(self.segment_bytes));
         if prepared.capacity < wanted {
@@ -240,7 +243,8 @@ impl<D: Disk> Pool<D> {
         {
             drop(file);
             self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0))?;
-            // Each removal is synced, so that a power failure leaves no hole among the spare files.
+            // Sync each removal, so that a power failure leaves no gap in the ids of the spare
+            // files.
             self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
             self.next_id = id;
             counters.bytes_on_disk.fetch_sub(capacity, Ordering::Relaxed);
@@ -257,8 +261,8 @@ impl<D: Disk> Pool<D> {
         Some(prepared)
     }
 
-    /// Does one step of preparing spare files: creates one, or zero-fills or prefetches at most
-    /// `budget` bytes of one.
+    /// Does one step of preparing spare files: creates a spare file, or zero-fills or prefetches at
+    /// most `budget` bytes of a spare file.
     pub(crate) fn prepare(&mut self, budget: u64, counters: &Counters) -> Result<PrepareState, Failure> {
         let step = if self.waiting.len() < self.target {
             self.create(counters)
@@ -280,8 +284,8 @@ impl<D: Disk> Pool<D> {
             Err(failure) => return Err(failure),
         }
         let done = self.waiting.len() >= self.target && self.waiting.iter().all(Prepared::is_ready);
-        // Clears the disk-full flag once all spare files are ready, which recycling can achieve
-        // without free space.
+        // Clear the disk-full flag once all spare files are ready. Recycled files can fill the pool
+        // even if the disk has no free space.
         self.no_space &= !done;
         Ok(if done { PrepareState::Ready } else { PrepareState::More })
     }
@@ -298,7 +302,7 @@ impl<D: Disk> Pool<D> {
             created => (created, false),
         };
         // Sync the file's length now. Once the previous segment is sealed, recovery treats a
-        // missing or short successor as data loss (see `check_successor`).
+        // missing or short file for the next segment as data loss (see `check_successor`).
         let made = created.and_then(|file| {
             file.allocate(self.segment_bytes)?;
             file.sync_data()?;

@@ -1,8 +1,8 @@
-//! Writes through a shared memory map, for `graven bench fsync`, which compares them with
+//! Writes through a shared memory map, for `graven bench fsync`, which compares such writes with
 //! positional writes. The log does not write in this way.
 //!
-//! A store into an unallocated part of the file allocates a block, and on a full disk it raises
-//! SIGBUS, which ends the process. So the benchmark checks the free space first.
+//! A store into an unallocated part of the file allocates a block, and on a full disk the store
+//! raises SIGBUS, which ends the process. So the benchmark checks the free space first.
 #![allow(unsafe_code)]
 
 use std::fs::File;

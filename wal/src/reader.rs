@@ -1,8 +1,8 @@
 //! Reads entries while the writer appends.
 //!
-//! A reader locks the index only to look up a point. From there it follows record headers in the
-//! memory map without a lock: the log is physically append-only, so these bytes do not change, not
-//! even those of superseded entries.
+//! A reader locks the sparse index only to look up an index point. From that point the reader
+//! follows record headers in the memory map without a lock: the log is physically append-only, so
+//! these bytes do not change, even if their entries are superseded.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -21,7 +21,7 @@ use crate::walk::{Met, approach, walk};
 /// State shared by the writer and its readers.
 pub(crate) struct Shared {
     index: RwLock<LogIndex>,
-    /// Deleted segments that readers may still have mapped. Pruned lazily.
+    /// Deleted segments that readers may still have mapped. The list is pruned lazily.
     held: Mutex<Vec<Held>>,
     held_limit_bytes: u64,
     maps: Arc<Maps>,
@@ -38,7 +38,8 @@ impl Shared {
         Shared { index: RwLock::new(index), held: Mutex::default(), held_limit_bytes, maps }
     }
 
-    /// Accounts for a deleted segment's disk space until no reader has it mapped any more.
+    /// Counts a deleted segment's disk space as used until the last reader has unmapped the
+    /// segment.
     pub(crate) fn hold(&self, leases: Vec<Lease>, bytes: u64) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).push(Held { leases, bytes });
     }
@@ -58,8 +59,8 @@ impl Shared {
         counters.held_bytes.store(self.held().1, Ordering::Relaxed);
     }
 
-    // Ignoring lock poisoning is safe: after a panic the index may lack an entry, but every read
-    // verifies the record that it finds.
+    // Ignoring lock poisoning is safe: after a panic the sparse index may lack an entry, but every
+    // read verifies the record that it finds.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, LogIndex> {
         self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -72,16 +73,18 @@ impl Shared {
 /// The age of a segment, which shows whether reading it may wait for the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Age {
-    /// The active segment. It is in memory, unless the system evicted pages.
+    /// The active segment. Its data is in memory, unless the system evicted pages.
     Current,
-    /// The last sealed segment. It is in memory too, unless it was written with direct I/O.
+    /// The last sealed segment. Its data is normally in memory, unless the segment was written with
+    /// direct I/O.
     Recent,
-    /// A segment before the last sealed one. Reading it may wait for the disk.
+    /// A segment that is older than the last sealed segment. Reading an old segment may wait for
+    /// the disk.
     Old,
 }
 
-/// Reader of a log, also while it is being written. Cheap to clone. Returned frames borrow from the
-/// memory maps of the segments.
+/// Reads a log, even while the writer appends to it. Cheap to clone. Returned frames borrow from
+/// the memory maps of the segments.
 #[derive(Clone)]
 pub struct LogReader {
     shared: Arc<Shared>,
@@ -118,8 +121,8 @@ impl LogReader {
         self.shared.read().base.index + 1
     }
 
-    /// The last entry written, durable or not; one below [`LogReader::first_index`] when the log is
-    /// empty.
+    /// Index of the last entry written, durable or not; one below [`LogReader::first_index`] when
+    /// the log is empty.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.shared.read().last
@@ -159,7 +162,8 @@ impl LogReader {
         age
     }
 
-    /// Reads one entry. Verifies its header but not its body; for that, see [`Frame::verify`].
+    /// Reads one entry. Verifies the entry's header but not its body. Use [`Frame::verify`] to
+    /// verify the body.
     ///
     /// # Errors
     /// If the log does not have the entry, or its record is damaged.
@@ -181,7 +185,7 @@ impl LogReader {
     /// Reads the entries `from..=to_inclusive`, as many as fit into `max_bytes`, but at least one.
     ///
     /// Ends early, without an error, at the end of the log and before an entry that cannot be read.
-    /// A call that begins with that entry returns the error.
+    /// A call that begins at the unreadable entry returns the error.
     ///
     /// # Errors
     /// If the first entry cannot be read.
@@ -253,7 +257,7 @@ impl LogReader {
     ///
     /// # Errors
     /// [`ReadError::Trimmed`] if the record is before the first entry (`index` is then the entry
-    /// before the first one); [`ReadError::Damaged`].
+    /// before the log's first entry); [`ReadError::Damaged`].
     pub fn index_of_offset(&self, offset: u64) -> Result<Option<u64>, ReadError> {
         let located = {
             let index = self.shared.read();
@@ -297,8 +301,8 @@ impl LogReader {
     }
 
     /// The entry stored at or near byte position `byte` of the log, counted as in
-    /// [`ReaderStats::bytes`]. Used to sample the log evenly. `None` beyond the end, or in a
-    /// segment without entries.
+    /// [`ReaderStats::bytes`]. Used to sample the log evenly. Returns `None` if the position is
+    /// beyond the end of the log, or in a segment without entries.
     ///
     /// # Errors
     /// As [`LogReader::frame`].
@@ -353,8 +357,8 @@ impl LogReader {
         Ok(found)
     }
 
-    /// Prefetches the entries `from..=to` into memory. Blocks on the disk, so do not call it on a
-    /// thread that must send heartbeats.
+    /// Prefetches the entries `from..=to` into memory. Blocks on the disk, so do not call this
+    /// method on a thread that must send heartbeats.
     pub fn populate(&self, from: u64, to: u64) {
         let holding: Vec<_> = {
             let index = self.shared.read();
@@ -385,8 +389,8 @@ impl LogReader {
     }
 
     fn locate(&self, wanted: u64) -> Result<Located, ReadError> {
-        // On an error, repeat the lookup: if the segment was trimmed meanwhile, report that
-        // instead.
+        // On an error, repeat the index lookup: if the segment was trimmed meanwhile, report the
+        // trim instead of the original error.
         located_in(self.look_up(wanted)?, wanted).or_else(|error| self.look_up(wanted).and(Err(error)))
     }
 
@@ -401,8 +405,8 @@ impl LogReader {
         lookup.ok_or(ReadError::NotYet { index: wanted, last })
     }
 
-    /// Completes an index lookup, which may read the disk. Reports a failure as `Trimmed` if the
-    /// segment was trimmed meanwhile.
+    /// Completes a lookup in the sparse index, which may read the disk. Reports a failure as
+    /// `Trimmed` if the segment was trimmed meanwhile.
     fn resolve(&self, lookup: Lookup, key: impl Fn(&Point) -> u64, at_most: u64) -> Result<Located, ReadError> {
         let last = lookup.last;
         lookup.resolve(key, at_most).map_err(|error| {
@@ -412,8 +416,8 @@ impl LogReader {
         })
     }
 
-    /// Finds where to start scanning for entry `wanted`: its index point, or a closer record found
-    /// by interpolation search.
+    /// Finds where to start scanning for entry `wanted`: the preceding point of the sparse index,
+    /// or a closer record found by interpolation search.
     fn locate_near(&self, wanted: u64) -> Result<Located, ReadError> {
         Ok(nearer(self.locate(wanted)?, wanted))
     }

@@ -1,25 +1,25 @@
-//! The decisions of recovery, as two tables. One classifies each position at which a record may
-//! begin, the other each segment file.
+//! The decisions of recovery, as two tables. The first table classifies each file position at which
+//! a record may begin. The second table classifies each segment file.
 //!
 //! The functions are pure. [`crate::replay`] and [`crate::open`] read the files, fill in a
 //! [`Found`] or [`FoundSegment`], and act on the verdict.
 //!
 //! A record is *proven* if later data shows that it was synced: the sync position stored in a later
 //! record, or the header block of the next segment. Proven bytes that fail a check are damage.
-//! Unproven ones may be a torn write, which this node never acknowledged.
+//! Unproven bytes may be a torn write, which this node never acknowledged.
 
 /// What recovery finds at the position where the next record should begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtBoundary {
     /// Zeros, as in space that was never written.
     Nothing,
-    /// A record from an earlier use of the file, intact or not.
+    /// A record, intact or not, that is left over from before the segment file was recycled.
     Stale,
     /// Bytes that are neither zeros nor a valid record, for example because a CRC is wrong.
     Broken,
     /// A record of this segment in a newer format.
     Newer,
-    /// A valid record of this segment that is no log entry: hard state, sync point, reset or
+    /// A valid record of this segment that is not a log entry: hard state, sync point, reset or
     /// footer.
     Control,
     /// A valid log entry of this segment.
@@ -29,16 +29,16 @@ pub(crate) enum AtBoundary {
 /// How an entry found by recovery relates to the entries recovered before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Link {
-    /// The entry directly follows the last recovered one.
+    /// The entry directly follows the last recovered entry.
     Next,
     /// The entry overwrites a suffix of the log that is not known to be committed.
     Earlier,
-    /// The entry would overwrite one that is known to be committed.
+    /// The entry would overwrite an entry that is known to be committed.
     Settled,
-    /// The entry's predecessor was in a deleted segment, so it cannot be checked. This is valid
-    /// only if a later reset record discards the entry.
+    /// The entry's predecessor was in a deleted segment, so the link between them cannot be
+    /// checked. This is valid only if a later reset record discards the entry.
     Unanchored,
-    /// The entry follows from no entry of this log.
+    /// The entry does not follow from any entry of this log.
     None,
 }
 
@@ -49,9 +49,10 @@ pub(crate) enum AfterBoundary {
     Nothing,
     /// Nonzero bytes, but no record.
     Bytes,
-    /// Only records from an earlier use of the file.
+    /// Only records that are left over from before the segment file was recycled.
     Stale,
-    /// Records of this segment, but none shows that the invalid bytes before them were ever synced.
+    /// Records of this segment follow, but no record shows that the preceding invalid bytes were
+    /// ever synced.
     Unproven,
     /// A later record or segment shows that the invalid bytes had been synced.
     Proven,
@@ -78,15 +79,15 @@ pub(crate) enum Verdict {
     Torn,
     /// Synced bytes are damaged.
     Damaged,
-    /// The bytes are intact, but not of this log.
+    /// The bytes are intact, but they do not belong to this log.
     WrongChain,
     /// The record is in a format that this build cannot read.
     NewerVersion,
 }
 
-/// Decides what recovery does at a position where a record should begin. `here` is what stands at
-/// that position. `link` is how an entry there continues the log. `after` is what follows an
-/// invalid record.
+/// Decides what recovery does at a position where a record should begin. `here` classifies the
+/// bytes at that position. `link` says how an entry at that position relates to the earlier
+/// entries. `after` classifies the bytes that follow an invalid record.
 ///
 /// | here | link | after | verdict |
 /// |---|---|---|---|
@@ -123,26 +124,27 @@ pub(crate) fn verdict(found: Found) -> Verdict {
 /// Classification of the header block at the start of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpeningIs {
-    /// The block is all zeros, or the file is shorter than one block.
+    /// The header block is all zeros, or the file is shorter than one block.
     Absent,
-    /// The block has a wrong magic number or CRC, or impossible values.
+    /// The header block has a wrong magic number or CRC, or impossible values.
     Broken,
-    /// The block has a format version that this build cannot read.
+    /// The header block has a format version that this build cannot read.
     Newer,
-    /// The block is valid, but belongs to another cluster, node or data directory.
+    /// The header block is valid, but belongs to another cluster, node or data directory.
     Foreign,
-    /// The block is valid, but names another segment: the file was renamed or copied.
+    /// The header block is valid, but names another segment: the file was renamed or copied.
     Misplaced,
-    /// The block is valid, but names a trimmed segment: the file was kept for reuse.
+    /// The header block is valid, but names a trimmed segment: the file was kept for reuse.
     Recycled,
-    /// The block is valid, and names this log and the segment id in the file's name.
+    /// The header block is valid, belongs to this log, and has the same segment id as the file's
+    /// name.
     Ours,
 }
 
-/// Whether a segment file's id follows that of the previous file without a gap.
+/// Whether a segment file's id follows the previous file's id without a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Position {
-    /// The file is the first one, or the file with the previous id exists.
+    /// The file is the first segment file, or the file with the previous id exists.
     InLine,
     /// The file with the previous id is missing.
     AfterGap,
@@ -158,12 +160,13 @@ pub(crate) struct FoundSegment {
     pub(crate) records: RecordsIn,
 }
 
-/// Whether a segment file without a valid header block of its own holds records with its id.
+/// Whether a segment file holds records that carry its segment id, although the file has no valid
+/// header block for that id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordsIn {
     None,
-    /// There are records, but all were written before the file's first sync. They may be a torn
-    /// first write.
+    /// The file has records, but all of them were written before the file's first sync. They may be
+    /// a torn first write.
     Unproven,
     /// A record was written after the file's first sync, so the header block had been durable.
     Proven,
@@ -253,7 +256,7 @@ mod tests {
     ];
 
     /// For every input, recovery accepts only valid records, and never truncates valid or synced
-    /// ones.
+    /// records.
     #[test]
     fn every_boundary_has_one_verdict() {
         for here in HERE {

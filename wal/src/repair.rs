@@ -3,28 +3,29 @@
 //! The damage is reported as [`Hole`]s: ranges of missing entries, which the caller fetches.
 //! Fetched entries are accepted only if their checksums are right and their chain hashes connect
 //! the entries on both sides of the hole. A damaged segment is replaced only when all of its
-//! entries are available. Its old file is first copied to a directory `quarantine-<n>`.
+//! entries are available. The damaged file is first copied to a directory `quarantine-<n>`.
 //!
 //! - A closed log: [`LogRepair`] reads every byte and fills the holes. Afterwards
 //!   [`crate::Wal::open`] finds the same entries, hard state, base and memberships as before the
 //!   damage.
-//! - A damaged end: the number of missing entries is unknown, so it cannot be filled.
-//!   [`LogRepair::cut_tail`] ends the log before it and writes a [`Marker`], because this node may
-//!   have acknowledged entries that it has lost.
+//! - A damaged end: the number of missing entries is unknown, so the hole cannot be filled.
+//!   [`LogRepair::cut_tail`] truncates the log before the damage and writes a [`Marker`], because
+//!   this node may have acknowledged entries that it has lost.
 //! - An open log: [`crate::LogReader::scrub`] finds damage in sealed segments, and a
 //!   [`SegmentRepair`] replaces one of them.
 //!
 //! # Lost votes
 //!
 //! If a term or vote were lost, this node could vote twice. Every header block, footer and
-//! hard-state record contains the latest hard state, so only damage after the last of them can hide
-//! a newer one.
+//! hard-state record contains the latest hard state, so only damage after the last intact one of
+//! these can hide a newer hard state.
 //!
 //! A hard state is stored as two copies of 128 bytes, on both sides of a 4 KiB block boundary. The
-//! fetched entries were in the damaged bytes too, and their sizes are known. If they leave no room
-//! for such a pair, no hard state was lost. Nor was one if the prefixes of the damaged records are
-//! intact and show only frames. In all other cases [`LogRepair::hard_state_certain`] is false, the
-//! marker says so too, and the node must never vote again under its identity.
+//! fetched entries were in the damaged bytes too, and their sizes are known. If the entries leave
+//! no room for two such copies, no hard state was lost. The same holds if the prefixes of the
+//! damaged records are intact and show only frames. In all other cases
+//! [`LogRepair::hard_state_certain`] is false, the marker says so too, and the node must never vote
+//! again under its identity.
 
 pub(crate) mod at_start;
 mod build;
@@ -76,14 +77,16 @@ pub(crate) use tolerant_disk::{Refused, TolerantDisk};
 /// Recommended size of the batches of fetched entries passed to a repair. Larger batches only use
 /// more memory.
 pub const BATCH_BYTES: usize = 4 << 20;
-/// Maximum number of entries returned by [`LogRepair::memberships`]. The newest ones suffice to
-/// find the addresses of the other nodes.
+/// Maximum number of entries returned by [`LogRepair::memberships`]. The newest membership entries
+/// suffice to find the addresses of the other nodes.
 pub const MOST_MEMBERSHIPS: usize = 32;
-/// Repair skips membership entries above this size when it looks for peers; real ones are smaller.
+/// Repair skips membership entries above this size when it looks for peers; real membership entries
+/// are smaller.
 const MEMBERSHIP_BYTES: usize = 1 << 20;
 /// Sentinel for the size of a damaged range whose length is unknown, such as a missing file.
 pub(crate) const NO_LAST: u64 = u64::MAX;
-/// Disk space of the smallest possible log entry. A smaller damaged range cannot have held one.
+/// Disk space of the smallest possible log entry. A smaller damaged range cannot have held an
+/// entry.
 pub(crate) const LEAST_FRAME_RECORD: u64 = (PREFIX_BYTES + HEADER_BYTES).next_multiple_of(64) as u64;
 
 /// A damaged byte range in a segment file.
@@ -100,8 +103,8 @@ pub struct Place {
 /// Damage in a log, and the entries needed to repair it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hole {
-    /// The segment to name in reports. If `places` has several damaged ranges, it is the segment of
-    /// the first range that is large enough to have held an entry.
+    /// The segment to name in reports. If `places` has several damaged ranges, this is the segment
+    /// of the first range that is large enough to have held an entry.
     pub segment: SegmentId,
     /// Position of the first damaged byte in the file of `segment`.
     pub from: u64,
@@ -114,7 +117,7 @@ pub struct Hole {
     /// Index of the last missing entry; below `first` if no entry is missing. `None` if the damage
     /// is at the end of the log, so that the index is unknown.
     pub last: Option<u64>,
-    /// The intact entry just before the missing ones; all zero if no entry is missing.
+    /// The intact entry just before the missing entries; all zero if no entry is missing.
     pub before: LogBase,
     /// The intact data after the damage, against which the last fetched entry is verified.
     pub after: Option<After>,
@@ -123,7 +126,8 @@ pub struct Hole {
 }
 
 impl Hole {
-    /// Whether the damage lost entries. If not, it can be repaired without other nodes.
+    /// Whether the damage destroyed log entries. Damage that destroyed no entries can be repaired
+    /// without other nodes.
     #[must_use]
     pub fn needs_frames(&self) -> bool {
         self.last.is_none_or(|last| last >= self.first)
@@ -149,13 +153,15 @@ impl std::fmt::Display for Hole {
     }
 }
 
-/// The intact data that follows a range of missing entries. The last fetched entry must match it.
+/// The intact data that follows a range of missing entries. The last fetched entry must match this
+/// data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// A footer or segment header names the last missing entry; the fetched one must equal it.
+    /// A footer or segment header names the last missing entry; the last fetched entry must equal
+    /// the named entry.
     Base(LogBase),
-    /// Header of the first intact entry after the damage. It must follow from the last fetched
-    /// entry.
+    /// Header of the first intact entry after the damage. That entry must follow from the last
+    /// fetched entry.
     Entry(Header),
 }
 
@@ -225,7 +231,7 @@ impl<D: Disk> LogRepair<D> {
     }
 
     /// Like [`LogRepair::open`], but also detects lost segments at the start of the log. The log
-    /// must hold all entries after `origin`; missing ones are reported as damage. For a log that
+    /// must hold all entries after `origin`; missing entries are reported as damage. For a log that
     /// was never trimmed, pass `Some(LogBase::default())`.
     ///
     /// # Errors
@@ -255,7 +261,7 @@ impl<D: Disk> LogRepair<D> {
         })
     }
 
-    /// All damage found, in file order. Repaired damage stays in the list, so positions in it are
+    /// All damage found, in file order. Repaired damage stays in the list, so list positions are
     /// stable.
     #[must_use]
     pub fn holes(&self) -> &[Hole] {
@@ -287,14 +293,15 @@ impl<D: Disk> LogRepair<D> {
     }
 
     /// The readable membership entries, newest first, at most [`MOST_MEMBERSHIPS`], including
-    /// overwritten ones. They give the addresses of the nodes to ask for missing entries.
+    /// overwritten entries. The memberships give the addresses of the nodes to ask for missing
+    /// entries.
     #[must_use]
     pub fn memberships(&self) -> &[Frame] {
         &self.memberships
     }
 
-    /// Whether it is proven that the damage destroyed no term or vote. It may turn true as missing
-    /// entries arrive, and is final once all have arrived.
+    /// Whether it is proven that the damage destroyed no term or vote. The result may become true
+    /// as missing entries arrive, and is final once all entries have arrived.
     #[must_use]
     pub fn hard_state_certain(&self) -> bool {
         self.laid.hidden.iter().all(|hidden| hidden.ruled_out)
@@ -324,9 +331,10 @@ impl<D: Disk> LogRepair<D> {
         self.known_commit
     }
 
-    /// Supplies fetched entries for the damage at position `hole` of [`LogRepair::holes`]. They
-    /// must be in order, and start where [`LogRepair::wanted`] says; pass none if the damage lost
-    /// no entries. Damaged files are replaced durably as soon as all their entries are available.
+    /// Supplies fetched entries for the damage at position `hole` of [`LogRepair::holes`]. The
+    /// entries must be in order, and start at the index that [`LogRepair::wanted`] returns. Pass an
+    /// empty slice if the damage lost no entries. Damaged files are replaced durably as soon as all
+    /// their entries are available.
     ///
     /// # Errors
     /// [`RepairError::Refused`] for the first frame that does not fit. Earlier frames are kept,
@@ -371,8 +379,8 @@ impl<D: Disk> LogRepair<D> {
     /// that acknowledged entries may be lost, and keeps a copy of the damaged files.
     ///
     /// # Errors
-    /// [`RepairError::NoTail`] if the end is not damaged, or damage before it is not repaired yet;
-    /// disk errors.
+    /// [`RepairError::NoTail`] if the end is not damaged, or damage before the end is not repaired
+    /// yet; disk errors.
     pub fn cut_tail(&mut self) -> Result<Marker, RepairError> {
         let (Some(gap), None) = (self.damaged_tail(), self.wanted()) else { return Err(RepairError::NoTail) };
         let places = &self.laid.gaps[gap].gap.places;
@@ -454,7 +462,8 @@ impl<D: Disk> LogRepair<D> {
         Ok(filled)
     }
 
-    /// Renames the rebuilt files of a group of interdependent segments over the damaged ones.
+    /// Replaces the damaged files of one group of interdependent segments by renaming the rebuilt
+    /// files over them.
     fn put_in_place(&mut self, group: usize) -> Result<(), RepairError> {
         let builder = &self.laid.builders[group];
         if self.laid.hidden.iter().any(|hidden| !hidden.ruled_out && builder.group.holds(hidden.broken.segment)) {
@@ -462,7 +471,7 @@ impl<D: Disk> LogRepair<D> {
             let highest_term = self.laid.highest.1.max(self.hard_state.term);
             let index = self.laid.highest.0.max(tail);
             // Once the damaged bytes are replaced, nothing shows that a vote may have been lost. So
-            // record that in the marker file first.
+            // record the possible loss in the marker file first.
             Marker {
                 last_kept: tail,
                 highest_index: index,
@@ -517,19 +526,20 @@ struct Found {
 /// The working state of a repair: the damage found, and the progress of the replacement segments.
 struct Laid<D: Disk> {
     holes: Vec<Hole>,
-    /// For each element of `holes`, the position of its missing entries in `gaps`; `None` if it
-    /// lost no entries.
+    /// For each hole (element of `holes`), the position in `gaps` of the hole's range of missing
+    /// entries; `None` if the hole lost no entries.
     gap_of: Vec<Option<usize>>,
     gaps: Vec<Filling>,
     /// One builder for each group of segments that must be replaced together.
     builders: Vec<Builder<D>>,
     in_place: Vec<bool>,
     hidden: Vec<Hidden>,
-    /// The intact entries, as runs in log order, without overwritten ones.
+    /// The intact log entries, as runs of consecutive entries in log order. Overwritten entries are
+    /// omitted.
     readable: Vec<Run>,
     /// Unreadable ranges in preallocated spare files, which hold no entries.
     prepared: Vec<Place>,
-    /// The highest index and the highest term found anywhere.
+    /// The highest log index and the highest Raft term found anywhere in the damaged log.
     highest: (u64, u64),
 }
 
@@ -596,9 +606,9 @@ fn begins_behind(segment: &Segment, start: &LogBase) -> bool {
     !segment.there || segment.opening.is_some() || continues
 }
 
-/// Drops the entries up to `origin` from a segment whose header block is lost. They are trimmed,
-/// and cannot be verified without the header. Returns false, changing nothing, if the segment's
-/// entry at that index differs from `origin`.
+/// Drops the entries up to `origin` from a segment whose header block is lost. Those entries are
+/// already trimmed, and cannot be verified without the header. Returns false, changing nothing, if
+/// the segment's entry at that index differs from `origin`.
 fn begin_behind<D: Disk>(
     tolerant: &TolerantDisk<D>,
     segment: &mut Segment,
@@ -619,11 +629,11 @@ fn begin_behind<D: Disk>(
     Ok(true)
 }
 
-/// Maximum number of lost segment files to recreate at the start of a log, because each takes its
-/// full size on disk. If more were lost, their entries are put into fewer files.
+/// Maximum number of lost segment files to recreate at the start of a log, because each file takes
+/// its full size on disk. If more files were lost, their entries are put into fewer files.
 const LOST_FIRST_MAX: u64 = 64;
 
-/// Reads all segments that were in use. A missing file yields a segment that is damaged throughout.
+/// Reads all segments that were in use. A missing file yields a completely damaged segment.
 fn read_segments<D: Disk>(
     tolerant: &TolerantDisk<D>,
     surveyed: &[Surveyed],
@@ -646,13 +656,13 @@ fn read_segments<D: Disk>(
     let written = surveyed.iter().filter(unfinished).map(|found| found.id).max();
     let (sealed, ready) = (end.footer.is_some(), end.footer.as_ref().is_some_and(|footer| footer.successor_ready));
     if let Some(written) = written.filter(|written| !(sealed && *written == last + 1)) {
-        // A later file has records, so the log extends to it and all earlier segments had been
-        // sealed.
+        // A later file has records, so the log extends to that file and all earlier segments had
+        // been sealed.
         last = written;
         end = read(last, false)?;
     } else if sealed && next.is_none_or(|next| next.len < OPENING_BYTES && ready) {
         // The file after a sealed segment is missing or truncated, although it existed at full
-        // length when that segment was sealed. It may have held entries.
+        // length when that segment was sealed. The lost file may have held entries.
         last += 1;
         end = match next {
             None => lost_segment(last, false, "the file is missing"),

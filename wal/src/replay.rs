@@ -1,4 +1,4 @@
-//! Reads the segments in order and rebuilds the index and the state of the writer.
+//! Reads the segments in order and rebuilds the sparse index and the state of the writer.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -20,7 +20,7 @@ use crate::scan::{Behind, Content, Probe, Record, Scanner, WINDOW_BYTES};
 use crate::types::{HardState, LogBase, RecoveryReport};
 use crate::view::{Maps, Source, View};
 
-/// The state of the log after the segments read so far.
+/// The state of the log as recovered from the segments read so far.
 pub(crate) struct Replay {
     pub(crate) index: LogIndex,
     pub(crate) maps: Arc<Maps>,
@@ -33,8 +33,8 @@ pub(crate) struct Replay {
     pub(crate) ended: Option<Ended>,
     /// Whether to read every record, even of segments with a valid footer.
     pub(crate) deep: bool,
-    /// Whether damaged ranges were skipped. If so, an entry's predecessor may be missing without
-    /// that being a new error.
+    /// Whether damaged ranges were skipped. If so, a missing predecessor of an entry is not
+    /// reported as a new error.
     pub(crate) holes: bool,
     /// Segment, file position and index of an entry whose predecessor was in a deleted segment.
     /// That is an error unless a reset record follows and discards the entry.
@@ -45,7 +45,7 @@ pub(crate) struct Replay {
 pub(crate) struct Ended {
     pub(crate) view: Arc<View>,
     pub(crate) capacity: u64,
-    /// The end of the last accepted record.
+    /// The file position after the last record that recovery accepted.
     pub(crate) at: u64,
     /// A record in the segment attests that all bytes before this position were synced.
     pub(crate) proven: u64,
@@ -55,8 +55,8 @@ pub(crate) struct Ended {
     pub(crate) why: Why,
     /// Whether the file is reused, and old records follow the end of the log.
     pub(crate) recycled: bool,
-    /// Writes that restore hard states with one damaged copy: file position, and the bytes of both
-    /// copies.
+    /// Pending writes that repair hard states with one damaged copy. Each element holds a file
+    /// position and the bytes of both copies.
     pub(crate) repairs: Vec<(u64, Vec<u8>)>,
 }
 
@@ -75,7 +75,7 @@ struct Stop {
     successor_ready: bool,
     repairs: Vec<(u64, Vec<u8>)>,
     healed: Vec<(u64, u64)>,
-    /// Why the scan stopped; `None` if it reached the footer.
+    /// Why the scan stopped; `None` if the scan reached the footer.
     broken: Option<(Verdict, Behind, &'static str)>,
 }
 
@@ -96,8 +96,8 @@ impl Replay {
         }
     }
 
-    /// Replays one segment. `next` is the header block of the following segment, if any; its
-    /// existence proves that this segment was synced completely.
+    /// Replays one segment. `next` is the header block of the following segment, if any; the
+    /// existence of that block proves that this segment was synced completely.
     pub(crate) fn segment<D: Disk>(
         &mut self,
         disk: &D,
@@ -169,8 +169,8 @@ impl Replay {
         }
     }
 
-    /// Checks a sealed segment after its records were scanned: its last entry must be the one named
-    /// in the next segment's header block. Reports a damaged footer or trailer.
+    /// Checks a sealed segment after its records were scanned: the segment's last entry must match
+    /// the entry named in the next segment's header block. Reports a damaged footer or trailer.
     fn close_scanned(&mut self, id: u64, stop: &Stop, next: &Opening, sealed_well: bool) -> Result<(), OpenError> {
         if self.tail != next.base {
             let (to, what) =
@@ -225,8 +225,8 @@ impl Replay {
         });
     }
 
-    /// Reports hard states with one damaged copy, but only those known to have been synced. In an
-    /// unsynced one, the bad copy may just be a torn write.
+    /// Reports hard states that have one damaged copy and are known to have been synced. In an
+    /// unsynced hard state, the bad copy may just be a torn write.
     fn report_healed(&mut self, id: u64, stop: &Stop, closed: bool) {
         let what = "one of two copies of a hard state is damaged; the other one was used";
         let (first_index, last_index) = (self.tail.index + 1, self.tail.index);
@@ -235,8 +235,8 @@ impl Replay {
         }
     }
 
-    /// Replays a segment's records up to the footer or the first invalid one. `closed` means that a
-    /// later segment exists, so all of this one had been synced.
+    /// Replays a segment's records up to the footer or the first invalid record. `closed` means
+    /// that a later segment exists, so this whole segment had been synced.
     fn walk<D: Disk>(&mut self, disk: &D, scanner: &mut Scanner<'_, D::File>, closed: bool) -> Result<Stop, OpenError> {
         let id = scanner.segment;
         let mut stop = Stop {
@@ -280,8 +280,9 @@ impl Replay {
                 (verdict, probe) => {
                     let what = probe.flaw();
                     stop.broken = Some((verdict, behind, what));
-                    // Report damage here only for the last segment. For earlier ones the caller
-                    // does, because the next segment's header tells it which entries are lost.
+                    // Report damage here only for the last segment. For earlier segments the caller
+                    // reports the damage, because the next segment's header shows which entries are
+                    // lost.
                     if verdict == Verdict::Damaged && !closed {
                         let to = behind.next.unwrap_or(behind.used_to);
                         let unknown = self.tail.index + 1..=self.tail.index + 1;
@@ -294,7 +295,8 @@ impl Replay {
         }
     }
 
-    /// Classifies the bytes at the scan position, and those after them, as input for [`verdict`].
+    /// Classifies the bytes at the scan position, and the rest of the file, as input for
+    /// [`verdict`].
     fn found<D: Disk>(
         &self,
         disk: &D,
@@ -411,7 +413,8 @@ impl Replay {
         false
     }
 
-    /// The indexes lost in a damaged range, given the first intact entry `next` after the range.
+    /// The log indexes lost in a damaged range, given the first intact entry `next` after the
+    /// range.
     fn lost_before(&self, next: &Header) -> RangeInclusive<u64> {
         if follows(&self.tail, next).is_ok() {
             return self.tail.index + 1..=self.tail.index;
@@ -419,10 +422,10 @@ impl Replay {
         self.lost_up_to(next.index - 1, next.term)
     }
 
-    /// The log indexes that a damaged byte range has lost. `last` is the last index in the damage,
-    /// and `term` is the Raft term of the intact data after it.
+    /// The indexes of the log entries lost in a damaged byte range. `last` is the last log index in
+    /// the damaged range, and `term` is the Raft term of the intact data after the range.
     ///
-    /// If the term changed, a new leader's entries in the damage may have replaced earlier ones.
+    /// If the term changed, a new leader's entries in the damage may have replaced earlier entries.
     /// All uncommitted entries then count as lost.
     fn lost_up_to(&self, last: u64, term: u64) -> RangeInclusive<u64> {
         let settled = self.known_commit.max(self.index.base.index).min(self.tail.index);
@@ -439,16 +442,16 @@ fn known_by_footer<F: DiskFile>(
     next: &Opening,
 ) -> Result<Option<(Footer, u64)>, OpenError> {
     let trailer_at = scanner.len - TRAILER_BYTES;
-    // Limit the read-ahead to the footer's size, because opening does this for every sealed
-    // segment.
+    // Limit the read-ahead to the footer's size, because opening the log reads the footer of every
+    // sealed segment.
     scanner.at_once = footer_bytes_at_most(scanner.len);
     let found = footer_by_trailer(scanner, trailer_at);
     scanner.at_once = WINDOW_BYTES;
     Ok(found?.filter(|(footer, _)| footer.tail == next.base))
 }
 
-/// Estimated size of the footer and trailer of a segment with this capacity. Only very many terms
-/// or membership entries exceed it.
+/// Estimated size of the footer and trailer of a segment with this capacity. A footer exceeds this
+/// estimate only if it lists very many terms or membership entries.
 fn footer_bytes_at_most(capacity: u64) -> usize {
     (capacity / POINT_SPACING) as usize * POINT_BYTES + FOOTER_MORE_BYTES
 }

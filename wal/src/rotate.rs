@@ -1,5 +1,5 @@
-//! Segment rotation: sealing the active segment and beginning the next one; and deletion of trimmed
-//! segments.
+//! Segment rotation, which seals the active segment and begins the next segment, and deletion of
+//! trimmed segments.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -35,8 +35,9 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Schedules the deletion of the segments that have only entries before `index`. Each call of
-    /// [`Wal::release_step`] then deletes one, so that appends need not wait for a directory sync
-    /// per segment. A crash in between merely leaves the log longer.
+    /// [`Wal::release_step`] then deletes one segment, so that appends need not wait for a
+    /// directory sync per segment. A crash between two calls merely leaves some old segments in the
+    /// log.
     pub fn release_from_now(&mut self, index: u64) {
         self.release_to = self.release_to.max(index);
     }
@@ -48,7 +49,7 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Deletes the oldest segment if all its entries are below the index given to
-    /// [`Wal::release_from_now`]. Returns whether it deleted one.
+    /// [`Wal::release_from_now`]. Returns whether a segment was deleted.
     ///
     /// # Errors
     /// The first error closes the log for good.
@@ -56,8 +57,8 @@ impl<D: Disk> Wal<D> {
         self.release_step_with(|_, _| ())
     }
 
-    /// Like [`Wal::release_step`], but returns the deleted file if no reader maps it. Its space is
-    /// freed when it is dropped, or in steps by [`DiskFile::give_back`].
+    /// Like [`Wal::release_step`], but returns the deleted file if no reader maps it. The file's
+    /// space is freed when the handle is dropped, or in steps by [`DiskFile::give_back`].
     ///
     /// # Errors
     /// As [`Wal::release_step`].
@@ -76,7 +77,7 @@ impl<D: Disk> Wal<D> {
             return Ok(false);
         };
         // Sync before deleting: the segment may be obsolete only because of an unsynced reset or
-        // overwrite. A power failure could then lose both the old entries and the new ones.
+        // overwrite. A power failure could then lose both the old entries and the new entries.
         self.sync()?;
         self.release_first(id, capacity, before_removal)?;
         Ok(true)
@@ -88,7 +89,7 @@ impl<D: Disk> Wal<D> {
         capacity: u64,
         before_removal: impl FnOnce(&D, &str),
     ) -> Result<(), AppendError> {
-        // Remove the segment from the index first, so that no new reader can find it.
+        // Remove the segment from the sparse index first, so that no new reader can find it.
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
         let leases = released.view.release();
         let unread = leases.iter().all(|lease| lease.strong_count() == 0);
@@ -108,8 +109,8 @@ impl<D: Disk> Wal<D> {
             before_removal(&self.disk, &segment_name(id));
         }
         let removed = self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0));
-        // Make each removal durable before the next one: after a power failure a gap between
-        // segments would look like damage.
+        // Make each segment's removal durable before removing the next segment: after a power
+        // failure, a gap between segments would look like damage.
         let removed = removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)));
         removed.map_err(|failure| self.close_for(failure))?;
         Counters::sub(&self.counters.segments, 1);
@@ -212,7 +213,7 @@ impl<D: Disk> Wal<D> {
     fn take_mirror(&mut self, capacity: u64) -> io::Result<Mirror> {
         if let Some((mut mirror, lease, written)) = self.retired.take() {
             // The lease is a weak reference to the buffer, and would make `is_unborrowed` fail.
-            // Keep it only if readers hold strong references besides the mirror's own.
+            // Keep the lease only if readers still hold strong references to the buffer.
             let lease_of_borrowed = (lease.strong_count() > 1).then_some(lease);
             if lease_of_borrowed.is_none() && mirror.capacity() == capacity && mirror.is_unborrowed() {
                 return Ok(mirror);
@@ -224,8 +225,8 @@ impl<D: Disk> Wal<D> {
         Mirror::new(capacity)
     }
 
-    /// Switches the readers of the segment just sealed to a map of their own. Until now they used
-    /// the writer's map, or with direct I/O the in-memory copy.
+    /// Gives the readers of the just sealed segment a separate memory map. Until now the readers
+    /// used the writer's map or, with direct I/O, the in-memory copy.
     fn leave_map(&mut self) {
         let mirror = self.active.mirror.take();
         let Active { view, written, .. } = &self.active;
@@ -241,9 +242,9 @@ impl<D: Disk> Wal<D> {
     /// Seals the active segment early if the next append will probably not fit. The pending sync
     /// then covers the footer too, which saves a sync at rotation.
     ///
-    /// `bytes` is the size of the last append, and the estimate for the next. At most a sixteenth
-    /// of the segment is wasted. Does nothing if only the spare segment reserved for a full disk is
-    /// left.
+    /// `bytes` is the size of the last append, and serves as the estimated size of the next append.
+    /// At most a sixteenth of the segment is wasted. Does nothing if only the spare segment
+    /// reserved for a full disk is left.
     pub(crate) fn maybe_seal_ahead(&mut self, bytes: u64) -> Result<(), AppendError> {
         if self.active.sealed || self.pool.len() < 2 {
             return Ok(());
@@ -262,7 +263,8 @@ impl<D: Disk> Wal<D> {
         [prefix.as_slice(), &payload].concat()
     }
 
-    /// The payload of the footer, and the number of index points at its end.
+    /// Encodes the active segment's footer. Returns the payload, and the number of index points at
+    /// the end of the payload.
     fn footer(&self) -> (Vec<u8>, usize) {
         let index = self.shared.read();
         let mut footer = Footer {

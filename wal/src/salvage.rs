@@ -2,15 +2,15 @@
 //! opens again.
 //!
 //! Entries after the damage are lost on this node, although they were acknowledged. So a salvage
-//! needs the operator's consent to its plan, and moves everything that it removes to a directory
-//! `quarantine-<n>`. If other nodes have the entries, use [`crate::repair`] instead.
+//! needs the operator's consent, and moves all removed data to a directory `quarantine-<n>`. If
+//! other nodes have the entries, use [`crate::repair`] instead.
 //!
-//! Term and vote never go back: the salvaged log gets the highest hard state found anywhere in the
-//! directory.
+//! Term and vote are never rolled back: the salvaged log gets the highest hard state found anywhere
+//! in the directory.
 //!
 //! A salvage has three steps, each durable before the next. It copies the damaged segment to the
-//! quarantine, replaces that segment by a truncated one, and moves the later segments away. After a
-//! power failure in between, the salvage can be run again.
+//! quarantine, replaces that segment by a truncated copy, and moves the later segments away. After
+//! a power failure between two steps, the salvage can be run again.
 
 use std::io;
 
@@ -34,10 +34,10 @@ use crate::view::UNREADABLE;
 /// Whether a salvage only reports its plan, or truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consent {
-    /// Return the plan without locking or changing anything.
+    /// Return the salvage plan without locking or changing anything.
     DryRun,
-    /// Carry out the plan. The entries in [`SalvagePlan::loses`] are lost, unless other nodes have
-    /// them.
+    /// Carry out the salvage plan. The entries in [`SalvagePlan::loses`] are lost, unless other
+    /// nodes have them.
     AcceptDataLoss,
 }
 
@@ -46,14 +46,16 @@ pub enum Consent {
 pub struct SalvagePlan {
     /// A description of the damage; `None` if the log is intact and nothing needs to be done.
     pub reason: Option<String>,
-    /// The first and last entry of the salvaged log; `None` if it is empty.
+    /// Indexes of the first and last entry of the salvaged log; `None` if that log is empty.
     pub keeps: Option<(u64, u64)>,
-    /// The first and last entry that will be lost, as far as they can still be found.
+    /// Indexes of the first and last entry that the salvage will discard. Entries that can no
+    /// longer be found in the files are not counted.
     pub loses: Option<(u64, u64)>,
-    /// The highest term and vote found anywhere, which the salvaged log will have.
+    /// The highest term and vote found anywhere in the damaged log. The salvaged log gets this hard
+    /// state.
     pub hard_state: HardState,
     /// The segment and byte position at which the log will be truncated; position 0 if nothing of
-    /// that segment remains. A copy of its file goes to the quarantine directory.
+    /// that segment remains. A copy of the segment's file goes to the quarantine directory.
     pub cut: Option<(SegmentId, u64)>,
     /// The segments after the damage, whose files will be moved to the quarantine directory.
     pub moved: Vec<SegmentId>,
@@ -92,7 +94,7 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
     Ok(plan)
 }
 
-/// What is needed to write the truncated last segment of a salvaged log.
+/// The data needed to write the truncated last segment of a salvaged log.
 struct Work {
     /// The header block of the segment in which the log will end.
     opening: Opening,
@@ -100,7 +102,7 @@ struct Work {
     kept: u64,
     /// Space needed for the segment's future footer.
     footer_bytes: u64,
-    /// The highest commit index known, at most the last remaining entry.
+    /// The highest known commit index, capped at the index of the last remaining entry.
     known_commit: u64,
     /// False if the damage is a missing segment file, so that there is nothing to quarantine.
     there: bool,
@@ -111,7 +113,7 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
     let identity = identify(&surveyed, &Options::default())?;
     let verdicts = judge(&surveyed, &identity);
     // Read every record: damage in a sealed segment does not keep the log from opening, but readers
-    // would find it.
+    // would hit that damage later.
     let mut replay = Replay { deep: true, ..Replay::new(disk) };
     let whole = replay_all(disk, &surveyed, &verdicts, &mut replay).and_then(|()| check_end(disk, &replay));
     let Err(reason) = whole else {
@@ -180,8 +182,8 @@ fn plan_of(reason: Option<String>, base: LogBase, tail: LogBase, hard_state: Har
     }
 }
 
-/// Reports unreadable blocks at the end of the log as damage. They look like a torn write, but a
-/// crash leaves no unreadable blocks.
+/// Reports unreadable blocks at the end of the log as damage. Such blocks look like a torn write,
+/// but a crash leaves no unreadable blocks.
 fn check_end<D: Disk>(disk: &TolerantDisk<D>, replay: &Replay) -> Result<(), OpenError> {
     match &replay.ended {
         Some(ended) if !ended.sealed && disk.refuses(&segment_name(ended.view.id), ended.at) => {
@@ -192,8 +194,8 @@ fn check_end<D: Disk>(disk: &TolerantDisk<D>, replay: &Replay) -> Result<(), Ope
     }
 }
 
-/// The segment and byte position at which to truncate the log to remove the error `reason`; `None`
-/// if truncating cannot help.
+/// The segment and byte position at which the log must be truncated so that the error `reason` no
+/// longer occurs; `None` if truncation cannot help.
 fn place_of<D: Disk>(
     disk: &D,
     reason: &OpenError,
@@ -217,8 +219,9 @@ fn place_of<D: Disk>(
         }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
-        // Truncate at the mismatching entry. That does not work for an entry before the log's base
-        // (`unanchored`), because replay has already applied its successors.
+        // Truncate the log at the mismatching entry. Truncation does not help if the entry is
+        // before the log's base (`unanchored`), because replay has already applied the entries
+        // after it.
         OpenError::WrongChain { segment, at, .. } if replay.unanchored.is_none() => Some((segment.0, *at)),
         _ => None,
     })
@@ -233,7 +236,7 @@ struct Seen {
 
 /// Searches a segment, from position `from` on, for intact hard states and entry headers. If the
 /// header block is lost, hard states from an earlier use of the file count too: keeping an old vote
-/// is harmless, but losing one is not.
+/// is harmless, but losing a vote is unsafe.
 fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenError> {
     let mut seen = Seen::default();
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
@@ -271,7 +274,8 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenE
 
 const RECORD_HEAD: usize = PREFIX_BYTES + HEADER_BYTES;
 
-/// The later of two hard states: the one with the higher term, or with a vote in the same term.
+/// The later of two hard states: the one with the higher term, or, if the terms are equal, the one
+/// with a vote.
 pub(crate) fn higher(one: HardState, other: HardState) -> HardState {
     if (other.term, other.vote.is_some()) > (one.term, one.vote.is_some()) { other } else { one }
 }
@@ -304,8 +308,8 @@ impl Work {
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))
     }
 
-    /// Atomically replaces the damaged segment by a copy of its intact records, followed by
-    /// `hard_state`.
+    /// Atomically replaces the damaged segment by a file that holds the segment's intact records,
+    /// followed by `hard_state`.
     fn replace<D: Disk>(&self, disk: &D, name: &str, hard_state: HardState) -> io::Result<()> {
         disk.remove_unfinished(REPLACEMENT)?;
         let id = self.opening.segment;

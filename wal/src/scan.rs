@@ -1,7 +1,7 @@
 //! Reads a segment file record by record and verifies everything.
 //!
-//! Used by recovery, verification and inspection. It uses positional reads, because a bad sector in
-//! a memory map would raise a signal instead of an error.
+//! Used by recovery, verification and inspection. The scanner uses positional reads, because a bad
+//! sector in a memory map would raise a signal instead of an error.
 
 use std::io;
 
@@ -19,8 +19,9 @@ use crate::types::{HardState, LogBase};
 pub(crate) struct Scanner<'a, F> {
     file: &'a F,
     pub(crate) segment: u64,
-    /// The random number that marks the records of the file's current use. `None` if the header
-    /// block is lost; then old records with the same segment id pass as current.
+    /// The segment's salt: a random number that distinguishes current records from those written
+    /// before the file was recycled. `None` if the header block is lost; old records with the same
+    /// segment id are then accepted as current.
     pub(crate) salt: Option<u64>,
     pub(crate) len: u64,
     start: u64,
@@ -36,16 +37,16 @@ pub(crate) enum Probe {
     Zero,
     /// Invalid bytes, with a description for the damage report.
     Bad(&'static str),
-    /// A record from an earlier use of this file.
+    /// A record that is left over from before the segment file was recycled.
     Stale,
-    /// A record in a format that this build cannot read, with its version.
+    /// A record in a format that this build cannot read. Holds the format version.
     Newer(u32),
     Good(Record),
 }
 
 impl Probe {
-    /// Describes this scan result for a damage report. Call it only for a file position at which a
-    /// record is known to have been written.
+    /// Describes this scan result for a damage report. Call this method only for a file position at
+    /// which a record is known to have been written.
     pub(crate) fn flaw(&self) -> &'static str {
         match self {
             Probe::Bad(what) => what,
@@ -63,8 +64,8 @@ pub(crate) struct Record {
     pub(crate) watermark: u64,
     pub(crate) known_commit: u64,
     pub(crate) content: Content,
-    /// The record's prefix. For a hard state, which is stored twice, that of the copy that was
-    /// read.
+    /// The record's prefix. For a hard state, which is stored twice, this is the prefix of the copy
+    /// that was read.
     pub(crate) prefix: Prefix,
     /// For a hard state with one damaged and one intact copy: the byte range of the damaged copy.
     pub(crate) healed: Healed,
@@ -78,7 +79,7 @@ pub(crate) enum Content {
     SyncPoint,
     Reset(LogBase),
     Footer(Footer),
-    /// The last record of a sealed segment, with the file position of the footer.
+    /// The trailer: the last record of a sealed segment. Holds the file position of the footer.
     Trailer(u64),
 }
 
@@ -90,13 +91,13 @@ pub(crate) struct Behind {
     pub(crate) next: Option<u64>,
     /// Header of the first log entry after the invalid bytes.
     pub(crate) next_entry: Option<Header>,
-    /// The highest file position that any of the later records reports as synced.
+    /// The highest file position that any record after the invalid bytes reports as synced.
     pub(crate) watermark: u64,
     /// File position after the last nonzero byte.
     pub(crate) used_to: u64,
     /// File position after the last record with an intact prefix, even if its payload is damaged.
     pub(crate) ours_to: u64,
-    /// Whether records from an earlier use of the file were found.
+    /// Whether the scan found records that are left over from before the file was recycled.
     pub(crate) stale: bool,
 }
 
@@ -141,7 +142,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(&self.window[from..(from + len).min(self.window.len())])
     }
 
-    /// Reads and verifies the record at the boundary `at`.
+    /// Reads and verifies the record at the aligned file position `at`.
     pub(crate) fn probe(&mut self, at: u64) -> io::Result<Probe> {
         let found = match self.bytes(at, PREFIX_BYTES)?.first_chunk() {
             Some(bytes) => Prefix::decode(bytes),
@@ -188,7 +189,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         })
     }
 
-    /// Tries to recover a hard state from its second copy, assuming a damaged first copy at `at`.
+    /// Assumes that a hard state's first copy at file position `at` is damaged, and tries to
+    /// recover the hard state from its second copy.
     fn twin(&mut self, at: u64) -> io::Result<Option<Probe>> {
         let Some(prefix) = self.own_prefix(twin_of(at))?.filter(|prefix| prefix.second_copy_of(at)) else {
             return Ok(None);
@@ -230,8 +232,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         };
         Ok(match prefix.kind {
             RecordKind::Frame => self.frame(prefix)?.map(|header| (Content::Frame(header), None)),
-            // A hard state stores its own position (in `head_crc`). Verify it, because recovery
-            // writes there to repair a damaged copy.
+            // A hard state record stores its own file position (in `head_crc`). Verify that
+            // position, because recovery writes to it to repair a damaged copy.
             RecordKind::HardState if prefix.copy == 0 && u64::from(prefix.head_crc) * BOUNDARY != prefix.position => {
                 Err(Flaw::Bad("a hard state that names another place"))
             }
@@ -242,7 +244,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                     (Some(_), false) => Some((twin_of(prefix.position), prefix.end())),
                     (None, _) => Some((prefix.position, prefix.position + (PREFIX_BYTES + SMALL_PAYLOAD) as u64)),
                 };
-                // If the first payload is damaged, the caller tries the second copy.
+                // If the payload of the hard state's first copy is damaged, the caller tries the
+                // second copy.
                 let content = first.as_ref().and_then(|payload| decode_hard_state(payload)).map(Content::HardState);
                 content.map(|content| (content, healed)).ok_or(Flaw::Bad("hard state is damaged"))
             }
@@ -389,8 +392,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(None)
     }
 
-    /// Searches a file whose header block is lost for records with its segment id. Also returns
-    /// where a torn first write into the file would end.
+    /// Searches a file that has lost its header block for records that carry the file's segment id.
+    /// Also returns the position at which a torn first write into the file would end.
     pub(crate) fn records(&mut self) -> io::Result<(RecordsIn, u64)> {
         let whole = self.len;
         let start = OPENING_BYTES.min(whole);
@@ -401,8 +404,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             return Ok((RecordsIn::None, 0));
         }
         let behind = self.behind(start)?;
-        // `Scanner::behind` skips the record at `start`, so that record's synced position is read
-        // separately.
+        // `Scanner::behind` skips the record at `start`, so separately read the synced file
+        // position (watermark) that this record stores.
         let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
         let proven = behind.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))
@@ -426,8 +429,9 @@ impl NextGood {
     }
 }
 
-/// How far into a file without a header block to search for records. Records begin directly after
-/// the header, so a file with none in this range has none at all.
+/// Number of bytes to search for records at the start of a file that has no header block. Records
+/// begin directly after the header block, so a file without records in this range has no records at
+/// all.
 const NEAR_START: u64 = 64 << 10;
 
 /// Byte range of a hard state's damaged copy, if the other copy is intact.

@@ -1,10 +1,10 @@
 //! Scrubbing: reads sealed segments again while the log is in use, to find damage before the
 //! entries are needed.
 //!
-//! It verifies everything in a segment: header block, record prefixes, headers, bodies, chain
-//! values, footer and trailer. It uses positional reads, because a bad sector in a memory map would
-//! raise a signal instead of an error. Cached bytes are read from the page cache, so damage on the
-//! disk is found only after they are evicted.
+//! Scrubbing verifies everything in a segment: header block, record prefixes, headers, bodies,
+//! chain values, footer and trailer. It uses positional reads, because a bad sector in a memory map
+//! would raise a signal instead of an error. Cached bytes are read from the page cache, so damage
+//! on the disk is found only after the cached pages are evicted.
 //!
 //! The index is not locked while the disk is read, and no state is kept between calls: the caller
 //! sets the pace.
@@ -62,20 +62,23 @@ impl DiskFile for Box<dyn DiskFile> {
 /// The position of a scrubbing pass. The default is the beginning of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScrubPosition {
-    /// Id of the segment to scrub next. If it was trimmed, scrubbing continues with the next one.
+    /// Id of the segment to scrub next. If that segment was trimmed, scrubbing continues with the
+    /// following segment.
     segment: u64,
-    /// Where to resume within the segment: its salt, the file position, and the last entry
-    /// verified. A changed salt means a rewritten file, which is scrubbed from its start.
+    /// Where scrubbing resumes within the segment: the segment's salt (a random number in its
+    /// header), the file position, and the last entry verified. A changed salt means that the file
+    /// was rewritten, so scrubbing restarts at the file's beginning.
     inside: Option<(u64, u64, LogBase)>,
 }
 
 /// The progress made by one call of [`LogReader::scrub`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubStep {
-    /// The position for the next step; `None` after the last sealed segment. Begin the next pass
-    /// with the default position.
+    /// The position at which the next scrubbing step starts; `None` after the last sealed segment.
+    /// Begin the next pass with the default position.
     pub next: Option<ScrubPosition>,
-    /// Bytes verified in this step, by which the caller can limit the rate.
+    /// Number of bytes verified in this scrubbing step. The caller can use the number to limit the
+    /// scrubbing rate.
     pub bytes: u64,
 }
 
@@ -114,7 +117,8 @@ struct Sealed {
     written: u64,
     /// The log's last entry when the next segment was begun. The footer must name the same entry.
     next: LogBase,
-    /// Index of the segment's last live entry; the upper bound of the entries reported as damaged.
+    /// Index of the segment's last entry that is not overwritten. A damage report names no entry
+    /// above this index.
     last: u64,
 }
 
@@ -122,8 +126,8 @@ impl LogReader {
     /// Verifies about `max_bytes` of the sealed segments, starting at `from`, but at least one
     /// record. Never reads the active segment.
     ///
-    /// Waits for the disk, so do not call it on a thread that must send heartbeats. Skips segments
-    /// that were trimmed meanwhile.
+    /// Waits for the disk, so do not call this method on a thread that must send heartbeats. Skips
+    /// segments that were trimmed meanwhile.
     ///
     /// # Errors
     /// [`ScrubError::Damaged`] describes the first damage in a segment.
@@ -248,8 +252,8 @@ impl Scrub<'_> {
                 _ => {}
             }
         }
-        // The segment ended without a valid footer. Recovery already reported that when it opened
-        // the log.
+        // The segment ended without a valid footer. Recovery already reported the missing footer
+        // when it opened the log.
         Ok(None)
     }
 

@@ -1,8 +1,8 @@
-//! Space accounting of segments: which entries fit into the active segment, and where the next one
-//! must begin.
+//! Space accounting of segments: which entries fit into the active segment, and where the next
+//! segment must begin.
 //!
-//! A record fits only if it leaves room for what closes a segment: a sync-point record, the footer
-//! and the trailer. So every segment can be sealed.
+//! A record fits only if it leaves room for the records that seal the segment: a sync-point record,
+//! the footer and the trailer. So every segment can be sealed.
 
 use graven_frame::{Frame, Header, Kind};
 
@@ -71,8 +71,8 @@ impl Fill {
         !self.sealed && self.position + bytes + PREFIX_BYTES as u64 + footer + TRAILER_BYTES <= self.capacity
     }
 
-    /// Splits `frames` over segments. Returns, for each new segment, the position in `frames` at
-    /// which it begins and its minimum capacity.
+    /// Splits `frames` over segments. Returns, for each new segment, the position in `frames` of
+    /// the segment's first frame, and the segment's minimum capacity.
     pub(crate) fn plan(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<(usize, u64)> {
         let mut cuts = Vec::new();
         for (at, frame) in frames.iter().enumerate() {
@@ -109,6 +109,6 @@ impl Fill {
 /// The size of the smallest segment that can hold an entry of `frame_len` bytes.
 pub(crate) fn least_capacity(frame_len: usize) -> u64 {
     let closing = PREFIX_BYTES as u64 + extent(Footer::payload_len(1, 1, 1)) + TRAILER_BYTES;
-    // Two more blocks, so that a hard state still fits after the entry.
+    // Add two more disk blocks, so that a hard state still fits after the entry.
     (OPENING_BYTES + extent(frame_len) + closing + 2 * TWIN_BLOCK).next_multiple_of(4096)
 }

@@ -1,9 +1,9 @@
 //! A simulated disk in memory, with power failures, errors, limited space and damage.
 //!
 //! Every file has a live image for reads and a durable image for crashes. A sync copies the sectors
-//! written since the last one. A crash keeps a random subset of the unsynced sectors, and of the
-//! unsynced creations, renames and removals. All choices come from seeds: the same calls give the
-//! same bytes.
+//! written since the previous sync from the live image to the durable image. A crash keeps a random
+//! subset of the unsynced sectors, and of the unsynced creations, renames and removals. All choices
+//! come from seeds: the same calls give the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, DiskMap, Lease, LockError, WriteMode};
 
-/// The unit that a disk writes atomically.
+/// Size of a sector, the unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 
 /// A simulated directory. Clones refer to the same directory.
@@ -27,17 +27,17 @@ pub struct SimDisk {
 pub enum Op {
     /// A call of [`Disk::create`]; opening an existing file does not count.
     Create,
-    /// A call of [`Disk::rename`]. If it fails, the file keeps its old name.
+    /// A call of [`Disk::rename`]. If the call fails, the file keeps its old name.
     Rename,
     /// A call of [`Disk::remove`] for a file that exists.
     Remove,
     /// A call of [`Disk::sync_dir`] or [`Disk::sync_subdir`].
     SyncDir,
-    /// A call of [`DiskFile::allocate`]. If it fails, the file keeps its length.
+    /// A call of [`DiskFile::allocate`]. If the call fails, the file keeps its length.
     Allocate,
-    /// A write call, vectored or not. If it fails, a random prefix of the bytes is written.
+    /// A write call, vectored or not. If the call fails, a random prefix of the bytes is written.
     Write,
-    /// A call of [`DiskFile::sync_data`]. If it fails, later syncs skip the affected sectors.
+    /// A call of [`DiskFile::sync_data`]. If the call fails, later syncs skip the affected sectors.
     Sync,
     /// A positional read; access through a memory map does not count.
     Read,
@@ -46,8 +46,8 @@ pub enum Op {
 /// The kind of error that an injected fault produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// `EIO`. A failed write has written a random prefix. After a failed sync the unsynced bytes
-    /// stay readable and later syncs succeed, but a crash loses those bytes.
+    /// `EIO`. A failed write still writes a random prefix of its bytes. After a failed sync the
+    /// unsynced bytes stay readable and later syncs succeed, but a crash loses those bytes.
     Io,
     /// `ENOSPC`. Failed writes and syncs leave the file in the same state as with [`Fault::Io`].
     Full,
@@ -59,7 +59,7 @@ pub enum Fault {
 /// An unsynced change, which a crash may keep or lose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unsynced {
-    /// A creation, rename or removal of this name.
+    /// The creation, renaming or removal of the file with this name.
     Name(String),
     /// A changed sector: the file's name, and the number of the sector.
     Sector(String, u64),
@@ -70,17 +70,19 @@ pub enum Unsynced {
 #[derive(Default)]
 struct State {
     files: Vec<Image>,
-    /// The directory as running code sees it: file name to position in `files`.
+    /// The directory as running code sees it, including unsynced changes. Maps each file name to
+    /// the file's position in `files`.
     live: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
-    /// Changes of names since the last sync of the directory.
+    /// File creations, renames and removals since the last sync of the directory.
     pending: Vec<NameChange>,
     missing: bool,
     locked: bool,
     random: u64,
     capacity: Option<u64>,
     faults: Vec<(Op, u64, Fault)>,
-    /// Injected faults, each with the value of the counter `changes` at which it fires.
+    /// Injected faults. Each is paired with the number of the modifying disk call (counted by
+    /// `changes`) that it makes fail.
     change_faults: Vec<(u64, Fault)>,
     calls: BTreeMap<Op, u64>,
     changes: u64,
@@ -109,7 +111,8 @@ enum NameChange {
 }
 
 impl SimDisk {
-    /// An empty directory. `seed` determines its random numbers and the extent of failed writes.
+    /// Creates an empty directory. `seed` determines the disk's random numbers, and how many bytes
+    /// a failed write still writes.
     #[must_use]
     pub fn new(seed: u64) -> SimDisk {
         SimDisk::with(State { random: seed, ..State::default() })
@@ -130,8 +133,8 @@ impl SimDisk {
     }
 
     /// Returns a copy of the directory as a power failure would leave it: all synced changes, and a
-    /// subset of the unsynced ones chosen by `seed`. Injected faults, the space limit and locks are
-    /// not copied.
+    /// subset of the unsynced changes chosen by `seed`. Injected faults, the space limit and locks
+    /// are not copied.
     #[must_use]
     pub fn crash(&self, seed: u64) -> SimDisk {
         let state = self.state();
@@ -153,15 +156,15 @@ impl SimDisk {
         SimDisk::with(after)
     }
 
-    /// Makes the `nth` call of kind `op` from now on fail; 1 is the next call.
+    /// Injects a fault into the `nth` future call of kind `op`; 1 is the next such call.
     pub fn fail_nth(&self, op: Op, nth: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.calls.get(&op).copied().unwrap_or(0) + nth;
         state.faults.push((op, at, fault));
     }
 
-    /// The changes that a crash could lose, in the order that [`SimDisk::crash_keeping`] numbers
-    /// them.
+    /// The unsynced changes, which a crash could lose. [`SimDisk::crash_keeping`] identifies
+    /// changes by their position in this list.
     #[must_use]
     pub fn unsynced(&self) -> Vec<Unsynced> {
         let state = self.state();
@@ -218,21 +221,22 @@ impl SimDisk {
         SimDisk::with(after)
     }
 
-    /// Makes the `nth` modifying call from now on fail, whatever its kind; 1 is the next call.
+    /// Injects a fault into the `nth` future call that modifies the disk, whatever its kind; 1 is
+    /// the next such call.
     pub fn fail_change(&self, nth: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.changes + nth;
         state.change_faults.push((at, fault));
     }
 
-    /// Cuts the power after this many more modifying calls: all further calls fail. Continue with
-    /// [`SimDisk::crash`].
+    /// Cuts the power after this many more modifying calls: all further calls fail. The test can
+    /// then continue with [`SimDisk::crash`].
     pub fn power_off_after(&self, changes: u64) {
         let mut state = self.state();
         state.power_off_after = Some(state.changes + changes);
     }
 
-    /// Number of calls so far that modify the disk: every [`Op`] but reads.
+    /// Number of calls so far that modify the disk: every [`Op`] except reads.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.state().changes
@@ -259,7 +263,7 @@ impl SimDisk {
         self.state().used()
     }
 
-    /// The current file names in sorted order, including those that are not durable yet.
+    /// The current file names in sorted order, including names that are not durable yet.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.state().live.keys().cloned().collect()
@@ -323,7 +327,8 @@ impl SimDisk {
         state.pending.retain(|change| !matches!(change, NameChange::Create(created, _) if created == name));
     }
 
-    /// A copy of the directory as after an orderly shutdown, without faults and locks.
+    /// A copy of the directory as an orderly shutdown would leave it. Injected faults and locks are
+    /// not copied.
     #[must_use]
     pub fn copy(&self) -> SimDisk {
         let state = self.state();
@@ -358,7 +363,7 @@ impl NameChange {
 }
 
 impl State {
-    /// Files that have a name, or may have one after a crash.
+    /// The files that have a directory entry now, or may have one again after a crash.
     fn reachable(&self) -> BTreeMap<usize, String> {
         let created = self.pending.iter().filter_map(|change| match change {
             NameChange::Create(name, file) => Some((*file, name.clone())),
@@ -372,7 +377,8 @@ impl State {
         self.live.values().map(|file| self.files[*file].len).sum()
     }
 
-    /// Counts a disk call, and fails it if a fault or a power cut is scheduled for it.
+    /// Counts a disk call, and returns an error if a fault or a power cut is scheduled for that
+    /// call.
     fn enter(&mut self, op: Op) -> Result<(), (Fault, io::Error)> {
         let call = self.calls.entry(op).or_default();
         *call += 1;
@@ -432,8 +438,8 @@ impl Image {
         }
     }
 
-    /// Heals the bad blocks that a write of `from..to` covers completely. Fails if it covers a bad
-    /// block only partly, because a real system would have to read that block first.
+    /// Heals the bad blocks that a write of `from..to` covers completely. Fails if the write covers
+    /// a bad block only partly, because a real system would have to read that block first.
     fn rewrite(&mut self, from: u64, to: u64) -> io::Result<()> {
         let whole = from.div_ceil(BLOCK_BYTES)..to / BLOCK_BYTES;
         self.refused.retain(|block| !whole.contains(block));
@@ -490,8 +496,8 @@ impl Image {
 
     fn after_crash(&self, random: &mut u64) -> Image {
         let mut kept = self.durable.clone();
-        // Vary how much a crash keeps, from nearly nothing to nearly everything, because each finds
-        // different bugs.
+        // Vary the fraction of unsynced changes that survive a crash, from nearly none to nearly
+        // all, because different fractions find different bugs.
         let odds = next_random(random) % 5;
         for sector in &self.dirty {
             if next_random(random) % 4 < odds {
@@ -517,8 +523,8 @@ fn copy_sector(from: &[u8], to: &mut Vec<u8>, sector: u64) {
     to[start..end].copy_from_slice(&from[start..end]);
 }
 
-/// SplitMix64. Implemented here, so that seeds give the same results with every version of every
-/// dependency.
+/// The SplitMix64 random number generator. It is implemented here so that seeds give the same
+/// results with every version of every dependency.
 fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut mixed = *state;
@@ -534,7 +540,7 @@ impl std::fmt::Debug for SimDisk {
     }
 }
 
-/// A file opened on a [`SimDisk`]. It stays usable after a rename or removal.
+/// A file opened on a [`SimDisk`]. The handle stays usable after the file is renamed or removed.
 pub struct SimFile {
     disk: SimDisk,
     file: usize,
@@ -678,7 +684,7 @@ impl DiskFile for SimFile {
         let aligned =
             |slice: &IoSlice<'_>| slice.len().is_multiple_of(unit) && (slice.as_ptr() as usize).is_multiple_of(unit);
         if self.mode == WriteMode::Direct && !(at.is_multiple_of(DIRECT_BYTES) && slices.iter().all(aligned)) {
-            // Linux rejects unaligned direct I/O with `EINVAL` too.
+            // Reject unaligned direct I/O with `EINVAL`, as Linux does.
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let mut state = self.disk.state();
@@ -747,7 +753,7 @@ impl DiskFile for SimFile {
 const BLOCK_BYTES: u64 = 4096;
 const EIO: i32 = 5;
 
-/// A simulated memory map, which copies the bytes.
+/// A simulated memory map. Each read returns a copy of the file's bytes.
 struct SimMap {
     disk: SimDisk,
     file: usize,
@@ -782,7 +788,8 @@ impl DiskMap for SimMap {
     }
 
     fn is_unborrowed(&mut self) -> bool {
-        // Borrowed bytes are copies, so reusing the file cannot change them.
+        // The simulated map gives readers copies instead of borrowed bytes, so reusing the file
+        // cannot affect any reader.
         true
     }
 }

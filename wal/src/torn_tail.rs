@@ -1,9 +1,10 @@
 //! Saves a copy of each torn write before recovery truncates it from the end of the log.
 //!
-//! Nothing shows that such bytes were acknowledged, but they are kept for inspection. The first
-//! [`CUT_FILES`] torn writes get a file each. Later ones, and those on a full disk, are appended to
-//! the shared file [`CUT_AREA`]. That file is preallocated, so that a full disk does not keep a
-//! node from starting. If a torn write does not fit even there, the log does not open.
+//! There is no evidence that a torn write was ever acknowledged, but its bytes are kept for
+//! inspection. The first [`CUT_FILES`] torn writes get a file each. Later torn writes, and any that
+//! are found while the disk is full, are appended to the shared file [`CUT_AREA`]. That file is
+//! preallocated, so that a full disk does not keep a node from starting. If a torn write does not
+//! fit even there, the log does not open.
 
 use std::io;
 
@@ -14,14 +15,14 @@ use crate::types::RecoveryReport;
 
 /// Name of the preallocated file that collects copies of torn writes.
 ///
-/// Each copy is a header and then the bytes, both padded to 512. The header holds `GRVC`, the CRC
-/// of the bytes, segment id, position and length (8 bytes each), and its own CRC. The content ends
-/// at the first block without a header.
+/// Each copy consists of a header and the torn bytes, both padded to a multiple of 512 bytes. The
+/// header holds `GRVC`, the CRC of the bytes, segment id, position and length (8 bytes each), and a
+/// CRC of the header itself. The content ends at the first block without a header.
 pub(crate) const CUT_AREA: &str = "cut";
 /// Name prefix of the files that each hold a copy of one torn write.
 pub(crate) const CUT_PREFIX: &str = "cut-";
 /// Maximum number of torn writes that are saved in a file of their own. The operator may delete
-/// these files to make room for new ones.
+/// these files to make room for new copies.
 pub(crate) const CUT_FILES: usize = 32;
 /// Free space kept preallocated for saving torn writes: several times what a busy node writes
 /// between two syncs.
@@ -30,7 +31,7 @@ pub(crate) const CUT_AREA_BYTES: u64 = 1 << 20;
 const STEP_BYTES: u64 = 256 << 10;
 
 /// Creates the file that collects torn writes, if necessary, and preallocates its free space. The
-/// name is durable after the next sync of the directory.
+/// file's directory entry is durable after the next sync of the directory.
 pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
     let area = match disk.open(CUT_AREA, Some(WriteMode::Buffered)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(CUT_AREA, WriteMode::Buffered)?,
@@ -45,7 +46,8 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
     Ok(())
 }
 
-/// Durably saves a copy of the torn write at `from..to` of a segment, before it is truncated.
+/// Durably saves a copy of the torn write at `from..to` of a segment, before recovery truncates
+/// those bytes.
 pub(crate) fn save<D: Disk>(
     disk: &D,
     file: &D::File,
@@ -60,7 +62,8 @@ pub(crate) fn save<D: Disk>(
     let mut number = 1;
     let saved = loop {
         match keeps(disk, &name, file, from, to).map_err(read)? {
-            // The copy exists: an earlier recovery saved it, and crashed before truncating the log.
+            // A copy of this torn write already exists: an earlier recovery saved the copy, and
+            // crashed before truncating the log.
             Some(true) => break Ok(()),
             None if files >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
             None => break write(disk, &name, file, from, to),
@@ -111,7 +114,8 @@ fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) ->
     let mut at = 0;
     while let Some((there, end)) = kept_at(&area, at)? {
         if there == header {
-            // The copy exists: an earlier recovery saved it, and crashed before truncating the log.
+            // A copy of this torn write already exists: an earlier recovery saved the copy, and
+            // crashed before truncating the log.
             return area.sync_data();
         }
         at = end;
@@ -138,8 +142,8 @@ fn used<F: DiskFile>(area: &F) -> io::Result<u64> {
     Ok(at)
 }
 
-/// Reads the header of the saved torn write at `at`. Returns it and the position of the next one;
-/// `None` if there is no valid header.
+/// Reads the header of the saved torn write at `at`. Returns the header and the position of the
+/// next saved write; `None` if there is no valid header.
 fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYTES], u64)>> {
     let len = area.len()?;
     if at + BLOCK_BYTES > len {
@@ -174,7 +178,7 @@ fn copy<F: DiskFile>(file: &F, kept: &F, (from, to): (u64, u64), at: u64) -> io:
     pieces(file, from, to, |next, piece| kept.write_at(at + (next - from), piece))
 }
 
-/// Reads the bytes `from..to` in chunks, and passes each to `take` with its file position.
+/// Reads the bytes `from..to` in chunks, and passes each chunk to `take` with its file position.
 fn pieces<F: DiskFile>(
     file: &F,
     from: u64,

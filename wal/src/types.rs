@@ -13,15 +13,15 @@ pub struct Identity {
     pub cluster: u128,
     /// The node's id in the cluster, from 1.
     pub node: u64,
-    /// Chosen at random when this data directory was created. It distinguishes the node from one
-    /// with a wiped or copied directory.
+    /// Chosen at random when this data directory was created. This number distinguishes the
+    /// original node from a node whose directory was wiped or copied.
     pub incarnation: u128,
 }
 
-/// Term and vote of a Raft node, which must never be lost or go back.
+/// The term and vote of a Raft node. They must never be lost or rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
-    /// The highest term seen.
+    /// The highest Raft term that this node has seen.
     pub term: u64,
     /// The node that this node voted for in `term`, if any. Node ids begin at 1.
     pub vote: Option<u64>,
@@ -30,21 +30,21 @@ pub struct HardState {
 /// Settings of a log, passed to [`crate::Wal::create`] and [`crate::Wal::open`].
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Size of a segment file. A larger frame gets a larger segment. Rounded up to 4 KiB, at least
-    /// 16 KiB.
+    /// Size of a segment file. A larger frame gets a larger segment. The size is rounded up to a
+    /// multiple of 4 KiB, and to at least 16 KiB.
     pub segment_bytes: u64,
     /// How writes are made durable; `fdatasync` by default.
     pub sync: SyncMethod,
     /// Number of empty segment files to allocate ahead of the active one; at least 1. The last of
-    /// them is held in reserve for a full disk.
+    /// these files is held in reserve for a full disk.
     pub prepared_segments: usize,
     /// Maximum number of spare segment files; up to this number, the files of trimmed segments are
-    /// reused instead of removed. Set it above `prepared_segments`, so that a log that is trimmed
-    /// as fast as it grows creates no new files.
+    /// reused instead of removed. Set this number above `prepared_segments`, so that a log that is
+    /// trimmed as fast as it grows creates no new files.
     pub recycled_segments: usize,
     /// Soft limit on the disk space of deleted segments that readers still pin through memory maps.
-    /// The log does not enforce it: when [`ReaderStats::held_bytes`] exceeds it, the caller should
-    /// close its oldest reader.
+    /// The log does not enforce the limit: when [`ReaderStats::held_bytes`] exceeds this value, the
+    /// caller should close its oldest reader.
     pub held_limit_bytes: u64,
     /// If set, opening fails unless the log belongs to the cluster with this id.
     pub expect_cluster: Option<u128>,
@@ -92,23 +92,24 @@ impl SyncMethod {
         }
     }
 
-    /// The write mode of all files but the active segment, which alone needs direct I/O.
+    /// The write mode of all files other than the active segment. Only the active segment needs
+    /// direct I/O.
     pub(crate) fn mode_of_others(self) -> WriteMode {
         if self == SyncMethod::Direct { WriteMode::Buffered } else { self.mode() }
     }
 }
 
-/// Everything about a log entry that is needed to append the next one. All fields are zero for the
-/// start of the log, before entry 1.
+/// The position of a log entry, with all the values that are needed to append the following entry.
+/// All fields are zero for the start of the log, before entry 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogBase {
     /// Raft index of the entry; the next entry gets `index + 1`.
     pub index: u64,
-    /// Raft term of the entry; the next entry must not have a lower one.
+    /// Raft term of the entry; the next entry must not have a lower term.
     pub term: u64,
     /// Running hash of the log up to and including the entry.
     pub chain: Chain,
-    /// Log offset that the first client record after the entry gets.
+    /// Log offset of the first client record after this entry.
     pub next_offset: u64,
     /// Timestamp in the entry's frame header, in milliseconds.
     pub timestamp_ms: u64,
@@ -131,27 +132,27 @@ impl LogBase {
 /// A point between two log entries at which the log could be trimmed, for retention by size or age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Waypoint {
-    /// Index of the last entry before the waypoint.
+    /// Index of the last entry before this possible trim position.
     pub index: u64,
-    /// Log offset of the first client record after the waypoint.
+    /// Log offset of the first client record after this possible trim position.
     pub next_offset: u64,
-    /// Size of the log up to the waypoint. Only differences between waypoints from one call of
-    /// [`crate::LogReader::waypoints`] are meaningful.
+    /// Size in bytes of the log up to this waypoint (possible trim position). Only differences
+    /// between waypoints from the same call of [`crate::LogReader::waypoints`] are meaningful.
     pub bytes: u64,
-    /// Upper bound on the timestamps of all entries before the waypoint.
+    /// Upper bound on the timestamps of all entries before this possible trim position.
     pub timestamp_ms: u64,
 }
 
-/// A run of consecutive entries with the same Raft term. It ends where the next run begins.
+/// A run of consecutive entries with the same Raft term. The run ends where the next run begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TermRun {
     /// The Raft term that all entries of the run share.
     pub term: u64,
-    /// Index of the first entry of the term that is still in this log.
+    /// Index of this term's first entry, not counting entries that were trimmed from the log.
     pub first_index: u64,
 }
 
-/// The state of a log after it was opened. All of it is durable.
+/// The state of a log after it was opened. All of this state is durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
     /// The cluster and node that own the log, as stored in its segment headers.
@@ -160,7 +161,7 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The entry just before the log's first entry; all zero when the log begins with entry 1.
     pub base: LogBase,
-    /// The first entry: `base.index + 1`.
+    /// Index of the first entry: `base.index + 1`.
     pub first_index: u64,
     /// Index of the last entry; `base.index` when the log is empty.
     pub last_index: u64,
@@ -170,7 +171,7 @@ pub struct Recovered {
     pub last_chain: Chain,
     /// Log offset that the next client record will get.
     pub next_offset: u64,
-    /// Timestamp of the last entry; that of `base` when the log is empty.
+    /// Timestamp of the last entry; the timestamp of `base` when the log is empty.
     pub last_timestamp_ms: u64,
     /// The highest commit index stored in the log; at most `last_index`.
     pub known_commit: u64,
@@ -185,7 +186,7 @@ pub struct Recovered {
 /// What recovery did while it opened the log, for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveryReport {
-    /// Number of segments that were read record by record. Of the other segments, only the summary
+    /// Number of segments that were read record by record. For the other segments, only the summary
     /// in the footer was read.
     pub scanned_segments: u64,
     /// Bytes of a torn write that were truncated from the end of the log, after a copy was saved.
@@ -194,7 +195,8 @@ pub struct RecoveryReport {
     pub saved_as: Option<String>,
     /// Bytes after the end of the log that are left from an earlier use of a recycled segment file.
     pub stale_bytes: u64,
-    /// Bytes that were written again, because they may not have been synced.
+    /// Number of bytes at the end of the log that recovery wrote again, because they may not have
+    /// been synced.
     pub rewritten_bytes: u64,
     /// Damage that lost no data: one of the two copies of a hard state, or a footer, which can be
     /// rebuilt from its segment's records. The operator should check the disk.
@@ -215,7 +217,7 @@ pub enum PrepareState {
 /// Statistics of the log's writer since the log was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WalStats {
-    /// Number of file syncs, not counting those for zero-filling spare segments.
+    /// Number of file syncs, not counting syncs for zero-filling spare segments.
     pub syncs: u64,
     /// Number of log entries appended, including those that were overwritten later.
     pub frames: u64,
@@ -233,7 +235,7 @@ pub struct WalStats {
     pub preparing_syncs: u64,
     /// Rotations into a segment that was allocated but not yet filled with zeros.
     pub unprepared_rotations: u64,
-    /// Number of segment files allocated during an append, because no spare one was ready.
+    /// Number of segment files allocated during an append, because no spare segment was ready.
     pub late_allocations: u64,
     /// Number of segment files newly created, as opposed to recycled.
     pub created: u64,
@@ -243,7 +245,7 @@ pub struct WalStats {
     pub held_bytes: u64,
     /// Current number of sealed and active segments, not counting spare files.
     pub segments: u64,
-    /// Current size of all segment files, including the preallocated spare ones.
+    /// Current size of all segment files, including the preallocated spare files.
     pub bytes_on_disk: u64,
 }
 
@@ -258,8 +260,8 @@ pub struct ReaderStats {
     pub held_segments: u64,
     /// Disk space of the deleted segments that readers still have mapped.
     pub held_bytes: u64,
-    /// A copy of [`Options::held_limit_bytes`]. When `held_bytes` exceeds it, the caller should
-    /// close its oldest reader.
+    /// A copy of [`Options::held_limit_bytes`]. When `held_bytes` exceeds this limit, the caller
+    /// should close its oldest reader.
     pub held_limit_bytes: u64,
 }
 

@@ -21,23 +21,25 @@ use crate::error::{Damage, ReadError, SegmentId};
 use crate::scrub::Files;
 
 /// Maximum number of sealed segments in the cache of memory maps. An evicted map lives on while
-/// readers borrow from it. With readers in more segments than this, some remap for every read.
+/// readers borrow from it. If more segments than this are being read at once, some readers must map
+/// their segment again for every read.
 const MAPS_MAX: usize = 8;
 
-/// Read-ahead after a seek. It is small, because often only a record header is read.
+/// Read-ahead size after a seek. It is small, because often only a record header is read.
 const LOOK_UP_BYTES: u64 = 8 << 10;
-/// Read-ahead of a sequential read: as much as a subscription reads at a time.
+/// Read-ahead size for sequential reads. It equals the amount that a subscription reads at a time.
 const READ_ON_BYTES: u64 = 64 << 10;
 
 /// The damage message for a read that failed with a media error such as `EIO`.
 pub(crate) const UNREADABLE: &str = "the disk cannot read it";
 
-/// The readers' handle to one segment: its memory map, and how much of it is written.
+/// The readers' handle to one segment: its memory map, and how much of the segment is written.
 pub(crate) struct View {
     pub(crate) id: u64,
     pub(crate) salt: u64,
     capacity: u64,
-    /// The write position in the file. Bytes before it never change, so readers may borrow them.
+    /// The write position in the file. Bytes before this position never change, so readers may
+    /// borrow them.
     pub(crate) written: AtomicU64,
     maps: Arc<Maps>,
     map: Mutex<OpenMap>,
@@ -92,19 +94,20 @@ impl View {
         self.map.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the map of the active segment. It stays open until [`View::take_map`] or
+    /// Sets the memory map of the active segment. The map stays open until [`View::take_map`] or
     /// [`View::close_map`].
     pub(crate) fn set_map(&self, map: Arc<dyn DiskMap>) {
         self.lock().current = Some(map);
     }
 
-    /// Removes and returns the map. The next reader maps the segment's file.
+    /// Removes and returns the segment's memory map. The next reader then maps the segment's file
+    /// again.
     pub(crate) fn take_map(&self) -> Option<Arc<dyn DiskMap>> {
         self.lock().current.take()
     }
 
     /// Drops this view's reference to the segment's map. The file stays mapped until the last
-    /// reader that borrows from it is gone.
+    /// reader that borrows from the map is gone.
     pub(crate) fn close_map(&self) {
         let mut open = self.lock();
         let closed = open.current.take();
@@ -118,8 +121,8 @@ impl View {
         }
     }
 
-    /// Closes the view of a segment that was removed from the index. Returns weak references that
-    /// stay alive as long as any reader can still read the file.
+    /// Closes the readers' handle (`View`) to a segment that was removed from the log's index.
+    /// Returns weak references that stay alive as long as any reader can still read the file.
     pub(crate) fn release(self: Arc<View>) -> Vec<Lease> {
         let view: Arc<dyn std::any::Any + Send + Sync> = Arc::clone(&self) as _;
         let lease = Arc::downgrade(&view);
@@ -127,8 +130,8 @@ impl View {
         self.close_map();
         let mut leases = self.lock().borrowed.clone();
         match Arc::into_inner(self) {
-            // This was the last reference to the view. Close its map a second time, because a
-            // reader may have remapped the file in the meantime.
+            // This was the last reference to the segment's `View`. Close the memory map a second
+            // time, because a reader may have mapped the file again in the meantime.
             Some(view) => {
                 view.close_map();
                 leases.clone_from(&view.lock().borrowed);
@@ -161,21 +164,23 @@ impl View {
     }
 }
 
-/// A memory-mapped segment, opened for one read of the log. It faults pages in explicitly before
-/// they are accessed, so that a bad disk block gives an I/O error instead of SIGBUS.
+/// A memory-mapped segment, opened for one read of the log. Pages are loaded explicitly before they
+/// are accessed, so that a bad disk block gives an I/O error instead of SIGBUS.
 pub(crate) struct Source {
     pub(crate) view: Arc<View>,
     map: Arc<dyn DiskMap>,
-    /// The segment's write position when this `Source` was opened; reads must stay below it.
+    /// The segment's write position when this `Source` was opened; reads must stay below this
+    /// position.
     pub(crate) written: u64,
     /// File position beyond which nothing is read ahead.
     ahead_to: u64,
-    /// The byte range loaded most recently; reads inside it skip the load.
+    /// The byte range that was most recently loaded into memory. Reads inside this range need no
+    /// further loading.
     loaded: Cell<(u64, u64)>,
 }
 
 impl Source {
-    /// Opens the segment. Waits for the disk if it is not mapped.
+    /// Opens the segment for reading. Waits for the disk if the segment is not memory-mapped yet.
     pub(crate) fn open(view: Arc<View>) -> io::Result<Source> {
         let map = view.map()?;
         Ok(Source { map, written: view.written(), view, ahead_to: 0, loaded: Cell::new((0, 0)) })

@@ -3,11 +3,12 @@
 //!
 //! [`walk`] scans record by record. [`approach`] runs first and skips most records by interpolation
 //! search: it guesses the entry's position and looks for a record there. A record counts only if
-//! its CRC, segment id, salt and position are right, so bytes in a payload cannot pass for one.
+//! its CRC, segment id, salt and position are right, so bytes in a payload cannot be mistaken for a
+//! record.
 //!
-//! Overwritten entries may lie between two points, but never below the index of the second point
-//! (`until`): an entry that overwrites others always gets its own point. So up to `until`, indexes,
-//! offsets and timestamps never decrease.
+//! Overwritten entries may lie between two points, but their log index is never below that of the
+//! second point (`until`), because an entry that overwrites others always gets its own index point.
+//! So up to `until`, indexes, offsets and timestamps never decrease.
 
 use graven_frame::{HEADER_BYTES, Header, decode_header};
 
@@ -22,16 +23,17 @@ pub(crate) struct Met {
     pub(crate) frame_at: u64,
 }
 
-/// How far the interpolation search scans for a record after each guessed position. If the average
-/// record is longer than this, a plain scan is faster and is used instead.
+/// How many bytes the interpolation search scans for a record after each guessed position. If the
+/// average record is longer than this, a plain scan is faster and is used instead.
 const LOOK_BYTES: u64 = 4 << 10;
-/// The interpolation search stops at a range this small, which is as cheap to scan linearly.
+/// The interpolation search stops once the remaining byte range is this small, because a linear
+/// scan of such a range is just as cheap.
 const NEAR_BYTES: u64 = 1 << 10;
 /// The interpolation search also stops when its key (index, offset or timestamp) is this close to
 /// the target.
 const NEAR_KEYS: u64 = 3;
-/// The interpolation search aims this far before its estimate, because records can only be scanned
-/// forwards.
+/// The interpolation search starts looking this many bytes before its estimated position, because
+/// records can only be scanned forwards.
 const AIM_LOW_BYTES: u64 = 512;
 
 /// Advances `located` by interpolation search to the last entry whose key is at most `wanted`, or
@@ -160,7 +162,8 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
     }
 }
 
-/// The prefix of a hard state's second copy, assuming a damaged first copy at `at`.
+/// Assumes that a hard state's first copy at file position `at` is damaged, and reads the record
+/// prefix of its second copy.
 fn second_copy(source: &Source, at: u64) -> Option<Prefix> {
     let second = twin_of(at);
     if second + PREFIX_BYTES as u64 > source.written {

@@ -1,5 +1,5 @@
-//! Rebuilds damaged segments in temporary files, from their intact entries and fetched ones. Pauses
-//! wherever an entry has yet to be fetched.
+//! Rebuilds damaged segments in temporary files, from the segments' intact entries and from entries
+//! fetched from other nodes. Rebuilding pauses at each entry that has not been fetched yet.
 
 use std::sync::Arc;
 
@@ -23,11 +23,12 @@ use crate::types::{Identity, LogBase};
 #[derive(Debug)]
 pub(crate) struct Filling {
     pub(crate) gap: Gap,
-    /// The last entry fetched so far, or at first the intact entry before the gap.
+    /// The last entry fetched so far. Before the first fetch, this is the intact entry just before
+    /// the missing range.
     pub(crate) tail: LogBase,
     pub(crate) filled: bool,
-    /// On-disk sizes of the fetched entries that must have been in the damaged bytes. They show
-    /// whether those bytes had room for a lost hard state too.
+    /// On-disk sizes of the fetched entries that must have been in the damaged bytes. The sizes
+    /// show whether the damaged bytes also had room for a hard state.
     pub(crate) extents: Vec<u64>,
 }
 
@@ -84,10 +85,10 @@ impl Filling {
 /// Why a fetched frame was rejected.
 #[derive(Debug)]
 enum Unfit {
-    /// Only this frame is wrong or damaged; the ones accepted before stay valid.
+    /// Only this frame is wrong or damaged; the frames accepted before stay valid.
     Batch(&'static str),
     /// The frame does not follow from its neighbours, so the frames accepted before may be from a
-    /// diverged log. All must be fetched again.
+    /// diverged log. All of those frames must be fetched again.
     Branch(&'static str),
 }
 
@@ -100,13 +101,15 @@ pub(crate) struct Builder<D: Disk> {
     item: usize,
     current: Option<Replacement<D::File>>,
     tail: LogBase,
-    /// Set while a range of missing entries spills over from the previous segment: its gap number,
-    /// and the id of the last segment that it may extend to.
+    /// `Some` while a range of missing entries continues from the previous segment. Holds the
+    /// range's position in the list of gaps, and the id of the last segment that the range may
+    /// extend to.
     carried: Option<(usize, u64)>,
     pub(crate) whole: Vec<Replacement<D::File>>,
 }
 
-/// Where a [`Builder`] stopped: at a gap whose entries must be fetched, or at the end.
+/// Where a [`Builder`] stopped: at a range of missing entries that must be fetched, or at the end
+/// of its segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum At {
     Gap(usize),
@@ -119,8 +122,8 @@ impl<D: Disk> Builder<D> {
         Builder { disk, identity, group, target: 0, item: 0, current: None, tail, carried: None, whole: Vec::new() }
     }
 
-    /// Copies intact entries into the replacement files, until it reaches entries that have yet to
-    /// be fetched.
+    /// Copies intact entries into the replacement files, up to the first entry that has not been
+    /// fetched yet.
     pub(crate) fn advance(&mut self, gaps: &[Filling]) -> Result<At, RepairError> {
         let group = Arc::clone(&self.group);
         while let Some(target) = group.targets.get(self.target) {
@@ -150,7 +153,8 @@ impl<D: Disk> Builder<D> {
         Ok(At::Done)
     }
 
-    /// Verifies and writes fetched entries for the gap at which [`Builder::advance`] stopped.
+    /// Verifies and writes fetched entries for the missing range at which [`Builder::advance`]
+    /// stopped.
     pub(crate) fn fill(&mut self, gaps: &mut [Filling], gap: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
         for frame in frames {
             let index = frame.header().index;
@@ -176,7 +180,8 @@ impl<D: Disk> Builder<D> {
     pub(crate) fn keep_damaged(&self, quarantine: Option<String>) -> Result<String, RepairError> {
         let quarantine = quarantine.map_or_else(|| quarantine_name(&self.disk), Ok)?;
         self.disk.create_dir(&quarantine).map_err(io_of("make a directory in", 0))?;
-        // Besides the new directory, this sync makes the names of the replacement files durable.
+        // This sync makes the new quarantine directory durable, and also the names of the
+        // replacement files.
         self.disk.sync_dir().map_err(io_of("sync", 0))?;
         for target in self.group.targets.iter().filter(|target| target.there) {
             keep_aside(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
@@ -222,7 +227,7 @@ impl<D: Disk> Builder<D> {
         Ok(())
     }
 
-    /// Copies a run of intact entries from the damaged segment into its replacement.
+    /// Copies a run of intact entries from the damaged segment into the replacement file.
     fn copy(&mut self, run: &Run) -> Result<(), RepairError> {
         let Some(current) = &mut self.current else { return Ok(()) };
         let id = run.segment;
@@ -258,8 +263,8 @@ impl<D: Disk> Builder<D> {
             (None, Some(Item::Gap(number, until))) => (Some((*number, *until)), target.items.len() == self.item + 1),
             _ => (None, false),
         };
-        // If the replacement is full and the damage extends into the next segment, move on to that
-        // segment. The last damaged segment grows to take all remaining entries.
+        // If the replacement file is full and the damage extends into the next segment, move on to
+        // that segment. The last damaged segment grows to take all remaining entries.
         if let (Some((number, until)), Some(current)) = (gap, &self.current)
             && alone
             && target.id < until

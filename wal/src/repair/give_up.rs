@@ -8,8 +8,8 @@ use crate::repair::{Laid, LogRepair, examine, lay_out, remove_unfinished};
 
 impl<D: Disk> LogRepair<D> {
     /// Tells the repair that entries up to `index` are committed, as known from a checkpoint.
-    /// [`LogRepair::give_up`] then refuses to drop them. If they are lost with the end of the log,
-    /// the marker file records that.
+    /// [`LogRepair::give_up`] then refuses to drop those entries. If they were lost in damage at
+    /// the end of the log, the `recovering` marker file records the loss.
     pub fn note_committed(&mut self, index: u64) {
         self.known_commit = self.known_commit.max(index);
         self.laid.highest.0 = self.laid.highest.0.max(index);
@@ -20,13 +20,13 @@ impl<D: Disk> LogRepair<D> {
     /// Afterwards [`LogRepair::holes`] is renumbered, and entries supplied earlier may be needed
     /// again.
     ///
-    /// Call it only if every other node has said that it lacks the entries, so that they cannot
-    /// have been committed. A wrong answer does no harm: after the truncation, a marker file keeps
-    /// this node from voting until a leader has caught it up.
+    /// Call this method only if every other node has reported that it lacks the entries, so that
+    /// the entries cannot have been committed. A wrong answer does no harm: after the truncation, a
+    /// marker file keeps this node from voting until a leader has brought the node up to date.
     ///
     /// # Errors
-    /// [`RepairError::NoTail`] if `hole` is not the wanted one, or has entries known to be
-    /// committed; disk errors.
+    /// [`RepairError::NoTail`] if `hole` is not the hole that is currently wanted, or has entries
+    /// known to be committed; disk errors.
     pub fn give_up(&mut self, hole: usize) -> Result<(), RepairError> {
         let Some(wanted) = self.wanted().filter(|wanted| wanted.hole == hole) else { return Err(RepairError::NoTail) };
         let first = self.laid.holes[wanted.hole].first;

@@ -1,11 +1,13 @@
-//! Whether damaged bytes can have contained a hard state that is newer than all readable ones.
+//! Decides whether damaged bytes may have contained a hard state that is newer than all readable
+//! hard states.
 
 use crate::format::{SMALL_RECORD, TWIN_BLOCK};
 use crate::repair::LEAST_FRAME_RECORD;
 use crate::repair::build::Filling;
 use crate::repair::survey::Broken;
 
-/// Size of each of the two copies of a hard state, which lie in different disk blocks.
+/// Size of one copy of a hard state. Each hard state is stored as two copies, in different disk
+/// blocks.
 const COPY_BYTES: u64 = SMALL_RECORD;
 
 /// A damaged range that may have contained the latest hard state.
@@ -33,8 +35,8 @@ pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
 /// in addition to entries of the sizes `extents`.
 pub(crate) fn hides_pair(from: u64, room: u64, extents: &[u64]) -> bool {
     let taken = extents.iter().fold(0_u64, |sum, extent| sum.saturating_add(*extent));
-    // If the entries exceed the damaged range, some of them were elsewhere. Be conservative and
-    // ignore them all.
+    // If the fetched entries are larger than the damaged range, some of them were stored elsewhere.
+    // Be conservative and ignore all entry sizes.
     let (rest, extents) = if taken <= room { (room - taken, extents) } else { (room, [].as_slice()) };
     let mut start = from;
     let borders = |start: u64| {
@@ -60,8 +62,8 @@ mod tests {
     use super::*;
     use crate::repair::NO_LAST;
 
-    /// The two copies of a hard state straddle a block boundary. Damaged bytes can have held one
-    /// only if the lost entries leave enough space around such a boundary.
+    /// The two copies of a hard state straddle a block boundary. Damaged bytes can have held a hard
+    /// state only if the lost entries leave enough space around such a boundary.
     #[test]
     fn a_hidden_hard_state_needs_a_block_boundary_and_enough_bytes() {
         assert!(!hides_pair(4096, 255, &[]), "too little for both copies");

@@ -1,9 +1,10 @@
-//! The marker of a log that lost its end: the file `recovering` in the data directory.
+//! The marker file `recovering` in the data directory, which records that damage destroyed the end
+//! of the log.
 //!
-//! The marker is made durable before the log is truncated. While it exists, the node may have
-//! acknowledged entries, or given a vote, that its log does not contain. So the node must not vote
-//! until a leader has sent it all entries that it may have acknowledged. Then it removes the
-//! marker.
+//! The marker is made durable before the log is truncated. While the marker exists, the node may
+//! have acknowledged entries, or given a vote, that its log does not contain. So the node must not
+//! vote until a leader has resent all entries that the node may have acknowledged. Then the node
+//! removes the marker.
 
 use std::io;
 
@@ -20,16 +21,16 @@ const MARKER_BYTES: usize = 64;
 /// The bit in the file's flags field that stores [`Marker::hard_state_certain`].
 const CERTAIN: u32 = 1;
 
-/// Content of the file `recovering`, which records that this node may have lost acknowledged
-/// entries or a vote to disk damage.
+/// Content of the file `recovering`, which records that disk damage may have destroyed this node's
+/// vote or entries that the node acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
     /// Index of the last entry that survived the truncation of the log.
     pub last_kept: u64,
     /// The highest entry index seen anywhere in the damaged log; at least `last_kept`.
     pub highest_index: u64,
-    /// Upper bound on the index that this node may have acknowledged, from how many entries fit
-    /// into the damaged bytes. `u64::MAX` if the size of the damage is unknown.
+    /// Upper bound on the index that this node may have acknowledged, computed from how many
+    /// entries fit into the damaged bytes. `u64::MAX` if the size of the damage is unknown.
     pub possible_index: u64,
     /// The highest Raft term in any readable entry or hard state of the damaged log.
     pub highest_term: u64,
@@ -87,8 +88,8 @@ impl Marker {
         }
     }
 
-    /// Durably removes the marker file, if it exists. Call it only with the log open, once a leader
-    /// has resent all entries that this node may have acknowledged.
+    /// Durably removes the marker file, if it exists. Call this function only while the log is
+    /// open, and after a leader has resent all entries that this node may have acknowledged.
     ///
     /// # Errors
     /// Disk errors; the marker may still exist.
@@ -97,8 +98,8 @@ impl Marker {
         disk.sync_dir().map_err(io_in("sync the directory of"))
     }
 
-    /// Writes the marker file durably. If one exists already, merges the two by keeping the more
-    /// pessimistic value of each field.
+    /// Writes the marker file durably. If a marker exists already, merges both markers by keeping
+    /// the more pessimistic value of each field.
     pub(crate) fn write<D: Disk>(mut self, disk: &D) -> Result<Marker, MarkerError> {
         match Marker::read(disk) {
             Ok(None) => {}

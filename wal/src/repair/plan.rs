@@ -2,8 +2,8 @@
 //!
 //! A segment is replaced if it is damaged, or if its header block names an overwritten entry that
 //! no node has any more. Neighbouring segments that depend on each other form a group, which is
-//! replaced from the last segment to the first. After a power failure in between, the earlier
-//! segments are still damaged, and another repair finds the same entries missing.
+//! replaced from the last segment to the first. After a power failure during the replacement, the
+//! earlier segments are still damaged, and another repair finds the same entries missing.
 
 use crate::error::SegmentId;
 use crate::format::Opening;
@@ -23,7 +23,7 @@ pub(crate) struct Target {
     pub(crate) capacity: u64,
     pub(crate) closed: bool,
     pub(crate) items: Vec<Item>,
-    /// The hard state at the start of the segment, and the one at its end.
+    /// The hard states (term and vote) at the start and at the end of the segment.
     pub(crate) hard_states: (HardState, HardState),
     pub(crate) known_commits: (u64, u64),
 }
@@ -32,8 +32,9 @@ pub(crate) struct Target {
 pub(crate) enum Item {
     Reset(LogBase),
     Run(Run),
-    /// A range of missing entries to fetch from another node. The first field is its index in
-    /// [`Plan::gaps`]; the second is the id of the last segment that the entries may be written to.
+    /// A range of missing entries to fetch from another node. The first field is the range's
+    /// position in [`Plan::gaps`]; the second is the id of the last segment that the entries may be
+    /// written to.
     Gap(usize, u64),
 }
 
@@ -51,7 +52,8 @@ impl Group {
         self.targets.iter().any(|target| target.id == segment)
     }
 
-    /// The numbers of the gaps (ranges of missing entries) that begin in this group's segments.
+    /// The positions, in the list of gaps, of the ranges of missing entries that begin in this
+    /// group's segments.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = usize> + '_ {
         let items = self.targets.iter().flat_map(|target| &target.items);
         items.filter_map(|item| if let Item::Gap(number, _) = item { Some(*number) } else { None })
@@ -115,8 +117,8 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
             opening: segment.opening,
             salt: segment.salt,
             capacity: segment.opening.map_or(segment.len.max(segment_bytes), |opening| opening.capacity),
-            // Keep a sealed segment sealed: recovery accepts a torn first write in the next file
-            // only after a sealed segment.
+            // Keep a sealed segment sealed: recovery accepts a torn first write in a file only if
+            // the preceding segment is sealed.
             closed: segment.closed || segment.footer.is_some(),
             items,
             hard_states: (before.0, known.0),
@@ -147,7 +149,7 @@ fn at_end(segment: &Segment, before: (HardState, u64), next: Option<&Segment>) -
     (hard_state, commit)
 }
 
-/// The ids of the first and last segment that a range of missing entries may have been in.
+/// The ids of the first and the last segment that may have held this range of missing entries.
 fn spans(gap: &Gap) -> Option<(u64, u64)> {
     Some((gap.places.first()?.segment, gap.places.last()?.segment))
 }
@@ -175,7 +177,7 @@ fn items_of(sequence: &Sequence, segment: u64) -> Vec<Item> {
     items
 }
 
-/// Lists the damage for the caller, in file order. Damage that lost entries comes with its position
+/// Lists the damaged ranges in file order. Each range that lost entries is paired with its position
 /// in `plan.gaps`.
 pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)> {
     let place = |broken: &Broken| Place { segment: SegmentId(broken.segment), from: broken.from, to: broken.to };
@@ -218,7 +220,7 @@ pub(crate) fn hole_without_loss(place: Place, what: &'static str) -> Hole {
 
 /// Determines the entry just before the first segment, normally from its header block. If that
 /// block is lost, picks the best of the log bases stored in the footers. In the worst case the log
-/// is taken to start at entry 1.
+/// is assumed to start at entry 1.
 pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     let Some(first) = segments.first() else { return LogBase::default() };
     if let Some(opening) = &first.opening {

@@ -1,8 +1,8 @@
-//! Reads the valid entries of a damaged log, to send them to other nodes that repair theirs. So
-//! nodes with different damage can repair each other.
+//! Reads the valid entries of a damaged log, so that they can be sent to other nodes that are
+//! repairing their own logs. In this way, nodes with different damage can repair each other.
 //!
 //! Entries are read and verified again before they are returned. If a file was replaced meanwhile,
-//! its entries may have other positions; then they count as damaged.
+//! its entries may have other positions; such entries count as damaged.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,13 +16,13 @@ use crate::repair::LogRepair;
 use crate::repair::survey::{Run, read_segment};
 use crate::scan::{Content, Probe, Scanner};
 
-/// Maximum number of cached read positions, about one per concurrent reader. They spare a
-/// sequential reader from scanning the file from its start for each batch.
+/// Maximum number of cached read positions, about one per concurrent reader. With a cached
+/// position, a sequential reader need not scan the file from its start for each batch.
 const CURSORS_MAX: usize = 16;
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// A snapshot of which entries of a damaged log are intact, for serving them to other nodes. Create
-/// a new one after missing entries were restored.
+/// A point-in-time list of the intact entries of a damaged log, used to serve those entries to
+/// other nodes. Create a new list after missing entries were restored.
 #[derive(Clone)]
 pub struct ReadableEntries<D: Disk> {
     disk: D,
@@ -35,8 +35,8 @@ pub struct ReadableEntries<D: Disk> {
     cursors: Arc<Mutex<Vec<Cursor>>>,
 }
 
-/// A cached read position: entry `index` is at byte `at` of `segment`. `from` identifies the run of
-/// intact entries by its first byte.
+/// A cached read position: entry `index` is at byte `at` of `segment`. `from` is the file position
+/// at which the enclosing run of intact entries begins.
 #[derive(Debug, Clone, Copy)]
 struct Cursor {
     segment: u64,
@@ -60,7 +60,7 @@ pub enum EntryUnavailable {
 
 impl<D: Disk> ReadableEntries<D> {
     /// Reads and verifies the entries `first..=last`, as many as fit into `max_bytes`, but at least
-    /// one. Waits for the disk, so do not call it on a thread that must send heartbeats.
+    /// one. Waits for the disk, so do not call this method on a thread that must send heartbeats.
     ///
     /// # Errors
     /// [`EntryUnavailable`] if the first entry cannot be returned.
@@ -116,7 +116,7 @@ impl<D: Disk> ReadableEntries<D> {
         Ok(frames)
     }
 
-    /// The nearest remembered position at or before entry `first`.
+    /// The nearest cached read position at or before entry `first`.
     fn cursor(&self, run: &Run, first: u64) -> Option<(u64, u64)> {
         let cursors = self.cursors.lock().unwrap_or_else(PoisonError::into_inner);
         let of_run = |it: &&Cursor| (it.segment, it.from) == (run.segment, run.from) && it.index <= first;
@@ -139,8 +139,8 @@ impl<D: Disk> std::fmt::Debug for ReadableEntries<D> {
 }
 
 impl<D: Disk> LogRepair<D> {
-    /// A reader for the intact entries of this log, to serve other nodes. Usable on any thread
-    /// during the repair.
+    /// Creates a reader that serves this log's intact entries to other nodes. The reader can be
+    /// used on any thread during the repair.
     #[must_use]
     pub fn readable_entries(&self) -> ReadableEntries<D> {
         let read = self.laid.readable.last().map_or(self.base.index, |run| run.tail.index);
@@ -159,7 +159,7 @@ impl<D: Disk> LogRepair<D> {
         let (group, readable) = (&self.laid.builders[group].group, &mut self.laid.readable);
         readable.retain(|run| !group.holds(run.segment));
         for target in &group.targets {
-            // Skip a segment that cannot be read; opening the log will report it.
+            // Skip a segment that cannot be read; opening the log will report the damage.
             readable.extend(runs_in(self.tolerant.inner(), target.id, target.closed).unwrap_or_default());
         }
         readable.sort_by_key(|run| run.head.index);

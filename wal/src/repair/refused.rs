@@ -34,7 +34,7 @@ pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [
 }
 
 /// Whether `next`, the file after a sealed segment, may have been in use although its header block
-/// is unreadable. True if it has records, or unreadable blocks where records would begin.
+/// is unreadable. True if the file has records, or unreadable blocks where records would begin.
 pub(crate) fn hides_records<D: Disk>(tolerant: &TolerantDisk<D>, next: &Surveyed) -> bool {
     let refuses = |at| tolerant.refuses_at(&segment_name(next.id), at);
     refuses(0) && (next.records != RecordsIn::None || refuses(OPENING_BYTES))

@@ -1,8 +1,8 @@
 //! Writes the replacement of a damaged segment under a temporary name.
 //!
-//! The replacement has the segment's live entries in order, without overwritten ones, and a footer
-//! if other segments follow. It gets its final name only after a sync, so each record may declare
-//! all bytes before it as synced.
+//! The replacement has the segment's live entries in order, without overwritten entries, and a
+//! footer if other segments follow. The file gets its final name only after a sync, so each record
+//! may declare all preceding bytes as synced.
 
 use std::io;
 
@@ -41,7 +41,7 @@ pub(crate) struct Replacement<F> {
     runs: Vec<TermRun>,
     memberships: Vec<u64>,
     points: Vec<Point>,
-    /// Set once the footer is written.
+    /// The segment's final layout; `None` until the footer is written.
     pub(crate) closed: Option<Closed>,
 }
 
@@ -79,7 +79,7 @@ impl<F: DiskFile> Replacement<F> {
         })
     }
 
-    /// Whether an entry of this length fits without making the segment longer.
+    /// Whether an entry of this length fits within the segment's current capacity.
     pub(crate) fn takes(&self, frame_len: usize) -> bool {
         let end = self.at + extent(frame_len) + TWIN_BLOCK + 2 * SMALL_RECORD;
         end + self.closing_bytes() <= self.opening.capacity
@@ -135,8 +135,8 @@ impl<F: DiskFile> Replacement<F> {
         Ok(())
     }
 
-    /// Finishes the file as a sealed segment: writes the footer and syncs. Before the footer it
-    /// writes `hard_state`, unless the header block has the same one.
+    /// Finishes the file as a sealed segment: writes the footer and syncs. Writes `hard_state`
+    /// before the footer, unless the header block already holds that hard state.
     pub(crate) fn close(&mut self, hard_state: HardState, known_commit: u64, log_base: LogBase) -> io::Result<()> {
         self.known_commit = self.known_commit.max(known_commit);
         self.write_hard_state(hard_state)?;
@@ -146,8 +146,8 @@ impl<F: DiskFile> Replacement<F> {
             tail: self.tail,
             hard_state,
             known_commit: self.known_commit,
-            // Whether the next file was preallocated is unknown here. Recovery does not need this
-            // flag when the next segment has entries.
+            // The repair does not know whether the next segment file was preallocated. Recovery
+            // does not need this flag when the next segment has entries.
             successor_ready: false,
             runs: self.runs.clone(),
             memberships: self.memberships.clone(),
@@ -263,8 +263,8 @@ pub(crate) fn put_in_place<D: Disk>(disk: &D, id: u64) -> io::Result<()> {
     disk.sync_dir()
 }
 
-/// Removes the temporary files of an interrupted repair. Nothing is lost: their entries came from
-/// this log or from other nodes.
+/// Removes the temporary files of an interrupted repair. Nothing is lost: the entries in those
+/// files came from this log or from other nodes.
 pub(crate) fn remove_unfinished<D: Disk>(disk: &D) -> io::Result<()> {
     let names = disk.list()?;
     names.iter().filter(|name| name.starts_with(REPLACEMENT_PREFIX)).try_for_each(|name| disk.remove_unfinished(name))

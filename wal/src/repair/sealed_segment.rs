@@ -1,10 +1,10 @@
 //! Repairs a sealed segment of an open log.
 //!
 //! A [`SegmentRepair`] reads the segment and writes its replacement in steps, on any thread that
-//! may wait for the disk. It needs the writer only twice, briefly: [`Wal::repair_segment`] starts
-//! the repair, and [`Wal::finish_segment_repair`] puts the durable replacement in place, with one
-//! rename, one sync of the directory, and a new memory map. Readers keep the old map as long as
-//! they borrow from it.
+//! may wait for the disk. The repair needs the log's writer only twice, briefly:
+//! [`Wal::repair_segment`] starts the repair, and [`Wal::finish_segment_repair`] puts the durable
+//! replacement in place, with one rename, one sync of the directory, and a new memory map. Readers
+//! keep the old map as long as they borrow from it.
 
 use std::sync::Arc;
 
@@ -27,15 +27,16 @@ use crate::repair::{Filled, RepairError};
 use crate::types::{Counters, Identity, LogBase};
 use crate::view::View;
 
-/// Repair of one sealed segment of an open log. If it is dropped, the segment stays as it is.
+/// Repair of one sealed segment of an open log. Dropping an unfinished repair leaves the segment
+/// unchanged.
 pub struct SegmentRepair<D: Disk> {
     tolerant: TolerantDisk<D>,
     identity: Identity,
     id: u64,
     salt: u64,
     opened_at: LogBase,
-    /// The entry that the next segment's header names as its predecessor. The rebuilt segment must
-    /// end with it.
+    /// The last entry before the next segment, according to the next segment's header block. The
+    /// rebuilt segment must end with this entry.
     next: LogBase,
     work: Option<Work<D>>,
     quarantine: Option<String>,
@@ -60,7 +61,7 @@ pub enum RepairStep {
         /// Index of the last entry to fetch for this damaged range, inclusive.
         last: u64,
     },
-    /// The replacement is complete: call [`Wal::finish_segment_repair`].
+    /// The replacement file is complete: call [`Wal::finish_segment_repair`].
     Ready,
 }
 
@@ -70,7 +71,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Errors
     /// [`RepairError::Gone`] if the segment was trimmed; [`RepairError::NotSealed`] if it is the
-    /// active one, or another segment is being repaired.
+    /// active segment, or another segment is being repaired.
     pub fn repair_segment(&mut self, segment: SegmentId) -> Result<SegmentRepair<D>, RepairError> {
         let refuse = |what| RepairError::NotSealed { segment, what };
         if self.repairing.upgrade().is_some() {
@@ -96,8 +97,8 @@ impl<D: Disk> Wal<D> {
         })
     }
 
-    /// Replaces the damaged segment by the repaired one. Returns the directory with the damaged
-    /// file.
+    /// Replaces the damaged segment file by the repaired file. Returns the name of the quarantine
+    /// directory that holds a copy of the damaged file.
     ///
     /// # Errors
     /// [`RepairError::NotSealed`] if the replacement is not complete, [`RepairError::Gone`] if the
@@ -119,7 +120,8 @@ impl<D: Disk> Wal<D> {
             return Err(RepairError::Gone { segment });
         };
         // Map the old file before the rename, because readers that already did their index lookup
-        // hold positions in it. If mapping fails, they could not have read it anyway.
+        // hold positions in the old file. If mapping fails, those readers could not have read the
+        // file anyway.
         let _ = before.map();
         if let Err(cause) = put_in_place(&self.disk, repair.id) {
             // It is unknown whether the rename is durable. After a failed sync of the directory,

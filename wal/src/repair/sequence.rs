@@ -16,29 +16,29 @@ use crate::repair::After;
 use crate::repair::survey::{Broken, Part, Run, Segment};
 use crate::types::{HardState, LogBase};
 
-/// The reconstructed content of a damaged log: runs of intact entries and gaps of missing ones, in
-/// log order.
+/// The reconstructed content of a damaged log: runs of intact entries and ranges of missing entries
+/// (gaps), in log order.
 pub(crate) struct Sequence {
     /// The entry just before the log's first entry.
     pub(crate) base: LogBase,
     pub(crate) pieces: Vec<Piece>,
     /// Id of the segment with the last reset record, which discarded all earlier entries.
     pub(crate) reset_in: Option<u64>,
-    /// Damaged byte ranges that cost no log entries, so nothing has to be fetched for them.
+    /// Damaged byte ranges that destroyed no log entries, so nothing has to be fetched for them.
     pub(crate) spare: Vec<Broken>,
     pub(crate) known_commit: u64,
     pub(crate) hard_state: HardState,
-    /// Damaged ranges that may have held a newer hard state than any readable one.
+    /// Damaged ranges that may have held a hard state newer than all readable hard states.
     pub(crate) hidden: Vec<Broken>,
-    /// Set after damage, until later intact data shows which entries were lost. Holds the highest
-    /// log index that is certainly unaffected: no entry in the damaged bytes can have overwritten
-    /// it.
+    /// `Some` from the moment damage is found until later intact data shows which entries were
+    /// lost. Holds the highest log index that no entry in the damaged bytes can have overwritten.
     doubt: Option<u64>,
-    /// The damaged ranges for which the scan does not know yet whether they lost entries.
+    /// The damaged ranges that the scan has passed, and that may or may not have destroyed log
+    /// entries.
     passed: Vec<Broken>,
     any_damage: bool,
     /// The segment, file position and index of an entry whose predecessor was in a deleted segment.
-    /// The repair fails on it, unless a later reset record discards that part of the log.
+    /// The repair fails at this entry, unless a later reset record discards that part of the log.
     unanchored: Option<(u64, u64, u64)>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum Piece {
 pub(crate) struct Gap {
     pub(crate) before: LogBase,
     pub(crate) first: u64,
-    /// Index of the last missing entry; `None` if the gap is at the end of the log.
+    /// Index of the last missing entry; `None` if the missing range is at the end of the log.
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
@@ -70,8 +70,8 @@ impl Piece {
         }
     }
 
-    /// The last log entry of this piece. For a range of missing entries, it is known only if a
-    /// segment header or footer names it.
+    /// The last log entry of this range of intact or missing entries. For missing entries, the last
+    /// entry is known only if a segment header or footer names it.
     pub(crate) fn tail(&self) -> Option<LogBase> {
         match self {
             Piece::Run(run) => Some(run.tail),
@@ -118,8 +118,8 @@ impl Sequence {
             self.known_commit = self.known_commit.max(opening.known_commit);
             self.add_hard_state(opening.hard_state);
         } else if first {
-            // The first segment's header block is lost, and with it the only copy of the hard state
-            // at that point.
+            // The first segment's header block is lost, and that block held the only copy of the
+            // hard state at the start of the log.
             let (from, to, room) = (0, 0, super::NO_LAST);
             self.hidden.push(Broken { segment: id, from, to, room, frames_only: false, what: "the first opening" });
         }
@@ -159,8 +159,8 @@ impl Sequence {
         Ok(())
     }
 
-    /// Completes the sequence after the last segment. Damage that no intact data follows becomes a
-    /// gap of unknown length.
+    /// Completes the sequence of entries after the last segment was added. If no intact data
+    /// follows the last damage, that damage becomes a range of missing entries of unknown length.
     ///
     /// # Errors
     /// As [`Sequence::segment`].
@@ -196,21 +196,22 @@ impl Sequence {
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
         self.cut(from, again)?;
-        // `cut` moved the gap's damaged byte ranges to `spare`, the list of harmless damage. Take
-        // them out again, because the gap is added back below.
+        // `cut` moved the damaged byte ranges of this gap (range of missing entries) to `spare`,
+        // the list of harmless damage. Remove those ranges from `spare`, because the gap is added
+        // back below.
         self.spare.retain(|broken| !gap.places.contains(broken));
         self.pieces.push(Piece::Gap(Gap { last: None, after: None, ..gap }));
         Ok(true)
     }
 
-    /// The last entry of the sequence so far; `None` if it ends in a gap whose last entry is
-    /// unknown.
+    /// The last log entry reconstructed so far; `None` if the log currently ends in a range of
+    /// missing entries whose last entry is unknown.
     pub(crate) fn tail(&self) -> Option<LogBase> {
         self.pieces.last().map_or(Some(self.base), Piece::tail)
     }
 
-    /// Records an intact hard state (term and vote). It supersedes all earlier ones, so it no
-    /// longer matters whether earlier damage destroyed one.
+    /// Records an intact hard state (term and vote). The new hard state supersedes all earlier hard
+    /// states, so a hard state lost in earlier damage no longer matters.
     fn add_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = crate::salvage::higher(self.hard_state, hard_state);
         self.hidden.clear();
@@ -226,14 +227,14 @@ impl Sequence {
 
     fn drop_piece(&mut self, piece: Piece) {
         if let Piece::Gap(gap) = piece {
-            // The gap's entries are no longer needed, but its bytes must still be reported as
-            // damaged.
+            // These missing entries are no longer needed, but their byte ranges must still be
+            // reported as damaged.
             self.spare.extend(gap.places);
         }
     }
 
-    /// Marks the damage seen since the last intact data as harmless: the data after it has shown
-    /// that no needed entry was lost.
+    /// Marks the damage seen since the last intact data as harmless: the data after the damage has
+    /// shown that no needed entry was lost.
     fn confirm(&mut self) {
         self.doubt = None;
         let passed = std::mem::take(&mut self.passed);
@@ -274,7 +275,7 @@ impl Sequence {
     }
 
     /// Handles a segment header or footer, which states that the log ended with the entry `base`
-    /// when it was written.
+    /// when the header or footer was written.
     fn anchor(&mut self, base: LogBase, segment: u64, again: &ReadAgain<'_>) -> Result<(), OpenError> {
         let wrong = || OpenError::WrongChain { segment: SegmentId(segment), at: 0, index: base.index };
         if self.unanchored.is_some() {
@@ -322,8 +323,8 @@ impl Sequence {
         self.cut(floor + 1, again)?;
         let mut places = Vec::new();
         let mut above = only_above;
-        // Merge with directly preceding gaps, except a gap whose last entry is known from a segment
-        // header or footer.
+        // Merge this range of missing entries with directly preceding missing ranges, unless a
+        // segment header or footer names the preceding range's last entry.
         while let Some(Piece::Gap(gap)) = self.pieces.last() {
             if matches!(gap.after, Some(After::Base(_))) {
                 break;
@@ -377,8 +378,8 @@ impl Sequence {
             Some(Piece::Gap(gap)) if gap.last.is_none_or(|last| last >= from) => {
                 (gap.last, gap.after) = (Some(from - 1), None);
             }
-            // The entry that followed this gap was just removed, so it can no longer verify the
-            // gap's end.
+            // The entry after this range of missing entries was just removed, so that entry can no
+            // longer be used to verify the range's last entry.
             Some(Piece::Gap(gap)) if matches!(gap.after, Some(After::Entry(_))) => gap.after = None,
             _ => {}
         }
@@ -392,7 +393,8 @@ enum Known {
     Nothing,
 }
 
-/// Checks that `before`, the last entry fetched for a gap, matches the intact data `after` the gap.
+/// Checks that `before`, the last entry fetched for a missing range, matches `after`, the intact
+/// data that follows the range.
 pub(crate) fn leads_to(after: &After, before: &LogBase) -> Result<(), &'static str> {
     match after {
         After::Base(base) if base == before => Ok(()),

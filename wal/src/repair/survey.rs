@@ -16,7 +16,7 @@ use crate::types::{HardState, LogBase};
 pub(crate) struct Run {
     pub(crate) segment: u64,
     pub(crate) salt: u64,
-    /// File position of the run's first record.
+    /// File position of the first record in this run of intact entries.
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) head: Header,
@@ -30,8 +30,8 @@ pub(crate) struct Broken {
     pub(crate) to: u64,
     /// Upper bound on the bytes of records that were lost in this damaged range.
     pub(crate) room: u64,
-    /// Whether the damaged range is known to have held only log entries, and so no hard state.
-    /// Known only if all its record prefixes are intact.
+    /// Whether the damaged range is known to have held only log entries, and so no hard state. True
+    /// only if all record prefixes in the range are intact.
     pub(crate) frames_only: bool,
     pub(crate) what: &'static str,
 }
@@ -41,9 +41,9 @@ pub(crate) enum Part {
     Run(Run),
     HardState(HardState),
     Reset(LogBase),
-    /// The footer, with the last entry and the hard state.
+    /// The segment's footer, which holds the log's last entry and the hard state.
     Sealed(LogBase, HardState),
-    /// Damage that may hide entries or hard states.
+    /// Damage that may have destroyed log entries or hard states.
     Hidden(Broken),
     /// Damage that lost no data, such as a trailer or one of the two copies of a hard state.
     Spare(Broken),
@@ -57,10 +57,10 @@ pub(crate) struct Segment {
     pub(crate) len: u64,
     pub(crate) opening: Option<Opening>,
     pub(crate) salt: Option<u64>,
-    /// Whether a later segment was begun, which proves that all of this one was synced.
+    /// Whether a later segment was begun, which proves that this whole segment was synced.
     pub(crate) closed: bool,
-    /// The intact and damaged parts in file order, each with the highest commit index seen up to
-    /// it.
+    /// The segment's intact and damaged parts in file order. Each part is paired with the highest
+    /// commit index seen so far.
     pub(crate) parts: Vec<(Part, u64)>,
     pub(crate) footer: Option<Footer>,
     /// File position after the last intact record.
@@ -72,7 +72,7 @@ pub(crate) struct Segment {
 }
 
 impl Part {
-    /// A damaged range whose loss costs no entry and no hard state.
+    /// Creates a harmless damaged range, which held no needed entry and no needed hard state.
     pub(crate) fn spare(segment: u64, from: u64, to: u64, what: &'static str) -> Part {
         Part::Spare(Broken { segment, from, to, room: 0, frames_only: false, what })
     }
@@ -86,7 +86,8 @@ impl Segment {
 
 const REFUSED_END: &str = "the disk cannot read the end of the log";
 
-/// Stands in for a missing segment file: one damaged range of unknown size.
+/// Creates a placeholder for a missing segment file, consisting of one damaged range of unknown
+/// size.
 pub(crate) fn lost_segment(id: u64, closed: bool, what: &'static str) -> Segment {
     let broken = Broken { segment: id, from: 0, to: 0, room: NO_LAST, frames_only: false, what };
     let mut lost = empty(id, None, 0, closed);
@@ -112,7 +113,7 @@ fn empty(id: u64, opening: Option<Opening>, len: u64, closed: bool) -> Segment {
 }
 
 /// Splits one segment file into intact and damaged parts. `closed` means that a later segment was
-/// begun, so all of this one had been synced. `refused` tells whether the file has unreadable
+/// begun, so this whole segment had been synced. `refused` tells whether the file has unreadable
 /// blocks at or after a position.
 ///
 /// # Errors
@@ -156,8 +157,8 @@ struct Walk<'a, F> {
     scanner: Scanner<'a, F>,
     segment: Segment,
     known_commit: u64,
-    /// The highest file position that any record reports as synced. Computed lazily, at the first
-    /// damage.
+    /// The highest file position that any record reports as synced. Computed lazily, when the first
+    /// damage is found.
     watermark: Option<u64>,
     refused: &'a dyn Fn(u64) -> bool,
     /// File position that no record can extend beyond: the start of the trailer, or the end of a
@@ -187,14 +188,15 @@ impl<F: DiskFile> Walk<'_, F> {
                 }
             }
         }
-        // The file ended without a footer. That is damage if it had been sealed or is truncated.
+        // The file ended without a footer. That counts as damage if the segment had been sealed, or
+        // if the file is truncated.
         if self.segment.closed || self.segment.len < self.capacity {
             self.hide(self.segment.end, self.capacity.max(self.segment.end), SHORTER);
         }
         Ok(())
     }
 
-    /// Adds a valid record. Returns true if it ends the segment.
+    /// Adds a valid record. Returns true if the record ends the segment.
     fn take(&mut self, record: Record) -> bool {
         let id = self.segment.id;
         self.segment.salt = Some(record.prefix.salt);
@@ -250,7 +252,8 @@ impl<F: DiskFile> Walk<'_, F> {
                 self.pass_short_end(at, probe, next.is_some());
             } else if *probe != Probe::Zero && (self.refused)(at) {
                 // Treat this as damage, not as a torn write: a crash leaves no unreadable blocks,
-                // and those blocks may hold the record that proves a sync.
+                // and the unreadable blocks may hold a record that proves that these bytes were
+                // synced.
                 self.hide(at, self.capacity.max(at), REFUSED_END);
             }
             return Ok(false);
@@ -287,7 +290,8 @@ impl<F: DiskFile> Walk<'_, F> {
         }
     }
 
-    /// Records the damage for a last segment whose file is shorter than its header says.
+    /// Records the damage when the last segment's file is shorter than the capacity in its header
+    /// block.
     fn pass_short_end(&mut self, at: u64, probe: &Probe, more: bool) {
         if *probe == Probe::Zero && !more {
             // The records end cleanly before the point of truncation, so only unused space is

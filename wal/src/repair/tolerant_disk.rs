@@ -14,7 +14,7 @@ pub(crate) const REFUSED: u8 = 0xA5;
 /// Granularity of the retries after a failed read: one page of the page cache.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A [`Disk`] wrapper whose reads return filler bytes for unreadable blocks instead of failing.
+/// A [`Disk`] wrapper that returns filler bytes for unreadable blocks instead of a read error.
 #[derive(Clone)]
 pub(crate) struct TolerantDisk<D> {
     disk: D,
