@@ -15,7 +15,8 @@ pub struct Body {
     len: usize,
 }
 
-/// The chunks of a body. Most bodies have only one, which needs no allocation.
+/// The chunks of a body. Most bodies have a single chunk, which is stored without allocating a
+/// list.
 #[derive(Clone)]
 enum Chunks {
     One(Bytes),
@@ -43,7 +44,7 @@ impl Body {
         }
     }
 
-    /// The underlying buffers in order. None of them is empty.
+    /// The underlying buffers in order. No buffer is empty.
     #[must_use]
     pub fn chunks(&self) -> &[Bytes] {
         match &self.chunks {
@@ -142,7 +143,8 @@ impl Body {
         }
     }
 
-    /// All bytes in one piece. Copies them only if there are several chunks.
+    /// Returns all bytes in one contiguous buffer. The bytes are copied only if the body has
+    /// several chunks.
     #[must_use]
     pub fn concat(&self) -> Bytes {
         self.slice(0..self.len)

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// One log entry: its encoded header and its body. The body stays in the buffers in which it
-/// arrived, and clones share them.
+/// arrived, and clones share those buffers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     header: Header,
@@ -21,12 +21,12 @@ pub struct Frame {
 impl Frame {
     /// Builds a log entry. `prev` is the running hash of the log up to the previous entry.
     ///
-    /// `body_crc` is trusted. A leader combines it from the already verified CRCs of the clients'
-    /// appends, so that no byte is read twice.
+    /// `body_crc` is trusted. A leader computes that CRC by combining the already verified CRCs of
+    /// the clients' appends, so that no byte is read twice.
     ///
     /// # Panics
-    /// If the frame would be invalid: every reader would refuse it after it was written and
-    /// replicated.
+    /// If the frame would be invalid: the frame would otherwise be written and replicated, and then
+    /// be refused by every reader.
     #[must_use]
     pub fn seal(spec: HeaderSpec, prev: Chain, body: Body, body_crc: u32) -> Frame {
         let is_large = spec.kind == Kind::Records && has_large_meta(&body).unwrap_or(false);
@@ -112,11 +112,11 @@ impl Frame {
         }
     }
 
-    /// Checks that the lengths in the body are consistent, and that it holds as many records as the
-    /// header says. Entries without records or a command section always pass.
+    /// Checks that the lengths in the body are consistent, and that the body holds as many records
+    /// as the header says. An entry that has neither records nor a command section always passes.
     ///
-    /// [`Frame::verify`] proves that the frame is as the leader built it; this checks that the
-    /// leader built it correctly.
+    /// [`Frame::verify`] proves that the frame is unchanged since the leader built it. This method
+    /// checks that the leader built the frame correctly.
     ///
     /// # Errors
     /// The first defect.
@@ -147,7 +147,7 @@ impl Frame {
         }
     }
 
-    /// Parses the frame at the start of `bytes` without copying. Returns it and its length.
+    /// Parses the frame at the start of `bytes` without copying. Returns the frame and its length.
     ///
     /// The header is verified, the body's CRC is not: see [`Frame::verify`].
     ///
@@ -167,7 +167,7 @@ impl Frame {
     /// Builds a frame from an encoded header and its body.
     ///
     /// # Errors
-    /// As [`decode_header`], and if the body's length differs from the one in the header.
+    /// As [`decode_header`], and if the body's length differs from the length in the header.
     pub fn from_parts(head: &[u8; HEADER_BYTES], body: Body) -> Result<Frame, FrameError> {
         let header = decode_header(head)?;
         if body.len() < header.body_len as usize {
@@ -187,8 +187,8 @@ impl Frame {
     }
 
     /// Iterates over the header and the first record of each append call. Cheaper than
-    /// [`Frame::groups`], because it skips the other records without checking their lengths. Empty
-    /// for a control entry. Ends after the first error.
+    /// [`Frame::groups`], because this iterator skips the other records without checking their
+    /// lengths. Empty for a control entry. Ends after the first error.
     pub fn group_starts(&self) -> impl Iterator<Item = Result<(GroupHeader, RecordRef<'_>), FrameError>> {
         let (mut at, mut place) = (self.first_group_at(), Place::default());
         let end = self.groups_len();
@@ -265,9 +265,10 @@ pub struct Records<'a> {
     frame: &'a Frame,
     /// The offset in the body at which the records of the next append call begin.
     at: usize,
-    /// The buffer of the body in which the next read starts its search.
+    /// The cached position in the body's list of buffers, from which the next read starts
+    /// searching.
     place: Place,
-    /// The position within the records of the current append call; `None` between two calls.
+    /// The position within the records of the current append call; `None` between two append calls.
     cursor: Option<RecordCursor>,
     offset: u64,
     /// The fencing token of the append call whose records are being read.
@@ -276,8 +277,8 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// The fencing token of the append call that wrote the record last returned, and whether that
-    /// record was the call's first.
+    /// Returns the fencing token of the append call that wrote the most recently returned record,
+    /// and whether that record was the first record of its append call.
     #[inline]
     #[must_use]
     pub fn fence(&self) -> (Option<u64>, bool) {

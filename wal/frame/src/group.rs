@@ -1,5 +1,5 @@
-//! Append groups: the records of one append call. The client encodes them, and all nodes store the
-//! same bytes.
+//! Append groups: the records of one append call. The client encodes the records, and all nodes
+//! store the same bytes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,7 +14,8 @@ use crate::{
     RECORD_HEADER_BYTES,
 };
 
-/// Up to this size, copying records costs less than keeping them in a buffer of their own.
+/// Records up to this size are copied, because copying costs less than keeping them in a separate
+/// buffer.
 const COPIED_BYTES_MAX: usize = 512;
 
 /// The encoded records of one append call, with all lengths verified. Clones share the bytes.
@@ -22,7 +23,8 @@ const COPIED_BYTES_MAX: usize = 512;
 pub struct Group {
     header: GroupHeader,
     body: Body,
-    /// The CRC of `body`, computed lazily: readers of an already verified log entry do not need it.
+    /// The CRC of `body`, computed lazily: readers of an already verified log entry do not need the
+    /// CRC.
     crc: OnceLock<u32>,
     has_large_meta: bool,
 }
@@ -35,14 +37,14 @@ pub struct GroupHeader {
     /// Number of records in the append call; at least one.
     pub count: u32,
     /// The client session that deduplicates this append, identified by the log index of the entry
-    /// that opened it.
+    /// that opened the session.
     pub session: Option<u64>,
-    /// The append's sequence number within its client session, from 1. Present exactly when
-    /// `session` is.
+    /// The append's sequence number within its client session, starting at 1. Present if and only
+    /// if `session` is present.
     pub sequence: Option<u64>,
     /// The append is refused unless its first record gets this offset.
     pub expected_offset: Option<u64>,
-    /// A fencing token, at least 1. The append is refused if an earlier one used a higher token.
+    /// A fencing token, at least 1. The append is refused if an earlier append used a higher token.
     pub fence: Option<u64>,
 }
 
@@ -56,14 +58,14 @@ pub struct GroupHeaderSpec {
     /// The append is refused unless its first record gets this log offset. Must be below
     /// `u64::MAX`.
     pub expected_offset: Option<u64>,
-    /// A fencing token, at least 1. The append is refused if an earlier one used a higher token.
+    /// A fencing token, at least 1. The append is refused if an earlier append used a higher token.
     pub fence: Option<u64>,
 }
 
 /// A borrowed view of one encoded record.
 ///
-/// It stores only the record's position. The accessors create [`Bytes`] on demand, because that
-/// costs more than skipping over a record.
+/// The view stores only the record's position. The accessors create [`Bytes`] on demand, because
+/// creating them costs more than skipping over a record.
 #[derive(Clone, Copy)]
 pub struct RecordRef<'a> {
     body: &'a Body,
@@ -78,7 +80,7 @@ impl<'a> RecordRef<'a> {
         self.body.borrow_at(self.at.place, self.at.meta..self.at.payload)
     }
 
-    /// The record's meta data, usually empty.
+    /// The record's metadata, usually empty.
     #[inline]
     #[must_use]
     pub fn meta(&self) -> Bytes {
@@ -171,8 +173,8 @@ impl Group {
         self.has_large_meta
     }
 
-    /// Returns these records with the first record's metadata and the fencing token replaced. The
-    /// payloads are shared, unless they are so small that a copy is cheaper.
+    /// Returns a copy of these records with a new fencing token and with new metadata for the first
+    /// record. The payloads are shared, unless they are so small that copying is cheaper.
     ///
     /// The result must not exceed [`MAX_GROUP_BYTES`]: every reader would refuse it.
     #[must_use]
@@ -189,7 +191,8 @@ impl Group {
         changed[32..40].copy_from_slice(&fence.unwrap_or(0).to_le_bytes());
         changed[FRONT - 4..].copy_from_slice(&(meta.len() as u32).to_le_bytes());
         changed.extend_from_slice(meta);
-        // If the CRC is cached, it is updated incrementally, so that the payloads need not be read.
+        // If the original's CRC is cached, derive the new CRC from it incrementally, so that the
+        // payloads need not be read.
         let crc = self.crc.get().map_or_else(OnceLock::new, |crc| {
             let difference = self.body.share(0..before).crc() ^ crc32fast::hash(&changed);
             OnceLock::from(crc ^ combine_crc(difference, 0, rest.len()))
@@ -292,7 +295,8 @@ pub(crate) struct RecordCursor {
     at: usize,
     end: usize,
     left: u32,
-    /// The buffer of the body in which the next read starts its search.
+    /// The cached position in the body's list of buffers, from which the next read starts
+    /// searching.
     place: Place,
     /// Whether any record read so far has more metadata than [`MAX_META_BYTES`].
     pub(crate) has_large_meta: bool,
@@ -315,7 +319,7 @@ impl RecordCursor {
         RecordCursor { at, end, left: header.count, place, has_large_meta: false }
     }
 
-    /// Checks the lengths of all remaining records. Returns the cursor after the last one.
+    /// Checks the lengths of all remaining records. Returns the cursor after the last record.
     pub(crate) fn finish(mut self, body: &Body) -> Result<RecordCursor, FrameError> {
         while self.next_in(body)?.is_some() {}
         Ok(self)
@@ -327,7 +331,7 @@ impl RecordCursor {
 
     /// The next record, or `None` after the last one. Bytes left over after the last record are an
     /// error.
-    // Inlined, because copying the result would take longer than the function itself.
+    // Inlined, because returning the result by copy would take longer than computing it.
     #[inline(always)]
     pub(crate) fn next_in<'a>(&mut self, body: &'a Body) -> Result<Option<RecordRef<'a>>, FrameError> {
         if self.left == 0 {
@@ -382,16 +386,17 @@ impl GroupBuilder {
         GroupBuilder::default()
     }
 
-    /// An empty builder with room for an encoded group of `bytes`.
+    /// Creates an empty builder with capacity for `bytes` bytes of encoded records.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> GroupBuilder {
         GroupBuilder { buffer: BytesMut::with_capacity(bytes), count: 0, has_large_meta: false }
     }
 
-    /// Adds a record. After an error the group is unchanged.
+    /// Adds a record. After an error the builder is unchanged.
     ///
     /// # Errors
-    /// If the record, its meta data, or the group with it would be too large.
+    /// If the payload or the metadata is too large, or if adding the record would make the batch
+    /// too large.
     pub fn push(&mut self, meta: &[u8], payload: &[u8]) -> Result<(), RecordError> {
         if payload.len() > MAX_RECORD_BYTES {
             return Err(RecordError::PayloadTooLarge { size: payload.len(), limit: MAX_RECORD_BYTES });
@@ -461,7 +466,8 @@ impl GroupBuilder {
     }
 }
 
-/// Why [`GroupBuilder::push`] refused a record. The records added before it are kept.
+/// Why [`GroupBuilder::push`] refused a record. The builder keeps the records that were added
+/// earlier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
@@ -473,7 +479,7 @@ pub enum RecordError {
         /// The limit in bytes: always [`MAX_RECORD_BYTES`].
         limit: usize,
     },
-    /// The meta data is larger than [`MAX_LARGE_META_BYTES`].
+    /// The metadata is larger than [`MAX_LARGE_META_BYTES`].
     #[error("record meta of {size} bytes is larger than the limit of {limit}")]
     MetaTooLarge {
         /// Size of the refused metadata in bytes, without the record's payload.
@@ -481,7 +487,7 @@ pub enum RecordError {
         /// The limit in bytes: always [`MAX_LARGE_META_BYTES`].
         limit: usize,
     },
-    /// The record would make this batch too large. It fits into a new batch.
+    /// The record would make this batch too large. The record would fit into a new batch.
     #[error("the batch would have {size} bytes with this record, the limit is {limit}; send the current batch first")]
     GroupFull {
         /// The encoded size that the append call would have with this record.

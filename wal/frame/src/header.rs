@@ -14,7 +14,7 @@ use crate::{
 pub struct Header {
     /// Whether the entry holds records or, if not, which kind of control entry it is.
     pub kind: Kind,
-    /// Feature bits that a reader must support. Decoding fails if an unknown one is set.
+    /// Feature bits that a reader must support. Decoding fails if an unknown bit is set.
     pub required_features: u32,
     /// Feature bits that a reader may ignore if it does not know them.
     pub optional_features: u32,
@@ -38,7 +38,8 @@ pub struct Header {
     pub chain: Chain,
 }
 
-/// The header fields that [`crate::Frame::seal`] needs; it computes the others.
+/// The header fields that the caller passes to [`crate::Frame::seal`], which computes the remaining
+/// fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeaderSpec {
     /// Whether the entry holds records or, if not, which kind of control entry it is.
@@ -56,13 +57,13 @@ pub struct HeaderSpec {
     pub timestamp_ms: u64,
 }
 
-/// Type of an entry. Zero is invalid, so that zeroed bytes are no entry.
+/// Type of an entry. Zero is invalid, so that zeroed bytes never decode as an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
     /// The records of one or more append calls. All other kinds are control entries.
     Records = 1,
-    /// No content: the first entry of a leader's term.
+    /// An empty entry, which a leader appends at the start of its term.
     Noop = 2,
     /// A Raft configuration: the new members of the cluster.
     Membership = 3,
@@ -75,8 +76,8 @@ pub enum Kind {
     Snapshot = 6,
     /// Moves or deletes a cursor: a consumer's stored position in the log.
     Cursor = 7,
-    /// Uncommitted record batches of a Kafka transaction. They get no offsets until the
-    /// transaction's commit appends them again as records.
+    /// Uncommitted record batches of a Kafka transaction. The records get offsets only when the
+    /// transaction commits and appends them again as normal records.
     Staged = 8,
 }
 
@@ -93,8 +94,8 @@ impl Kind {
         Kind::Staged,
     ];
 
-    /// Whether entries of this kind may use the disk space that is reserved for when the disk is
-    /// full. Kinds that clients can create in unlimited numbers may not.
+    /// Whether entries of this kind may use the disk space that is reserved for a full disk. False
+    /// for the kinds of entries that clients can create in unlimited numbers.
     #[must_use]
     pub fn may_use_reserve(self) -> bool {
         !matches!(self, Kind::Records | Kind::Cursor | Kind::Staged)
@@ -107,10 +108,10 @@ impl Kind {
     }
 }
 
-/// A running hash of the log up to one entry. It is the XXH3-64 of the entry's header, computed
-/// with the previous entry's hash and the body's CRC in it.
+/// A running hash of the log up to one entry. The hash is the XXH3-64 of the entry's header, with
+/// the previous entry's hash and the body's CRC included in the hashed bytes.
 ///
-/// It detects accidental differences between logs, not deliberate ones.
+/// The hash detects accidental differences between logs, but not tampering.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Chain(pub u64);
 
@@ -132,7 +133,8 @@ impl fmt::Display for Chain {
 }
 
 const MAGIC: [u8; 4] = *b"GRVF";
-/// The header's code for XXH3-64, so far the only algorithm for the log's running hash.
+/// The value in a frame header that identifies XXH3-64 as the algorithm of the log's running hash.
+/// No other algorithm is defined yet.
 const CHAIN_XXH3_64: u8 = 1;
 
 const VERSION_AT: usize = 4;
@@ -236,7 +238,7 @@ fn check_bounds(head: &[u8; HEADER_BYTES], header: &Header) -> Result<(), FrameE
 }
 
 impl Header {
-    /// Encodes the header, with a CRC of its bytes in the last four.
+    /// Encodes the header. The last four bytes hold the CRC of the preceding bytes.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut head = self.encode_with(self.chain);

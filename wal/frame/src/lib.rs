@@ -3,11 +3,11 @@
 //!
 //! - [`Frame`] is an entry in memory: a 96-byte [`Header`] and a [`Body`] in the chunks in which it
 //!   arrived.
-//! - The body of a records frame is one or more append [`Group`]s. The client encodes each once
-//!   ([`GroupBuilder`]).
+//! - The body of a records frame is one or more append [`Group`]s. The client encodes each group
+//!   once ([`GroupBuilder`]).
 //! - The header has a CRC of its own bytes, which detects damage, and a [`Chain`] value, which
 //!   depends on every frame before it. If two nodes have the same chain value at an index, their
-//!   logs are equal up to it.
+//!   logs are equal up to that index.
 //!
 //! The codec does no I/O, copies only what spans several chunks, and checks every length before it
 //! uses it. [`decode_header`] checks the header and its bounds, [`Frame::verify`] the body and the
@@ -47,7 +47,7 @@ pub use section::encode_commands;
 pub const HEADER_BYTES: usize = 96;
 /// Size of the [`GroupHeader`] that precedes the records of each append call.
 pub const GROUP_HEADER_BYTES: usize = 64;
-/// Size of the two lengths before each record's meta data and payload.
+/// Size of the two length fields that precede each record's metadata and payload.
 pub const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum payload of one record: 16 MiB, not counting its metadata.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
@@ -62,8 +62,8 @@ pub const MAX_LARGE_META_BYTES: usize = MAX_RECORD_BYTES + MAX_META_BYTES;
 pub const MAX_GROUP_BYTES: usize = (16 << 20) + (128 << 10);
 /// Maximum size of a log entry without its header. An append call of maximum size just fits.
 pub const MAX_BODY_BYTES: usize = MAX_GROUP_BYTES;
-/// Upper bound for log indexes and record offsets. No log reaches it; it keeps arithmetic on
-/// decoded values from overflowing.
+/// Upper bound for log indexes and record offsets. No real log reaches this bound, which only keeps
+/// arithmetic on decoded values from overflowing.
 pub const MAX_INDEX: u64 = u64::MAX >> 1;
 /// The frame format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u8 = 1;
@@ -78,12 +78,13 @@ pub const KNOWN_FEATURES: u32 = FEATURE_LARGE_META | FEATURE_COMMANDS;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// More bytes are needed. On disk or in a complete message this is damage.
+    /// The input ends before the frame does. If the input came from disk or was a complete message,
+    /// this indicates damage.
     #[error("truncated: {need} bytes needed, {have} available")]
     Truncated {
-        /// The length that the input must at least have, counted from its start.
+        /// The minimum number of bytes that the input must have.
         need: usize,
-        /// The length that is actually there; less than `need`.
+        /// The number of bytes that the input actually has; less than `need`.
         have: usize,
     },
     /// The input does not begin with the magic bytes `GRVF`.
@@ -119,15 +120,16 @@ pub enum FrameError {
     /// different logs.
     #[error("entry {index} does not continue the chain of the entry before it")]
     Chain {
-        /// The Raft index of the later of the two entries that do not fit together.
+        /// The Raft index of the entry whose running hash does not follow from the previous entry's
+        /// hash.
         index: u64,
     },
-    /// A length field exceeds the format's limit for that item.
+    /// A length field exceeds the maximum that the format allows.
     #[error("{what} of {size} bytes is larger than the limit of {limit}")]
     TooLarge {
         /// One of "frame body", "append group", "record" and "record meta".
         what: &'static str,
-        /// The size in bytes that the item's length field claims.
+        /// The size in bytes that the invalid length field claims.
         size: u64,
         /// The format's limit in bytes, such as [`MAX_RECORD_BYTES`].
         limit: u64,

@@ -1,8 +1,9 @@
 //! The command section: table commands that follow the append groups of a transaction's entry.
 //!
-//! A frame with [`FEATURE_COMMANDS`] ends with the bytes `GRVT`, each command after its length
-//! (`u32`), and the length of the whole section (`u32`). A transaction without records has the kind
-//! [`Kind::Cursor`], and `GRVT` distinguishes it from an entry with a single command.
+//! A frame with [`FEATURE_COMMANDS`] ends with this section. The section consists of the bytes
+//! `GRVT`, the commands, each prefixed with its length (`u32`), and the length of the whole section
+//! (`u32`). A transaction without records has the kind [`Kind::Cursor`], and `GRVT` distinguishes
+//! such a transaction from an entry with a single command.
 
 use bytes::Bytes;
 
@@ -57,8 +58,9 @@ impl Frame {
         self.body().share(self.groups_len()..self.body().len())
     }
 
-    /// Each command of the section as an entry of kind [`Kind::Cursor`], with this entry's index,
-    /// term and timestamp. Empty if there is no section.
+    /// Returns each command in the entry's command section as a separate entry of kind
+    /// [`Kind::Cursor`], with this entry's index, term and timestamp. The result is empty if the
+    /// entry has no command section.
     ///
     /// # Errors
     /// The section is malformed.
