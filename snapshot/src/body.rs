@@ -1,8 +1,9 @@
-//! Snapshot files: the state of an application after all records below an offset, of any size.
+//! Snapshot files. A snapshot holds the state of an application after it applied all records below
+//! an offset, and may have any size.
 //!
-//! - [`BodyWriter`] writes one: complete and durable under its name, or not at all.
-//! - [`BodyReader`] reads one, in order or chunk by chunk, and returns only verified bytes.
-//! - [`Partial`] receives one from another node, and can resume after a restart.
+//! - [`BodyWriter`] writes a snapshot atomically and durably.
+//! - [`BodyReader`] reads a snapshot, in order or chunk by chunk, and returns only verified bytes.
+//! - [`Partial`] receives a snapshot from another node, and can resume after a restart.
 //! - [`stored`], [`remove`], [`set_aside`] and [`sweep`] manage the files of a directory.
 //!
 //! All functions block, and need little more than two chunks ([`CHUNK_BYTES`]) of memory. To limit

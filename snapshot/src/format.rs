@@ -16,7 +16,8 @@ const CHUNK_HEAD: usize = 8;
 const MAGIC: &[u8; 8] = b"GRVNCHKP";
 const DONE: &[u8; 8] = b"GRVNDONE";
 
-/// A node's state as of one log entry. It replaces the entries up to that one.
+/// A node's state after applying one log entry. The checkpoint replaces all log entries up to and
+/// including that entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The id of the cluster whose log the checkpoint belongs to.
@@ -36,7 +37,7 @@ pub enum Flaw {
     Short {
         /// The length that the header, or the whole file, should have.
         need: usize,
-        /// The length that is actually there; less than `need`.
+        /// The length that the file actually has; less than `need`.
         have: usize,
     },
     /// The file does not begin with the magic bytes `GRVNCHKP`.
@@ -58,7 +59,7 @@ pub enum Flaw {
         /// log index.
         part: &'static str,
     },
-    /// A newer version of the software wrote the file, in a format that this one cannot read.
+    /// A newer version of the software wrote the file, in a format that this version cannot read.
     #[error(
         "it has format version {version} with features {features:#x}, this version reads {FORMAT_VERSION} and none; upgrade first"
     )]

@@ -1,9 +1,9 @@
 //! Entry points for fuzzers and property tests: each parses untrusted bytes of checkpoints or
-//! snapshots. None may panic or exceed its memory limits, whatever the input.
+//! snapshots. No entry point may panic or exceed its memory limits, whatever the input.
 //!
-//! Only the targets in `fuzz/` and the tests of this crate call them. Nearly every random input
-//! fails a checksum, so each function tries the bytes as they are, and once more with corrected
-//! checksums.
+//! Only the targets in `fuzz/` and the tests of this crate call these functions. Nearly every
+//! random input fails a checksum, so each function tries the bytes as they are, and once more with
+//! corrected checksums.
 
 use graven_wal::LogBase;
 use graven_wal::sim::SimDisk;
@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::body::{BodyReader, CHUNK_BYTES, HEADER_BYTES, INFO_BYTES, Info, Options, Partial, file_of, own_file_at};
 use crate::{Checkpoint, released, renew_released};
 
-/// Fuzz target: decodes `bytes` as a checkpoint file, and checks that a valid one survives a round
-/// trip.
+/// Fuzz target: decodes `bytes` as a checkpoint file, and checks that a valid checkpoint survives a
+/// round trip.
 pub fn checkpoint(bytes: &[u8]) {
     let mut corrected = bytes.to_vec();
     correct_checkpoint(&mut corrected);

@@ -2,9 +2,9 @@
 //!
 //! A [`Checkpoint`] is a node's state as of one log entry; this crate treats the state as opaque
 //! bytes. [`save`] writes a checkpoint file atomically and durably; [`load`] reads and verifies it.
-//! The same bytes ([`Checkpoint::encode`], [`Checkpoint::decode`]) are sent to nodes that need
-//! entries which the others have deleted. [`body`] has snapshots of an application's state, of any
-//! size.
+//! The same bytes ([`Checkpoint::encode`], [`Checkpoint::decode`]) are sent to a node that needs
+//! log entries which the other nodes have already deleted. [`body`] has snapshots of an
+//! application's state, of any size.
 //!
 //! ```
 //! use graven_snapshot::{Checkpoint, load, save, stored};

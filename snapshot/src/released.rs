@@ -1,5 +1,5 @@
-//! The file `released`, which records the last entry that compaction deleted from the log. It
-//! distinguishes a compacted log from one that lost its first files.
+//! The file `released`, which records the last entry that compaction deleted from the log. The file
+//! distinguishes a compacted log from a log that lost its first files.
 //!
 //! The file is preallocated, because compaction must work on a full disk. It holds the same record
 //! in two blocks, which are written and synced one after the other: if power fails during a write,
@@ -18,13 +18,14 @@ const NAME: &str = "released";
 const UNFINISHED: &str = "released.new";
 const MAGIC: &[u8; 8] = b"GRVNRLSD";
 const VERSION: u32 = 2;
-/// Distance between the two copies of the record: one disk block, so that a torn write cannot
-/// damage both.
+/// Distance between the two copies of the compaction record in the file `released`. The distance is
+/// one disk block, so that a torn write cannot damage both copies.
 const BLOCK_BYTES: u64 = 4096;
-/// Size of a record: magic 8, version 4, zero 4, index 8, term 8, chain 8, next offset 8, timestamp
-/// 8, zero 4, CRC 4.
+/// Size of the compaction record. Its fields, in bytes: magic 8, version 4, zero 4, index 8, term
+/// 8, chain 8, next offset 8, timestamp 8, zero 4, CRC 4.
 const RECORD_BYTES: usize = 64;
-/// Size of a record of version 1: magic 8, version 4, zero 4, index 8, zero 4, CRC 4.
+/// Size of the compaction record in format version 1. Its fields, in bytes: magic 8, version 4,
+/// zero 4, index 8, zero 4, CRC 4.
 const OLD_BYTES: usize = 32;
 
 /// The contents of the file `released`, which records how far the log was compacted.
@@ -33,17 +34,17 @@ pub struct Released {
     /// The index of the last entry deleted by compaction; 0 if there is none, or the file has no
     /// valid record.
     pub index: u64,
-    /// Term, running hash and next record offset of the last deleted entry, if known. They allow
-    /// recovery even if the log's first file and the checkpoint are both damaged.
+    /// Term, running hash and next record offset of the last deleted entry, if known. These values
+    /// allow recovery even if the log's first file and the checkpoint are both damaged.
     pub base: Option<LogBase>,
-    /// How many of the file's two copies of the record are damaged.
+    /// The file stores its content twice; this is the number of damaged copies.
     pub damaged: usize,
-    /// Whether the file's two copies of the record are equal.
+    /// Whether the two copies of the content of the file `released` are equal.
     alike: bool,
 }
 
-/// Reads the file `released`, which records how far the log was compacted. Uses the newer of its
-/// two copies, and skips a damaged one.
+/// Reads the file `released`, which records how far the log was compacted. The file stores its
+/// content twice: the newer copy is used, and a damaged copy is skipped.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -65,9 +66,10 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
     Ok(Released { damaged, alike: blocks[0] == blocks[1], ..found.unwrap_or_default() })
 }
 
-/// Repairs the file `released`: rewrites both copies of its record if one is damaged or outdated.
-/// If the record has only the index of `base`, the entry before the log's first one, adds the other
-/// fields of `base`.
+/// Repairs the file `released`, which records how far the log was compacted. Rewrites both copies
+/// of the file's content if one copy is damaged or outdated. `base` is the entry just before the
+/// log's first entry. If the file holds only the index of `base`, the other fields of `base` are
+/// added.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -81,7 +83,8 @@ pub fn renew_released<D: Disk>(disk: &D, base: &LogBase) -> Result<(), Checkpoin
 }
 
 /// Creates and preallocates the file `released` if it is missing, so that the log can later be
-/// compacted on a full disk. Does nothing if the disk is already full; call it again later.
+/// compacted on a full disk. Does nothing if the disk is already full; call this function again
+/// later.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], except for a full disk.
@@ -132,7 +135,7 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
     Ok(())
 }
 
-/// One of the two copies of the record in the file `released`.
+/// One of the two copies of the compaction record in the file `released`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Block {
     Nothing,
@@ -156,8 +159,8 @@ impl Block {
     }
 }
 
-/// Encodes a record. An unknown `base` is stored as zeros, which is unambiguous because no entry
-/// has term 0.
+/// Encodes the compaction record. An unknown `base` is stored as zeros, which is unambiguous
+/// because no entry has term 0.
 fn encode(index: u64, base: Option<LogBase>) -> Vec<u8> {
     let base = base.unwrap_or_default();
     let mut bytes = Vec::with_capacity(RECORD_BYTES);
@@ -246,7 +249,8 @@ mod tests {
         renew_released(&disk, &LogBase::default()).expect("no change");
         assert_eq!(released(&disk).expect("no file is no error"), Released::default());
         note_released(&disk, 7, base(7)).expect("written");
-        // Damage each of the two copies in turn; it is repaired from the other one.
+        // Damage each of the two copies in turn. The damaged copy must be repaired from the intact
+        // copy.
         for block in 0..2 {
             disk.rot(NAME, block * BLOCK_BYTES + 40, |byte| *byte ^= 4);
             renew_released(&disk, &base(5).unwrap_or_default()).expect("written");

@@ -8,25 +8,26 @@ use crate::format::{Checkpoint, Flaw, HEADER_BYTES, Head, file_bytes_max};
 
 const PREFIX: &str = "checkpoint-";
 const DAMAGED: &str = ".damaged";
-/// The name of a checkpoint that is being written.
+/// The temporary file name of a checkpoint that is being written.
 const UNFINISHED: &str = "checkpoint.new";
-/// The temporary name of a checkpoint received from the leader. It is renamed once the log has been
-/// reset to start after the checkpoint.
+/// The temporary name of a checkpoint received from the leader. The file is renamed once the log
+/// has been reset to start after the checkpoint.
 const STAGED: &str = "checkpoint.install";
 
 /// Why a checkpoint was not saved or not loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// A file operation failed. [`CheckpointError::is_full`] tells whether the disk is merely full.
+    /// A file operation failed. [`CheckpointError::is_full`] tells whether the cause is only a full
+    /// disk.
     #[error("cannot {operation} {name}: {cause}")]
     Io {
         /// The verb for the error message, such as "open" or "sync".
         operation: &'static str,
         /// The file or subdirectory that the operation was for, relative to the data directory.
         name: String,
-        /// The operating system's error. Its kind tells a full disk or a missing file from other
-        /// failures.
+        /// The operating system's error. Its kind distinguishes a full disk or a missing file from
+        /// other failures.
         #[source]
         cause: io::Error,
     },
@@ -78,7 +79,7 @@ fn index_of(name: &str) -> Option<u64> {
 /// Writes a checkpoint file atomically and durably, replacing any checkpoint of the same log index.
 ///
 /// On a full disk no file remains. After any other error the checkpoint may exist or not; the disk
-/// is unreliable, and the log on it should be closed.
+/// is unreliable, and the log on that disk should be closed.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -96,8 +97,8 @@ pub fn stage<D: Disk>(disk: &D, checkpoint: &Checkpoint) -> Result<(), Checkpoin
 }
 
 /// Completes or rolls back the install of a checkpoint that [`stage`] wrote. If the checkpoint ends
-/// at `base`, the index just before the log's first entry, it gets its final name. Otherwise it is
-/// removed. Also removes a checkpoint that a crash left half-written.
+/// at `base`, the index just before the log's first entry, the checkpoint file gets its final name.
+/// Otherwise the file is removed. Also removes a checkpoint that a crash left half-written.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -108,8 +109,8 @@ pub fn settle<D: Disk>(disk: &D, base: u64) -> Result<(), CheckpointError> {
         Ok(found) if found.index == base => {
             disk.rename(STAGED, &name_of(base)).map_err(failed("rename", STAGED))?;
         }
-        // The install did not complete. Drop the received checkpoint; the leader will offer one
-        // again.
+        // The install did not complete. Drop the received checkpoint; the leader will offer a
+        // checkpoint again.
         Ok(_) | Err(CheckpointError::Flawed { .. }) => remove_if_there(disk, STAGED)?,
         Err(error) => return Err(error),
     }
@@ -202,7 +203,8 @@ fn head<D: Disk>(disk: &D, name: &str) -> Result<LogBase, CheckpointError> {
 fn read<D: Disk>(disk: &D, name: &str, most: usize) -> Result<Vec<u8>, CheckpointError> {
     let file = disk.open(name, None).map_err(failed("open", name))?;
     let len = file.len().map_err(failed("read the length of", name))?;
-    // One byte more than the limit is enough to detect a file that is too long.
+    // Read at most one byte more than the size limit, which is enough to detect a file that is too
+    // long.
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX).min(most + 1)];
     // Retry once: the error may be temporary, and this may be the only checkpoint.
     file.read_exact_at(0, &mut bytes).or_else(|_| file.read_exact_at(0, &mut bytes)).map_err(unread(name))?;
@@ -239,7 +241,7 @@ pub fn set_aside<D: Disk>(disk: &D, index: u64) -> Result<String, CheckpointErro
 }
 
 /// Moves the checkpoints with a log index above `last` into the subdirectory `into`, and returns
-/// their number. For a log that is being truncated after `last`.
+/// how many were moved. Used when the log is being truncated after `last`.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].

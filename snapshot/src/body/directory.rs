@@ -13,13 +13,13 @@ use super::read::{info, info_of};
 pub struct Stored {
     /// The file name, without a directory: `snapshot-<id>` or `state-<offset>`.
     pub file: String,
-    /// The file's header and footer, or why they are unusable. The data between them is not
-    /// verified.
+    /// The file's header and footer, or the error that makes them unusable. The snapshot's data is
+    /// not verified.
     pub info: Result<Info, BodyError>,
 }
 
 /// Lists the snapshot files, sorted by file name. Includes both the applications' named snapshots
-/// and those of the node's embedded state machine.
+/// and the snapshots of the node's embedded state machine.
 ///
 /// # Errors
 /// [`BodyError::Io`]: the directory cannot be read. Errors of a single file are in its
@@ -32,7 +32,7 @@ pub fn stored<D: Disk>(disk: &D) -> Result<Vec<Stored>, BodyError> {
     Ok(found.filter(|stored| !stored.info.as_ref().is_err_and(BodyError::is_missing)).collect())
 }
 
-/// Removes a snapshot durably. Does nothing if there is none of this name.
+/// Removes a snapshot durably. Does nothing if no file has this name.
 ///
 /// # Errors
 /// [`BodyError::Io`].
@@ -45,7 +45,8 @@ pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
     disk.sync_dir().map_err(failed("sync the directory of", file_name))
 }
 
-/// Removes a snapshot like [`remove`], but frees its space in steps, with a `pause` after each.
+/// Removes a snapshot like [`remove`], but frees its space in steps, with a `pause` after each
+/// step.
 ///
 /// Freeing gigabytes at once would delay all syncs on the disk. A file that a reader still has open
 /// is unlinked but not shrunk.
@@ -71,13 +72,13 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
     Ok(())
 }
 
-/// Bytes freed per step when a large file is deleted. On a disk that discards a gigabyte in 0.1 s,
-/// one step delays a sync no more than a small write does.
+/// Bytes freed per step when a large file is deleted. If the disk needs 0.1 s to discard a
+/// gigabyte, one step delays a concurrent sync no more than a small write does.
 const GIVEN_BACK_BYTES: u64 = 16 << 20;
 
 /// Renames a damaged snapshot, so that it is not used but can be inspected. Returns the new name.
 ///
-/// Keeps up to [`ASIDE_MAX`] damaged files of one name; a further one replaces the last.
+/// Keeps up to [`ASIDE_MAX`] damaged copies of one file; any further copy replaces the last copy.
 ///
 /// # Errors
 /// [`BodyError::Io`].
@@ -98,7 +99,7 @@ pub fn set_aside<D: Disk>(disk: &D, file_name: &str) -> Result<String, BodyError
 }
 
 /// How many damaged copies of one snapshot file are kept for inspection. The limit stops a failing
-/// disk from filling up with them.
+/// disk from filling up with such copies.
 pub const ASIDE_MAX: u32 = 4;
 
 /// The files that [`sweep`], the clean-up at startup, removed and kept.
@@ -123,8 +124,8 @@ pub fn partials<D: Disk>(disk: &D) -> Result<Vec<Info>, BodyError> {
     Ok(names.iter().filter_map(|name| info(name).filter(|info| info.header.partial_name() == *name)).collect())
 }
 
-/// Removes the partly received snapshots for which `is_over` returns true, and returns them. None
-/// of them may be open.
+/// Removes the partly received snapshots for which `is_over` returns true, and returns their
+/// descriptions. The caller must ensure that none of those files is open.
 ///
 /// # Errors
 /// [`BodyError::Io`].
@@ -137,7 +138,7 @@ pub fn forget_partials<D: Disk>(disk: &D, mut is_over: impl FnMut(&Info) -> bool
     Ok(over)
 }
 
-/// Cleans up at a node's startup. Removes half-written snapshots, and partly received ones for
+/// Cleans up at a node's startup. Removes half-written snapshots, and partly received snapshots for
 /// which `keep` returns false. Touches no other file.
 ///
 /// # Errors

@@ -16,16 +16,16 @@ pub enum BodyError {
     Io {
         /// The verb for the error message, such as "open" or "sync".
         operation: &'static str,
-        /// The file's name, or the name prefix of snapshots if an operation on the whole directory
-        /// failed.
+        /// The file's name. If an operation on the whole directory failed, this is the common
+        /// prefix of snapshot file names.
         file: String,
-        /// The operating system's error. Its kind tells a full disk or a missing file from other
-        /// failures.
+        /// The operating system's error. Its kind distinguishes a full disk or a missing file from
+        /// other failures.
         #[source]
         cause: io::Error,
     },
-    /// More data would use disk space that is reserved for the log. The unfinished snapshot was
-    /// removed.
+    /// Writing more data would use disk space that is reserved for the log. The unfinished snapshot
+    /// was removed.
     #[error(
         "cannot continue writing {file}: {free} bytes are free, {keep} of them are kept for the log; free some space"
     )]
@@ -45,24 +45,25 @@ pub enum BodyError {
         /// The first check that the file failed.
         flaw: BodyFlaw,
     },
-    /// The snapshot's data is not of the announced length, or exceeds the maximum. The unfinished
-    /// file was removed.
+    /// The snapshot's data does not have the announced length, or exceeds the maximum snapshot
+    /// size. The unfinished file was removed.
     #[error("the body of {file} has {have} bytes, {expected} were announced")]
     Length {
         /// The temporary name under which the snapshot was being written or received.
         file: String,
-        /// Bytes passed to the writer, including those of the write that was refused.
+        /// Bytes passed to the writer, including the bytes of the refused write.
         have: u64,
         /// The announced length, or [`super::BODY_BYTES_MAX`] if that limit was exceeded.
         expected: u64,
     },
-    /// A received chunk is out of order or has a wrong checksum. It was not stored, and the
+    /// A received chunk is out of order or has a wrong checksum. The chunk was not stored, and the
     /// transfer can continue.
     #[error("the bytes sent as chunk {number} of {file} are not that chunk; ask another node")]
     Refused {
         /// The name of the partly received file, which is unchanged.
         file: String,
-        /// The chunk number that the sender gave, which may not be the expected one.
+        /// The chunk number that the sender gave. It may differ from the number that the receiver
+        /// expected.
         number: u64,
     },
     /// A transfer was finished before all chunks of the snapshot had arrived.
@@ -70,10 +71,10 @@ pub enum BodyError {
     Incomplete {
         /// The name of the partly received file, which is kept so that the transfer can resume.
         file: String,
-        /// The number of the first missing chunk, from 0. All later ones are missing too.
+        /// The number of the first missing chunk, from 0. All later chunks are missing too.
         wanted: u64,
     },
-    /// The writer was used again after an error, which had closed and removed its file.
+    /// The snapshot writer was used after an earlier error had closed and removed its file.
     #[error("{file} was removed after an earlier error; start again")]
     Closed {
         /// The temporary name of the file, which was removed.
@@ -82,7 +83,8 @@ pub enum BodyError {
 }
 
 impl BodyError {
-    /// Whether the disk is full. The unfinished file was removed, and the disk is still reliable.
+    /// Whether the disk is full. If so, the unfinished file was removed, and the disk can still be
+    /// trusted.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -92,8 +94,8 @@ impl BodyError {
         }
     }
 
-    /// Whether the file is damaged: set it aside ([`super::set_aside`]) and fetch it from another
-    /// node. False for a file that a newer version wrote.
+    /// Whether the snapshot file is damaged. If so, rename it with [`super::set_aside`] and fetch
+    /// the snapshot from another node. False for a file that a newer version wrote.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, BodyError::Flawed { flaw, .. } if !matches!(flaw, BodyFlaw::Newer { .. }))
@@ -111,8 +113,8 @@ fn is_full(cause: &io::Error) -> bool {
 }
 
 impl From<BodyError> for io::Error {
-    /// Keeps the `ErrorKind` of an I/O error. A full disk becomes `StorageFull`, and a damaged file
-    /// `InvalidData`.
+    /// Converts the error, and preserves the `ErrorKind` of an I/O error. A full disk becomes
+    /// `StorageFull`, and a damaged file `InvalidData`.
     fn from(error: BodyError) -> io::Error {
         let kind = match &error {
             BodyError::Io { cause, .. } => cause.kind(),
@@ -151,14 +153,14 @@ pub enum BodyFlaw {
         /// Either "header" or "footer".
         part: &'static str,
     },
-    /// A chunk of data is unreadable or fails its checksum. A chunk from another position or
-    /// snapshot fails it too.
+    /// A chunk of data is unreadable or fails its checksum. The checksum also fails for a chunk
+    /// that belongs at another position or to another snapshot.
     #[error("its chunk {number} is not what was written")]
     Chunk {
         /// The chunk's number, from 0.
         number: u64,
     },
-    /// The chunks are intact, but the digest of the whole body is wrong.
+    /// The chunks are intact, but the digest of the snapshot's whole data is wrong.
     #[error("its body has digest {have:016x}, {expected:016x} was written")]
     Digest {
         /// The XXH3-64 computed from the bytes that were read or received.
@@ -198,8 +200,8 @@ pub(super) fn failed(operation: &'static str, file: &str) -> impl FnOnce(io::Err
     move |cause| BodyError::Io { operation, file, cause }
 }
 
-/// Maps a failed read to an error. An unreadable sector counts as the damage `flaw`; any other
-/// failure is an I/O error.
+/// Maps a failed read to an error. An unreadable sector is reported as damage, described by `flaw`;
+/// any other failure is an I/O error.
 pub(super) fn unread(file: &str, flaw: BodyFlaw) -> impl FnOnce(io::Error) -> BodyError {
     move |cause| if is_unreadable(&cause) { flawed(file)(flaw) } else { failed("read", file)(cause) }
 }

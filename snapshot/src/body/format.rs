@@ -12,8 +12,9 @@ use crate::format::{is_sealed, seal};
 pub const BODY_FORMAT_VERSION: u32 = 1;
 /// Size of the header at the start of a snapshot file, including its CRC.
 pub const HEADER_BYTES: usize = 128;
-/// Data bytes in every chunk of a snapshot but the last. Large enough that the overhead per chunk
-/// is negligible; small enough to buffer a few chunks and to resend one cheaply.
+/// Number of data bytes in each chunk of a snapshot, except the last chunk. The size is large
+/// enough that the overhead per chunk is negligible, and small enough that chunks are cheap to
+/// buffer and to resend.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Size of the length and checksum before a chunk's bytes.
 pub const CHUNK_HEAD_BYTES: usize = 8;
@@ -29,7 +30,7 @@ const DONE: &[u8; 8] = b"GRVNDONE";
 const NAME_AT: usize = 57;
 
 /// The name of an application's series of snapshots: 1 to 64 characters of `A-Z a-z 0-9 . _ -`. The
-/// empty name, [`Name::OWN`], belongs to the state machine inside a node.
+/// empty name, [`Name::OWN`], is reserved for snapshots of a node's embedded state machine.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Name(String);
 
@@ -39,7 +40,7 @@ pub struct Name(String);
 pub struct NameError(String);
 
 impl Name {
-    /// The name for snapshots of the state machine inside a node.
+    /// The name for snapshots of a node's embedded state machine.
     pub const OWN: Name = Name(String::new());
 
     /// Validates the name of an application's snapshots.
@@ -86,7 +87,8 @@ pub struct Header {
     /// The name under which the application stores its snapshots; empty for a node's embedded state
     /// machine.
     pub name: Name,
-    /// The offset of the first record that the snapshot does not include, where replay resumes.
+    /// The offset of the first record that the snapshot does not include. Replay resumes at this
+    /// offset.
     pub offset: u64,
     /// Timestamp of the record before `offset`, milliseconds since the epoch; 0 when there is none.
     pub timestamp_ms: u64,
@@ -125,7 +127,8 @@ impl Header {
     /// The file name while the snapshot is being written.
     pub(super) fn unfinished_name(&self) -> String {
         match self.name.is_own() {
-            // A fixed name suffices: the embedded state machine writes only one snapshot at a time.
+            // A fixed temporary file name suffices: the embedded state machine writes only one
+            // snapshot at a time.
             true => format!("{OWN_UNFINISHED}{UNFINISHED}"),
             false => self.file_name() + UNFINISHED,
         }
@@ -205,12 +208,12 @@ pub struct Info {
     pub header: Header,
     /// Length of the snapshot's data, without header, footer and chunk checksums.
     pub bytes: u64,
-    /// XXH3-64 of the body, by [`Digest`].
+    /// The XXH3-64 hash of the snapshot's data, as computed by [`Digest`].
     pub digest: u64,
 }
 
 impl Info {
-    /// Number of chunks; all but the last are full.
+    /// Number of chunks in the snapshot. Every chunk except the last one has the full chunk size.
     #[must_use]
     pub fn chunks(&self) -> u64 {
         self.bytes.div_ceil(CHUNK_BYTES as u64)
@@ -222,7 +225,7 @@ impl Info {
         self.footer_at() + FOOTER_BYTES as u64
     }
 
-    /// Number of body bytes in chunk `number`; 0 after the last chunk.
+    /// Number of data bytes in chunk `number`; 0 if the snapshot has no such chunk.
     #[must_use]
     pub fn chunk_bytes(&self, number: u64) -> usize {
         let before = number.saturating_mul(CHUNK_BYTES as u64);
@@ -236,7 +239,8 @@ impl Info {
         from..from + (CHUNK_HEAD_BYTES + self.chunk_bytes(number)) as u64
     }
 
-    /// Encodes header and footer, which announce the snapshot to a node that will receive it.
+    /// Encodes the snapshot's header and footer. A sender uses these bytes to announce the snapshot
+    /// to the receiving node.
     #[must_use]
     pub fn encode(&self) -> [u8; INFO_BYTES] {
         let mut bytes = [0; INFO_BYTES];
@@ -319,15 +323,15 @@ pub(super) fn chunk_holds(info: &Info, number: u64, chunk: &[u8]) -> bool {
         && *head == chunk_head(info.header.id, number, bytes)
 }
 
-/// Incremental XXH3-64 of a body, as in [`Info::digest`].
+/// Incremental XXH3-64 of a snapshot's data, as in [`Info::digest`].
 ///
-/// It detects accidental damage, not tampering; only nodes with a certificate can send snapshots.
-/// Computing it costs about as much as reading the bytes from memory once.
+/// The digest detects accidental damage, not tampering; only nodes with a certificate can send
+/// snapshots. Computing the digest costs about as much as reading the bytes from memory once.
 #[derive(Clone, Default)]
 pub struct Digest(Xxh3Default);
 
 impl Digest {
-    /// The digest of an empty body.
+    /// Creates a digest to which no bytes have been added yet.
     #[must_use]
     pub fn new() -> Digest {
         Digest::default()

@@ -1,4 +1,4 @@
-//! Reception of a snapshot from another node, which can be resumed after a lost connection or a
+//! Receives a snapshot from another node. The transfer can be resumed after a lost connection or a
 //! restart.
 
 use std::fmt;
@@ -16,11 +16,11 @@ use super::write::{Options, Paced};
 /// A partly received snapshot.
 ///
 /// The file is created at its full length, with header and footer; chunks are added in order.
-/// Progress is not stored: [`Partial::open`] rereads the file, which the digest requires anyway,
-/// and resumes at the first invalid chunk.
+/// Progress is not stored: [`Partial::open`] rereads the file and resumes at the first invalid
+/// chunk. Computing the digest needs that read anyway.
 ///
-/// Dropping this value keeps the file. A disk error removes it, because after a failed sync nobody
-/// can tell which bytes are durable.
+/// Dropping this value keeps the file. A disk error removes the file, because after a failed sync
+/// nobody can tell which bytes are durable.
 pub struct Partial<D: Disk> {
     out: Paced<D>,
     direct: Option<Direct<D::File>>,
@@ -32,14 +32,14 @@ pub struct Partial<D: Disk> {
 /// The file opened for direct I/O, if the file system supports it.
 struct Direct<F> {
     file: F,
-    /// Buffer for the blocks of one chunk.
+    /// An aligned buffer that holds the whole disk blocks of one chunk for direct I/O.
     memory: Aligned,
     unsynced: u64,
 }
 
 impl<D: Disk> Partial<D> {
-    /// Starts to receive a snapshot, or resumes it. Removes a partly received file of another
-    /// snapshot under the same name.
+    /// Starts to receive a snapshot, or resumes an earlier transfer of it. If a partly received
+    /// file with the same name holds a different snapshot, that file is removed.
     ///
     /// # Errors
     /// [`BodyError::is_full`] if there is no space for the whole snapshot; then no file remains.
@@ -68,8 +68,8 @@ impl<D: Disk> Partial<D> {
         out.write(0, &mut [IoSlice::new(&header)])?;
         out.write(info.footer_at(), &mut [IoSlice::new(&info.footer(&header))])?;
         out.sync()?;
-        // Sync the directory, or a power failure could remove the new file with all chunks received
-        // by then.
+        // Sync the directory, or a power failure could remove the new file and every chunk stored
+        // in it.
         disk.sync_dir().map_err(failed("sync the directory of", out.name()))?;
         Partial::with(out, info, Digest::new(), 0)
     }
@@ -112,7 +112,8 @@ impl<D: Disk> Partial<D> {
         (self.next < self.info.chunks()).then_some(self.next)
     }
 
-    /// Bytes of the snapshot's data received so far, including those from before a resume.
+    /// Bytes of the snapshot's data received so far, including bytes received before the transfer
+    /// was resumed.
     #[must_use]
     pub fn received_bytes(&self) -> u64 {
         self.info.bytes.min(self.next * CHUNK_BYTES as u64)
@@ -121,8 +122,8 @@ impl<D: Disk> Partial<D> {
     /// Verifies and stores chunk `number`, as returned by [`super::BodyReader::encoded_chunk`].
     ///
     /// # Errors
-    /// [`BodyError::Refused`]: it is not the next chunk, or damaged; nothing was changed. Others
-    /// are disk errors: the file was closed and removed.
+    /// [`BodyError::Refused`]: the chunk is out of order or damaged; nothing was changed. All other
+    /// errors are disk errors: the file was closed and removed.
     pub fn accept(&mut self, number: u64, chunk: &[u8]) -> Result<(), BodyError> {
         self.out.check_open()?;
         if number != self.next || !chunk_holds(&self.info, number, chunk) {
@@ -134,9 +135,9 @@ impl<D: Disk> Partial<D> {
         Ok(())
     }
 
-    /// Writes a chunk, using direct I/O for the whole disk blocks in it. In the page cache they
-    /// would delay the log's next sync and evict its pages. The unaligned start and end of the
-    /// chunk go through the page cache.
+    /// Writes a chunk, using direct I/O for its whole disk blocks. Writing those blocks through the
+    /// page cache would delay the log's next sync and evict the log's cached pages. The unaligned
+    /// start and end of the chunk go through the page cache.
     fn store(&mut self, at: u64, chunk: &[u8]) -> Result<(), BodyError> {
         let blocks = whole_blocks(at, chunk.len());
         let Some(direct) = self.direct.as_mut().filter(|_| !blocks.is_empty()) else {
@@ -163,7 +164,7 @@ impl<D: Disk> Partial<D> {
     /// # Errors
     /// [`BodyError::Incomplete`]: chunks are missing; the file stays. [`BodyError::Flawed`]: the
     /// chunks do not match the announced digest, so the sender has no such snapshot; the file was
-    /// removed. Others as [`super::BodyWriter::finish`].
+    /// removed. Other errors are as for [`super::BodyWriter::finish`].
     pub fn finish(mut self) -> Result<Info, BodyError> {
         self.out.check_open()?;
         if let Some(wanted) = self.wanted() {
@@ -178,15 +179,16 @@ impl<D: Disk> Partial<D> {
         Ok(self.info)
     }
 
-    /// Aborts the transfer and removes its file, which a plain drop would keep.
+    /// Aborts the transfer and removes the partly received file. Merely dropping this value would
+    /// keep the file.
     pub fn discard(mut self) {
         self.out.keep = false;
     }
 }
 
-/// With direct I/O, the interval between syncs is this multiple of [`Options::sync_bytes`]. Direct
-/// writes do not delay the log's syncs, but extra syncs would. After a power failure, up to one
-/// interval must be received again.
+/// With direct I/O, the interval between syncs is [`Options::sync_bytes`] times this factor. Direct
+/// writes do not delay the log's syncs, but extra syncs would. After a power failure, the data of
+/// up to one interval must be received again.
 const DIRECT_STEPS: u64 = 16;
 
 impl<D: Disk> fmt::Debug for Partial<D> {

@@ -10,8 +10,8 @@ use super::direct::Aligned;
 use super::error::{BodyError, BodyFlaw, failed, flawed, unread};
 use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_BYTES, Info, chunk_at, chunk_holds};
 
-/// An open snapshot. Its content stays readable until this is dropped, even if the file is renamed
-/// or removed.
+/// An open snapshot. Its content stays readable until this reader is dropped, even if the file is
+/// renamed or removed.
 ///
 /// [`BodyReader::next_chunk`] and [`Read`] return the data in order, and withhold the last chunk if
 /// the digest of all data is wrong. [`BodyReader::read_chunk`] and [`BodyReader::encoded_chunk`]
@@ -22,12 +22,12 @@ pub struct BodyReader<D: Disk> {
     direct: Option<D::File>,
     name: String,
     info: Info,
-    /// Running digest of the chunks read sequentially, compared with the footer's at the last
-    /// chunk.
+    /// Running digest of the chunks read sequentially. After the last chunk, it is compared with
+    /// the digest in the footer.
     digest: Digest,
     next: u64,
     /// The chunk that is being read sequentially, with its length and checksum. The first `taken`
-    /// bytes are consumed.
+    /// bytes have been consumed already.
     buffer: Vec<u8>,
     taken: usize,
 }
@@ -40,8 +40,8 @@ impl<D: Disk> BodyReader<D> {
     /// [`BodyError::Flawed`].
     pub fn open(disk: &D, file_name: &str) -> Result<BodyReader<D>, BodyError> {
         let (file, info) = open(disk, file_name)?;
-        // Opening for direct I/O needs write permission. If it fails, reads go through the page
-        // cache.
+        // Opening for direct I/O needs write permission. If opening fails, reads go through the
+        // page cache.
         let direct = disk.open(file_name, Some(WriteMode::Direct)).ok();
         let (name, digest, buffer) = (file_name.to_owned(), Digest::new(), Vec::new());
         Ok(BodyReader { file, direct, name, info, digest, next: 0, buffer, taken: 0 })
@@ -94,8 +94,8 @@ impl<D: Disk> BodyReader<D> {
         chunk_holds(&self.info, number, &chunk).then_some(chunk)
     }
 
-    /// Returns the next bytes of the body, about a chunk; `None` at the end. The last bytes are
-    /// returned only if the digest of the whole body is right.
+    /// Returns the next part of the snapshot's data, about one chunk; `None` at the end. The last
+    /// bytes are returned only if the digest of all data is correct.
     ///
     /// # Errors
     /// [`BodyError`]. The bytes returned before are intact.
@@ -135,8 +135,8 @@ impl<D: Disk> BodyReader<D> {
         }
         let len = CHUNK_HEAD_BYTES + self.info.chunk_bytes(number);
         if into.capacity() < len {
-            // `vec!` gets zeroed memory from the system, which is cheaper than zeroing it by
-            // `resize`.
+            // `vec!` gets zeroed memory from the system, which is cheaper than zeroing the buffer
+            // with `resize`.
             *into = vec![0; len];
         }
         into.resize(len, 0);
@@ -204,7 +204,7 @@ pub(super) fn info_of<F: DiskFile>(file: &F, name: &str) -> Result<Info, BodyErr
     let mut bytes = [0; INFO_BYTES];
     if len < INFO_BYTES as u64 {
         // The file is too short for this format. Decode its header anyway, so that a file of a
-        // newer format is reported as such, and not as truncated.
+        // newer format is reported as newer, and not as truncated.
         let have = file.read_at(0, &mut bytes).map_err(unread(name, BodyFlaw::Unreadable { part: "header" }))?;
         let flaw = super::Header::decode(&bytes[..have]).err();
         return Err(flawed(name)(flaw.unwrap_or(BodyFlaw::Short { have: len })));

@@ -12,28 +12,30 @@ use super::format::{BODY_BYTES_MAX, CHUNK_BYTES, Digest, Header, Info, chunk_hea
 
 /// Limits on writing a snapshot, which protect the log on the same disk.
 pub struct Options {
-    /// Bytes between two syncs of writes that go through the page cache; 0 to sync only at the end.
-    /// The log's next sync waits for all unsynced bytes, so this bounds the delay of an append.
+    /// Number of bytes written through the page cache between two syncs; 0 means a single sync at
+    /// the end. The log's next sync waits for all unsynced bytes, so this bounds the delay of an
+    /// append.
     pub sync_bytes: u64,
-    /// Disk space to leave free for the log. A write that would use it fails
+    /// Disk space to leave free for the log. A write that would use this space fails
     /// ([`BodyError::is_full`]), and the unfinished snapshot is removed.
     pub keep_free_bytes: u64,
-    /// The length of the body, if known. Then its space is allocated first, so that a full disk is
-    /// noticed before a byte is written, and a body of another length is refused.
-    /// [`super::Partial`] ignores this.
+    /// The length of the snapshot's data, if known in advance. If set, the space is allocated
+    /// first, so that a full disk is noticed before a byte is written, and data of another length
+    /// is refused. [`super::Partial`] ignores this field.
     pub expected_bytes: Option<u64>,
     /// Limits the write rate; `None` writes at full speed.
     pub pace: Option<Box<dyn Pace>>,
 }
 
-/// Rate limit for writes, in favour of other users of the disk. Called on the writing thread, and
-/// may sleep.
+/// A rate limiter for snapshot writes, which leaves disk bandwidth for other users. The limiter is
+/// called on the writing thread, and may sleep.
 ///
 /// Any `FnMut(usize)` is a `Pace`: it is called with the size of each write, and the write proceeds
 /// when it returns.
 pub trait Pace: Send {
-    /// Blocks until some of `bytes` may be written, and returns how many. The writer calls it again
-    /// for the rest. The result is rounded up to whole disk blocks ([`graven_wal::DIRECT_BYTES`]).
+    /// Blocks until some of `bytes` may be written, and returns how many. The writer calls this
+    /// method again for the remaining bytes. The result is rounded up to whole disk blocks
+    /// ([`graven_wal::DIRECT_BYTES`]).
     fn admit(&mut self, bytes: usize) -> usize;
 
     /// Called after the bytes that [`Pace::admit`] allowed have been written.
@@ -47,8 +49,9 @@ impl<F: FnMut(usize) + Send> Pace for F {
     }
 }
 
-/// Default of [`Options::sync_bytes`]. Keeps the disk busy while the next chunks are produced, and
-/// delays a sync of the log by at most tens of milliseconds at some hundred MiB per second.
+/// Default of [`Options::sync_bytes`]. This amount keeps the disk busy while the next chunks are
+/// produced. On a disk that writes a few hundred MiB per second, it delays a sync of the log by at
+/// most tens of milliseconds.
 pub const SYNC_BYTES: u64 = 4 << 20;
 
 impl Default for Options {
@@ -68,8 +71,8 @@ impl fmt::Debug for Options {
     }
 }
 
-/// Writer of one snapshot. [`BodyWriter::finish`] makes it durable under its name. If the writer is
-/// dropped before, or fails, the file is removed.
+/// Writer of one snapshot. [`BodyWriter::finish`] makes the snapshot durable under its final name.
+/// If the writer fails, or is dropped before finishing, the file is removed.
 ///
 /// Holds one chunk and one block in memory. Its methods block on the disk.
 pub struct BodyWriter<D: Disk> {
@@ -84,8 +87,9 @@ pub struct BodyWriter<D: Disk> {
 }
 
 impl<D: Disk> BodyWriter<D> {
-    /// Creates a snapshot under a temporary name, replacing an unfinished one. Two snapshots with
-    /// the same file name must not be written at once, nor two of [`super::Name::OWN`].
+    /// Creates a snapshot under a temporary name, replacing any unfinished file of that name. Two
+    /// snapshots must not be written at the same time if they have the same file name, or if both
+    /// are named [`super::Name::OWN`].
     ///
     /// # Errors
     /// [`BodyError::Io`]; [`BodyError::Full`] if there is no space for a body of known length;
@@ -120,7 +124,7 @@ impl<D: Disk> BodyWriter<D> {
         self.bytes
     }
 
-    /// Writes the next bytes of the body.
+    /// Writes the next bytes of the snapshot's data.
     ///
     /// # Errors
     /// [`BodyError`]; the file was closed and removed.
@@ -150,8 +154,8 @@ impl<D: Disk> BodyWriter<D> {
         Ok(())
     }
 
-    /// Ends the body and makes the snapshot durable under [`Header::file_name`], replacing any file
-    /// of that name.
+    /// Completes the snapshot's data and makes the snapshot durable under [`Header::file_name`],
+    /// replacing any file of that name.
     ///
     /// # Errors
     /// [`BodyError`]. If the rename or the directory's sync fails, the snapshot may exist or not
@@ -216,7 +220,7 @@ impl<D: Disk> fmt::Debug for BodyWriter<D> {
 /// A file written from front to back in large blocks, by direct I/O if the file system supports it.
 ///
 /// With direct I/O, a sync of the log on the same disk waits for at most one block, and the log's
-/// pages stay cached. Without it, the file is written through the page cache and synced at
+/// pages stay cached. Without direct I/O, the file is written through the page cache and synced at
 /// intervals.
 struct Stream<D: Disk> {
     file: Paced<D>,
@@ -226,8 +230,8 @@ struct Stream<D: Disk> {
     at: u64,
 }
 
-/// Size of one write to a snapshot file. Large enough to saturate a disk with one write at a time,
-/// small enough not to delay other writes much.
+/// Size of one write to a snapshot file. The size is large enough to saturate a disk with one write
+/// at a time, and small enough not to delay other writes much.
 const BLOCK_BYTES: usize = 1 << 20;
 
 impl<D: Disk> Stream<D> {
@@ -255,15 +259,15 @@ impl<D: Disk> Stream<D> {
     }
 
     /// Writes the final partial block. Direct I/O needs whole blocks, so this write goes through
-    /// the page cache; it shares no page with the direct writes.
+    /// the page cache. The block shares no page with the direct writes.
     fn end(&mut self) -> Result<(), BodyError> {
         let rest = &self.block[..self.filled];
         self.file.write(self.at, &mut [IoSlice::new(rest)])
     }
 }
 
-/// A temporary file whose writes are rate-limited and synced as [`Options`] says. It is removed
-/// after an error.
+/// A temporary file whose writes are rate-limited and synced as [`Options`] says. The file is
+/// removed after an error.
 pub(super) struct Paced<D: Disk> {
     disk: D,
     file: D::File,
@@ -281,7 +285,8 @@ pub(super) struct Paced<D: Disk> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    /// Closed after an error; the file was removed, or will be by the next [`super::sweep`].
+    /// The file was closed after an error. It has been removed, or the next [`super::sweep`] will
+    /// remove it.
     Closed,
     /// The file is complete and was renamed to its final name.
     Published,
@@ -339,7 +344,8 @@ impl<D: Disk> Paced<D> {
         let written = self.file.write_vectored_at(at, slices);
         self.done("write", written)?;
         if self.options.sync_bytes > 0 {
-            // Start writing back now, so that the sync has little left to wait for.
+            // Start flushing the written pages to the disk now, so that the next sync has little
+            // left to wait for.
             self.file.write_back(at, bytes as u64);
             self.unsynced += bytes as u64;
             if self.unsynced >= self.options.sync_bytes {
@@ -420,8 +426,8 @@ impl<D: Disk> Paced<D> {
         error(self.name.clone())
     }
 
-    /// Checks that writing `bytes` more leaves the log's reserved disk space free. If not, removes
-    /// the file and fails.
+    /// Checks that the disk space reserved for the log stays free if `bytes` more bytes are
+    /// written. If not, removes the file and fails.
     fn grant(&mut self, bytes: u64) -> Result<(), BodyError> {
         let keep = self.options.keep_free_bytes;
         if keep > 0 {
