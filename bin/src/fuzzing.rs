@@ -1,20 +1,20 @@
 //! Entry points for fuzzing the decoders of a node's file formats. For any bytes, a decoder must
 //! neither panic nor use more memory than its limits allow.
 //!
-//! Only the targets in `fuzz/` and the tests of this crate call them.
+//! Only the targets in `fuzz/` and the tests of this crate call these functions.
 
 use std::path::Path;
 
 use graven_node::backup::Manifest;
 
-/// Decodes `bytes` as the replica state in a checkpoint. If they are valid, asserts that the state
-/// survives another encoding and decoding.
+/// Decodes `bytes` as the replica state in a checkpoint. If the bytes are valid, asserts that the
+/// state survives another encoding and decoding.
 pub fn state(bytes: &[u8]) {
     let Some(again) = graven_replica::state_again(bytes) else { return };
     assert_eq!(graven_replica::state_again(&again).as_ref(), Some(&again), "read as it was written");
 }
 
-/// Decodes `bytes` as a backup manifest, both as they are and with a valid digest added. Asserts
+/// Decodes `bytes` as a backup manifest, once unchanged and once with a valid digest added. Asserts
 /// that a decoded manifest survives a round trip.
 pub fn manifest(bytes: &[u8]) {
     for bytes in [bytes.to_vec(), Manifest::seal(bytes)] {
@@ -24,14 +24,14 @@ pub fn manifest(bytes: &[u8]) {
     }
 }
 
-/// Converts `bytes` as a batch of Kafka's protocol, with a valid length and checksum. Asserts that
-/// its records survive a fetch.
+/// Gives `bytes` a valid length and checksum, and converts them as a Kafka record batch. Asserts
+/// that a Kafka fetch returns the same records.
 pub fn kafka_batch(bytes: &[u8]) {
     graven_kafka::fuzz_batch(bytes);
 }
 
-/// Decodes `bytes` as the header of a Kafka request, and fields of every kind. Asserts that these
-/// survive a round trip.
+/// Decodes `bytes` as a Kafka request header and as Kafka fields of every type. Asserts that the
+/// decoded values survive a round trip.
 pub fn kafka_request(bytes: &[u8]) {
     graven_kafka::fuzz_request(bytes);
 }
@@ -44,7 +44,7 @@ mod tests {
     /// A fuzzing entry point, and a valid input for it.
     type Target = (fn(&[u8]), &'static [u8]);
 
-    /// Generates copies of `valid` with up to five changed bytes, and possibly truncated.
+    /// Generates copies of `valid` that have up to five changed bytes and may be truncated.
     fn changed(valid: &'static [u8]) -> impl Strategy<Value = Vec<u8>> {
         let len = valid.len();
         (prop::collection::vec((0..len, any::<u8>()), 0..6), 0..=2 * len).prop_map(move |(edits, cut)| {

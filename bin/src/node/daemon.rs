@@ -27,10 +27,12 @@ use tracing::{info, warn};
 use crate::node::service_manager::ServiceManager;
 use crate::node::signals::Signals;
 
-/// Timeout for writing or removing the pid file, whose disk may hang. Short, because a node must
-/// exit within ten seconds of a signal, and the shutdown ([`STOP_MAX`]) may take most of them.
+/// Timeout for writing or removing the pid file, whose disk may hang. The timeout is short, because
+/// a node must exit within ten seconds of a signal, and the shutdown ([`STOP_MAX`]) may take most
+/// of that time.
 const PID_FILE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit for printing `ready`: a full pipe that nobody reads would block.
+/// Timeout for printing `ready` on stdout. The write would block if stdout is a full pipe that
+/// nobody reads.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause before retrying a startup that failed for a temporary reason, such as a port in use.
 const START_AGAIN: Duration = Duration::from_millis(500);
@@ -39,10 +41,11 @@ const SAY_AGAIN: Duration = Duration::from_secs(60);
 /// command holds that lock.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// How long startup retries while a listen address is unavailable or its port is in use. After that
-/// the process exits, for a supervisor to restart it.
+/// the process exits, so that a supervisor can restart it.
 const ADDRESS_WAIT: Duration = Duration::from_secs(10);
 
-/// Runs a node until SIGTERM or SIGINT, which shut it down gracefully with `Ok`, or until it fails.
+/// Runs a node until the node fails, or until SIGTERM or SIGINT arrives. A signal shuts the node
+/// down gracefully, and the result is `Ok`.
 ///
 /// # Errors
 /// [`DaemonError`].
@@ -68,7 +71,7 @@ pub fn run(config: NodeConfig, options: Options) -> Result<(), DaemonError> {
     let result = runtime.block_on(serve(config, options, signals, &ready));
     ready.take_back();
     // Does not wait for the runtime's threads, which may be blocked on stdin, a page fault or a DNS
-    // lookup. The log is already closed, so they hold no unwritten data.
+    // lookup. The log is already closed, so those threads hold no unwritten data.
     runtime.shutdown_background();
     result
 }
@@ -117,8 +120,8 @@ async fn serve(
     }
     info!("stopping");
     ready.manager.stopping();
-    // Stops the watchdog keep-alives. Each one needs an answer from the protocol thread, which is
-    // about to end.
+    // Stops the watchdog keep-alives. Each keep-alive needs an answer from the protocol thread,
+    // which is about to end.
     signs.abort();
     let in_order = async {
         threads.step_down().await;
@@ -144,7 +147,7 @@ struct Started {
     kafka: Option<KafkaServer>,
 }
 
-/// Starts the node; retries while the cause of a failure may go away by itself.
+/// Starts the node, and retries as long as the startup fails for a temporary reason.
 async fn start(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, StartError> {
     let began = Instant::now();
     let mut told = None::<Instant>;
@@ -167,8 +170,8 @@ async fn start(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, StartEr
 
 async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, StartError> {
     let early = HttpServer::start(&config);
-    // Opening a large log blocks for a while. On a thread of its own it leaves this future free to
-    // be cancelled by a signal.
+    // Opening a large log blocks for a while. Do that on a separate thread, so that a signal can
+    // still cancel this future.
     let runtime = Handle::current();
     let open = move || runtime.block_on(NodeThreads::start(config, false, Box::new(move || ready.say())));
     let threads = match task::spawn_blocking(open).await {
@@ -177,7 +180,8 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
     };
     let node = threads.handle();
     // Binds the HTTP port again if the first attempt failed: a previous process of this node may
-    // have held it. That process is gone now, since we hold the data directory's lock.
+    // have held the port. That process is gone now, since this process holds the data directory's
+    // lock.
     let http = early.or_else(|_| HttpServer::start(node.config()));
     let started = match http {
         Ok(http) => threads.listen().await.map(|server| (server, http)),
@@ -208,7 +212,7 @@ fn passes_within(cause: &StartError) -> Option<Duration> {
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.
         StartError::Log { source: OpenError::Locked { .. }, .. } => Some(LOCK_WAIT),
-        // The host may get the address later, for example by DHCP, or an ending process may still
+        // The host may get the address later, for example by DHCP, or an exiting process may still
         // hold the port.
         _ => {
             let kind = cause.bind_error()?.kind();
@@ -225,7 +229,7 @@ fn is_ending(pid: u32) -> bool {
     field("State:").starts_with(['Z', 'X']) || is_killed("SigPnd:") || is_killed("ShdPnd:")
 }
 
-/// SIGKILL, which is signal 9, in a mask of pending signals.
+/// The bit for SIGKILL (signal 9) in a mask of pending signals.
 const SIGKILL_BIT: u64 = 1 << 8;
 
 /// Announces, at most once, that the node is ready: writes the pid file, prints `ready` on stdout
@@ -243,8 +247,8 @@ impl Ready {
         }
         self.pid_file.write();
         self.manager.ready();
-        // Best effort: the process that started this node may have closed the pipe or may not read
-        // it.
+        // Best effort: the parent process may have closed this process's stdout pipe, or may not be
+        // reading it.
         let _ = with_timeout(READY_TIMEOUT, || writeln!(std::io::stdout(), "ready"));
     }
 
@@ -278,7 +282,7 @@ async fn reload(node: NodeHandle, hangup: Arc<Notify>, on_hangup: Option<fn()>) 
     }
 }
 
-/// `graven.pid` beside the configuration file.
+/// The pid file `graven.pid`, which is in the same directory as the configuration file.
 struct PidFile(PathBuf);
 
 impl PidFile {
@@ -293,7 +297,8 @@ impl PidFile {
             Some(Ok(())) => {}
             Some(Err(cause)) => {
                 warn!("cannot write {}: {cause}; the node runs without it", self.0.display());
-                // Removes any leftover pid file, which would be empty or name an earlier process.
+                // Removes any leftover pid file, because it would be empty or hold the id of an
+                // earlier process.
                 let _ = std::fs::remove_file(&self.0);
             }
             None => warn!("cannot write {}: its disk does not answer", self.0.display()),

@@ -1,8 +1,8 @@
 //! A node embedded in a program, with an application-defined state machine.
 //!
-//! The state machine runs on its own thread and receives committed records in order. Its response
-//! to a record completes the record's proposal. A slow machine never delays replication: it lags
-//! behind, which `applied_index` shows.
+//! The state machine runs on its own thread and receives committed records in order. The state
+//! machine's response to a record is returned to the caller that proposed the record. A slow state
+//! machine never delays replication; it only lags behind, as `applied_index` shows.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -103,9 +103,9 @@ impl<M: StateMachine> Node<M> {
     /// Proposes a record without waiting. Await the returned [`Proposal`] for the state machine's
     /// response.
     ///
-    /// Only the leader accepts proposals. On any other node the proposal fails with `unavailable`,
-    /// *refused*; it is not forwarded. [`Node::leader`] returns the leader's name, and a
-    /// [`Node::client`] can append from any node.
+    /// Only the leader accepts proposals. On any other node the proposal fails with the code
+    /// `unavailable` and the outcome *refused*; the proposal is not forwarded to the leader.
+    /// [`Node::leader`] returns the leader's name, and a [`Node::client`] can append from any node.
     ///
     /// # Errors
     /// [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`]; all other
@@ -115,11 +115,11 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.propose(&meta, &payload)
     }
 
-    /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the machine first
-    /// applies everything that was acknowledged before the call.
+    /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the state machine
+    /// first applies everything that was acknowledged before the call.
     ///
-    /// If there is no leader, a linearizable query waits for one: for 2 seconds or four times
-    /// `raft.election_ms`, whichever is longer.
+    /// If there is no leader, a linearizable query waits for a leader for up to 2 seconds or four
+    /// times `raft.election_ms`, whichever is longer.
     ///
     /// # Errors
     /// No leader confirmed the read, or the node stopped.
@@ -134,9 +134,10 @@ impl<M: StateMachine> Node<M> {
         self.0.machine.query(consistency, look).await
     }
 
-    /// Sets the handler for clients' calls ([`Client::call`]), which runs while this node leads. It
-    /// receives the node, for proposals and queries. Set it on every node, because each may become
-    /// leader. Only the first `on_call` has an effect.
+    /// Sets the handler for clients' calls ([`Client::call`]), which runs while this node is the
+    /// leader. The handler receives the node, so that it can make proposals and queries. Set a
+    /// handler on every node, because any node may become leader. Only the first `on_call` has an
+    /// effect.
     ///
     /// ```no_run
     /// # use graven::node::{Node, StateMachine};
@@ -196,8 +197,8 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Streams the committed records from `start` on, read from this node's own log. If `start` is
-    /// relative to the log's end, a leader is needed; the call waits for one as [`Node::query`]
-    /// does.
+    /// relative to the log's end, a leader is needed; the call waits for a leader as
+    /// [`Node::query`] does.
     ///
     /// # Errors
     /// The start is trimmed or out of range, or requires a leader and there is none.
@@ -221,7 +222,7 @@ impl<M: StateMachine> Node<M> {
     /// changes also wake the receiver.
     ///
     /// Two nodes may briefly both believe that they lead. To make sure that something happens only
-    /// once, decide it through a record in the log.
+    /// once, record the decision in the log.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<LeaderView> {
         self.0.node.leader().clone()
@@ -231,7 +232,7 @@ impl<M: StateMachine> Node<M> {
     /// replica raised an alarm.
     ///
     /// # Cancel safety
-    /// Cancel-safe. With several concurrent callers, only one receives the reason.
+    /// Cancel-safe. With several concurrent callers, only one caller receives the error.
     pub async fn failed(&self) -> Fatal {
         match self.0.fatal.lock().await.recv().await {
             Some(fatal) => {
@@ -246,8 +247,8 @@ impl<M: StateMachine> Node<M> {
     /// and closes the log. Calls through other clones fail with [`NodeError::Stopped`].
     ///
     /// # Errors
-    /// [`NodeError::Stopped`] if the node had stopped before, after another call or a failure
-    /// ([`Node::failed`]).
+    /// [`NodeError::Stopped`] if the node had already stopped, because of an earlier shutdown or a
+    /// failure ([`Node::failed`]).
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         let running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(Running { threads, server, http, applying }) = running else {
@@ -267,8 +268,8 @@ impl<M: StateMachine> Node<M> {
 }
 
 /// Starts the node, retrying for up to [`PORT_WAIT`] while a port is in use. A node that this
-/// process stopped earlier may still occupy the port: a forked child keeps copies of its sockets
-/// until `exec`.
+/// process stopped earlier may still occupy the port: a forked child keeps copies of the old node's
+/// sockets until `exec`.
 async fn start_when_ports_are_free(
     config: NodeConfig,
 ) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
@@ -284,7 +285,7 @@ async fn start_when_ports_are_free(
 }
 
 /// How long startup waits for a port in use. A forked child holds inherited sockets until `exec`,
-/// which can take some hundred milliseconds on a busy host.
+/// which can take a few hundred milliseconds on a busy host.
 const PORT_WAIT: Duration = Duration::from_secs(5);
 const PORT_RETRY: Duration = Duration::from_millis(100);
 

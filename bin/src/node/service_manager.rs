@@ -18,7 +18,8 @@ use tracing::warn;
 #[derive(Debug, Default)]
 pub(super) struct ServiceManager {
     socket: Option<UnixDatagram>,
-    /// Watchdog timeout: the manager kills a process that sends no keep-alive for this long.
+    /// Watchdog timeout: the service manager kills a process that sends no keep-alive for this
+    /// long.
     watchdog: Option<Duration>,
 }
 
@@ -47,8 +48,9 @@ impl ServiceManager {
         self.say("STOPPING=1");
     }
 
-    /// Sends keep-alives while the protocol thread responds. During startup they are sent
-    /// unconditionally, because reading or repairing a large log takes long.
+    /// Sends watchdog keep-alives to the service manager as long as the node's protocol thread
+    /// responds. During startup, keep-alives are sent unconditionally, because reading or repairing
+    /// a large log takes a long time.
     pub(super) async fn keep_alive(&self, node: Arc<OnceLock<NodeHandle>>) {
         let Some(within) = self.watchdog else { return };
         loop {
@@ -61,14 +63,15 @@ impl ServiceManager {
     }
 
     fn say(&self, state: &str) {
-        // The socket is non-blocking. If the manager's queue is full, this message is lost.
+        // The socket is non-blocking. If the service manager's queue is full, this message is lost.
         if let Some(Err(cause)) = self.socket.as_ref().map(|socket| socket.send(state.as_bytes())) {
             warn!("cannot send {state} to the service manager: {cause}");
         }
     }
 }
 
-/// Number of keep-alives sent per watchdog timeout; several, so that one may be late or lost.
+/// Number of keep-alives sent per watchdog timeout. Sending several makes one late or lost
+/// keep-alive harmless.
 const SIGNS_IN_TIME: u32 = 3;
 
 /// The watchdog timeout from `WATCHDOG_USEC`. `None` if it is unset or 0, or if `WATCHDOG_PID`
@@ -85,7 +88,8 @@ fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// `name` is a path, or starts with `@` for an abstract socket on Linux.
+/// Parses the service manager's socket address. `name` is a path, or starts with `@` for an
+/// abstract socket on Linux.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_bytes().strip_prefix(b"@") {

@@ -50,7 +50,8 @@ impl Signals {
 
     /// Resolves on SIGTERM or SIGINT.
     pub(super) async fn stopped(&mut self) {
-        // The sender is dropped when a second signal ends the process.
+        // Ignore the error: the channel's sender is dropped only when a second signal ends the
+        // process.
         let _ = self.stop.wait_for(|stop| *stop).await;
     }
 }
