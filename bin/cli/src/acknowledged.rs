@@ -59,8 +59,8 @@ impl Acknowledged {
         self.term = Some(ack.term);
     }
 
-    /// Prints the offsets as `FIRST..LAST`, for a topic in a line for each partition, or as JSON.
-    /// The text form prints nothing if no record was acknowledged.
+    /// Prints the acknowledged offsets as `FIRST..LAST`, or as JSON. For a topic, the text form has
+    /// one line per partition. The text form prints nothing if no record was acknowledged.
     pub(crate) fn print(&self, out: &mut Out, json: bool) -> CliResult {
         if json { out.json(&self.report()) } else { self.lines().try_for_each(|line| out.line(&line)) }
     }

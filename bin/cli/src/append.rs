@@ -1,9 +1,9 @@
 //! `graven append`: appends lines of files or of stdin as records.
 //!
 //! A reading thread fills a [`Queue`] with batches of records, a task sends them, and [`Run`]
-//! receives the acknowledgements in input order. However the command ends, the log contains a
-//! prefix of the input, or each partition of a topic a prefix of its records. The command reports
-//! which records were acknowledged.
+//! receives the acknowledgements in input order. No matter how the command ends, the log contains a
+//! prefix of the input. For a topic, each partition contains a prefix of the records that were
+//! routed to it. The command reports which records were acknowledged.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -218,7 +218,8 @@ impl Append {
     async fn inspect(&self, client: &Client, global: &Global) -> CliResult<bool> {
         let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) else { return Ok(false) };
         let found = match client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await {
-            // An older leader does not know the request.
+            // The leader runs an older version that cannot describe topics, so ask for the stream's
+            // attributes instead.
             Err(error) if error.code() == ErrorCode::Usage => {
                 client.stream(name).info().await?.map(|info| (info.attributes.content_type, 1))
             }
@@ -260,7 +261,8 @@ impl Append {
         }
     }
 
-    /// `None` unless the records are scheduled for a stream or a topic.
+    /// The destination and time for scheduled records; `None` unless the records are scheduled for
+    /// a stream or a topic.
     fn schedule(&self) -> Option<Schedule> {
         let (name, placement) = match self.only_stream() {
             Some(stream) => (stream, Placement::Stream),
@@ -269,13 +271,14 @@ impl Append {
         Some(Schedule { name, placement, due: self.at.or(self.delay)?, lock: self.lock })
     }
 
-    /// The name of the target stream, if all records go to the same one.
+    /// The name of the target stream, if all records go to the same stream.
     fn only_stream(&self) -> Option<String> {
         self.stream.clone().or_else(|| Some(partition_name(self.topic.as_ref()?, self.partition?)))
     }
 }
 
-/// Fails if the cluster gives no receipts, before anything is appended.
+/// Fails if the cluster cannot issue signed receipts for appends. Called before anything is
+/// appended.
 async fn check_receipts(client: &Client) -> CliResult {
     if client.status().await.nodes.iter().any(|node| node.feature_level >= Some(AUDIT_LEVEL)) {
         return Ok(());
@@ -287,9 +290,10 @@ async fn check_receipts(client: &Client) -> CliResult {
 
 /// Where the records go.
 enum Route {
-    /// To the appender's own log or stream. Holds the partition number to report.
+    /// All records go to the one log or stream that the appender was opened for. Holds the
+    /// partition number to report.
     Fixed(u32),
-    /// To a topic, where each record's key selects its partition.
+    /// The records go to a topic, and each record's key selects the partition.
     ByKey(TopicWriter),
 }
 
@@ -298,8 +302,9 @@ struct Sender {
     queue: Arc<Queue>,
     sender: AppendSender,
     route: Route,
-    /// Sends each batch's partition number, in the order of the acknowledgements. The appender's
-    /// limits on batches in flight and on unread acknowledgements bound the queue's length.
+    /// A channel that carries the partition number of each sent batch, in the order of the
+    /// acknowledgements. The channel's length is bounded, because the appender limits the batches
+    /// in flight and the unread acknowledgements.
     partitions: mpsc::Sender<u32>,
 }
 
@@ -317,8 +322,8 @@ impl Sender {
     }
 
     async fn send(&mut self, batch: Batch, options: AppendOptions) -> Result<(), AppendError> {
-        // Send errors on the `partitions` channel are ignored: its receiver is gone once the
-        // command is ending.
+        // Ignore errors from sending on the `partitions` channel: its receiver is dropped when the
+        // command ends.
         match &self.route {
             Route::Fixed(partition) => {
                 let _ = self.partitions.send(*partition);
@@ -348,14 +353,15 @@ struct Run {
     sent: mpsc::Receiver<u32>,
     progress: Progress,
     acks: bool,
-    /// With `--receipt`: the client, and the stream if there is one.
+    /// With `--receipt`: the client through which receipts are fetched, and the name of the target
+    /// stream, if any.
     receipts: Option<(Client, Option<String>)>,
     json: bool,
 }
 
 impl Run {
-    /// Receives acknowledgements until every sent batch has one. After a signal, waits at most
-    /// `grace` for the outstanding ones.
+    /// Receives acknowledgements until every sent batch is acknowledged. After a signal, waits at
+    /// most `grace` for the outstanding acknowledgements.
     async fn follow(
         &mut self,
         mut acks: AckStream,

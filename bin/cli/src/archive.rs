@@ -1,4 +1,4 @@
-//! `graven archive`: archives and compacts on demand.
+//! `graven archive`: archives and compacts the log on demand.
 
 use std::time::{Duration, Instant};
 
@@ -94,7 +94,7 @@ pub(crate) fn numbers(node: &NodeStatus) -> Option<[u64; 5]> {
     ARCHIVE_FIELDS.into_iter().map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
-/// One line that summarises the leader's archive; `None` if the archive is empty.
+/// One line that summarises the leader's archive files; `None` if the archive is empty.
 pub(crate) fn describe(leader: &NodeStatus) -> Option<String> {
     let [bytes, raw_bytes, front, ..] = numbers(leader).filter(|[bytes, ..]| *bytes > 0)?;
     let is_compacting = leader.more.get("compacting") == Some(&Some(NodeValue::Flag(true)));

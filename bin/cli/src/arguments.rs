@@ -26,13 +26,13 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
     }
     let mut forms = vec![Escape::BeginsCommand];
     // `--` usually precedes a program to run. In `key put KEY -- VALUE` it only ends the options,
-    // so that reading is tried too.
+    // so that interpretation is tried too.
     forms.extend(arguments.iter().any(|it| it == "--").then_some(Escape::EndsOptions));
     for escape in forms {
         match with_dashes(arguments, escape) {
             Ok(Some(cli)) => return Ok(cli),
-            // The second parse accepted the dash and found the value invalid. That error is more
-            // precise than the one of the first parse.
+            // The second parse, which allows leading dashes in values, found a value invalid. That
+            // error is more precise than the error of the first parse.
             Err(error) if error.kind() == ErrorKind::ValueValidation => return Err(error),
             Ok(None) | Err(_) => {}
         }
@@ -47,8 +47,8 @@ enum Escape {
     EndsOptions,
 }
 
-/// Parses the command line with leading dashes allowed in values. Returns `None` if no value has a
-/// dash, or if a positional value looks like an option.
+/// Parses the command line with leading dashes allowed in values. Returns `None` if no value begins
+/// with a dash, or if a positional value looks like an option.
 fn with_dashes(arguments: &[OsString], escape: Escape) -> Result<Option<Cli>, clap::Error> {
     let command = allow_dashes(Cli::command(), escape);
     let mut matches = command.clone().try_get_matches_from(arguments)?;
@@ -88,7 +88,8 @@ fn allow_dashes(command: Command, escape: Escape) -> Command {
         if arg.is_last_set() && escape == Escape::EndsOptions {
             return arg.last(false).trailing_var_arg(true);
         }
-        // Only `--` can separate an optional value from a required program.
+        // If `--` only ends the options, nothing separates an optional argument from the program to
+        // run, so make the argument required.
         if arg.is_positional() && needs_program && escape == Escape::EndsOptions {
             arg = arg.required(true);
         }

@@ -30,7 +30,7 @@ fn parse_since(text: &str) -> Result<u64, String> {
         .map_err(|_| "write a time such as 2027-01-31T12:00:00Z, or a duration such as 24h".to_owned())
 }
 
-/// A time in RFC 3339 with milliseconds, as `restore --until` takes it.
+/// Formats a time in RFC 3339 with milliseconds, the format that `restore --until` accepts.
 pub(crate) fn exact_time(ms: u64) -> String {
     UnixTime((ms / 1000).cast_signed()).to_string().replace('Z', &format!(".{:03}Z", ms % 1000))
 }

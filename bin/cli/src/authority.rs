@@ -1,7 +1,9 @@
-//! `graven certs authority`: replaces the cluster's certificate authority while the cluster works.
+//! `graven certs authority`: replaces the cluster's certificate authority while the cluster keeps
+//! running.
 //!
 //! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
-//! trusts and which certificate it presents, which also works with nodes of earlier versions.
+//! trusts and which certificate the member presents. This method also works with nodes of earlier
+//! versions.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,7 +25,7 @@ use super::context::{self, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, out};
 
-/// Nodes load changed files within this time.
+/// Nodes reload changed certificate files within this time.
 const RELOAD_WAIT: Duration = Duration::from_secs(6);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -55,7 +57,7 @@ pub(crate) struct Replace {
     dir: PathBuf,
 }
 
-/// The members with which a handshake has failed.
+/// The members with which a test TLS handshake has failed.
 #[derive(Debug, Default)]
 struct Probed {
     refused: Vec<String>,
@@ -271,14 +273,14 @@ impl Replace {
         report(global, json!({"stage": "cancelled"}), "only the first authority is left", &next)
     }
 
-    /// Connects with `--client`, or else with the directory's own client file.
+    /// Connects with `--client`, or else with the client file in the cluster's directory.
     async fn connect(&self, global: &Global) -> CliResult<Client> {
         let client = global.client.clone().or_else(|| Some(self.dir.join("client.toml")));
         context::connect(&Global { client, ..global.clone() }).await
     }
 
-    /// Connects to each member with a certificate of `signer`, trusting the authorities in
-    /// `trusted`.
+    /// Connects to each member with a client certificate issued by `signer`, trusting the
+    /// authorities in `trusted`.
     async fn probe(&self, members: &[MemberEntry], signer: &Authority, trusted: &str) -> CliResult<Probed> {
         let dir = self.fresh_dir("probe")?;
         let [ca, certificate, key] = [AUTHORITY_CERTIFICATE, "client.crt", "client.key"].map(|file| dir.join(file));
@@ -315,7 +317,8 @@ impl Replace {
         Ok(probed)
     }
 
-    /// Writes the trusted authorities into the directory's `ca.crt`, and returns that file's name.
+    /// Writes the trusted authorities into the cluster directory's `ca.crt`, and returns that
+    /// file's name.
     fn publish(&self) -> CliResult<String> {
         let (file, authority) =
             (self.dir.join(AUTHORITY_CERTIFICATE), Authority::load(self.ca()).map_err(Failure::usage)?);
@@ -323,7 +326,8 @@ impl Replace {
         Ok(quoted(&file))
     }
 
-    /// Reissues the cluster directory's admin certificate from the CA that currently signs.
+    /// Reissues the cluster directory's admin certificate from the CA that currently signs new
+    /// certificates.
     fn reissue_own(&self) -> CliResult {
         let (certificate, key) = (self.dir.join("client.crt"), self.dir.join("client.key"));
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
@@ -339,7 +343,7 @@ impl Replace {
         written(&file, replace_file(&file, b"", 0o600))
     }
 
-    /// Removes the new CA's directory atomically, so that a crash cannot leave a part of it.
+    /// Removes the new CA's directory atomically, so that a crash cannot leave it partly removed.
     fn remove_second(&self) -> CliResult {
         let doomed = self.fresh_dir("second.old")?;
         written(

@@ -56,7 +56,8 @@ impl Backup {
             trial::run(&backup, replayed, global)?;
             return print_summary(&self.dir, &manifest, "is complete and undamaged", global);
         }
-        // With --update, locks the backup directory before reading it, and until the command ends.
+        // With --update, lock the backup directory before reading it, and hold the lock until the
+        // command ends.
         let _lock = if self.update { Some(backup::lock(&self.dir).map_err(failure)?) } else { None };
         let old = if self.update { Some(verified(&self.dir, global)?) } else { None };
         let manifest = context::block_on(global, async {
@@ -90,15 +91,15 @@ pub(crate) fn verified(dir: &Path, global: &Global) -> CliResult<(backup::Backup
     Ok((backup, replayed))
 }
 
-/// Maximum number of attempts at a copy. For example, a trim may delete entries that are not copied
-/// yet, and the copy must then restart from the log's new first entry.
+/// Maximum number of attempts to copy the log. For example, a trim may delete entries that are not
+/// copied yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
 const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, global: &Global) -> CliResult<Manifest> {
     let client = context::connect(global).await?;
-    // Best effort: a backup must also work without a leader, on a full disk, and with earlier
-    // versions.
+    // Try to store the certificate authorities in the log. Best effort: a backup must also work
+    // without a leader, on a full disk, and with nodes of earlier versions.
     let _ = tokio::time::timeout(AUTHORITIES_TIMEOUT, client.run(&StoreAuthorities)).await;
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
@@ -160,8 +161,8 @@ fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path
 }
 
 /// Keeps `node`, or all nodes, from deleting files that the backup still needs while stdout is
-/// blocked. It repeats a request for archive data, each of which pins a node's files for some
-/// seconds.
+/// blocked. Works by repeatedly requesting archive data, because each request pins the node's files
+/// for a few seconds.
 async fn hold_log(client: Client, node: Option<String>) {
     let (nodes, nothing) =
         (node.map_or_else(|| client.nodes(), |node| vec![node]), ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 });
@@ -174,8 +175,9 @@ async fn hold_log(client: Client, node: Option<String>) {
 }
 
 const HOLD_EVERY: Duration = Duration::from_secs(1);
-/// Maximum renewals of the pin on the nodes' files, about half an hour's worth. After that, a
-/// stalled reader no longer keeps the nodes from freeing disk space.
+/// Maximum number of times that a backup renews its pin on the nodes' files, which covers about
+/// half an hour. After that, a stalled reader of stdout no longer keeps the nodes from freeing disk
+/// space.
 const HOLD_RENEWALS: u32 = 1800;
 
 async fn update(
@@ -228,14 +230,15 @@ async fn complete(
                 has_state = true;
             }
             // A state machine snapshot that was saved during the copy may be ahead of the copied
-            // log. The backup is complete only when the log has caught up with it.
+            // log. The backup is complete only when the copied log has caught up with that
+            // snapshot.
             if writer.reaches_state() {
                 let head = stream.head();
                 return writer.finish(head.last, head.first_offset, head.next_offset).map_err(failure);
             }
         }
         // A snapshot or an archive file was replaced during the copy. Extends the log stream, so
-        // that the next round learns of the new one.
+        // that the next round of copying learns of the replacement.
         stream.extend().await?;
     }
     if let Some(file) = writer.wanted_archive().map_err(failure)?.first() {
@@ -260,10 +263,11 @@ async fn fill(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -
 }
 
 /// Maximum number of rounds of copying the log and then its snapshots. Another round is needed only
-/// if a snapshot is replaced just before it is opened, or a node is lost.
+/// if a snapshot is replaced just before the backup opens it, or a node is lost.
 const ROUNDS: usize = 8;
-/// Number of snapshots that a backup downloads concurrently. Opening them early keeps them from
-/// being replaced during the backup. Must not exceed 12, a node's limit per client.
+/// Number of snapshots that a backup downloads concurrently. Opening the snapshots early keeps them
+/// from being replaced during the backup. The number must not exceed 12, which is a node's limit
+/// per client.
 const BODIES_AT_ONCE: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -271,8 +275,8 @@ const PIECE_BYTES: usize = 256 << 10;
 const CHUNKS_AT_ONCE: usize = 4;
 
 /// Copies the archive files that the backup lacks. Returns `false` if a file is gone from all
-/// nodes. The node `source`, which sent the log, is asked first, because it keeps its files during
-/// the backup.
+/// nodes. The node `source`, which sent the log, is asked first, because that node does not delete
+/// its files during the backup.
 async fn archive(
     client: &Client,
     node: Option<&str>,
@@ -329,8 +333,8 @@ async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global
     }
 }
 
-/// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs it
-/// because the records that it covers may be trimmed from the log.
+/// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs this
+/// snapshot because the records that the snapshot covers may be trimmed from the log.
 async fn newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
     let least = writer.begins_at();
     let found = match client.own_state(node, least).await? {
@@ -348,7 +352,8 @@ async fn newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, 
     writer.keep(copied).map_err(failure)
 }
 
-/// Runs `work`, which counts its bytes in `shown`, and updates the progress bar.
+/// Runs `work`, and updates the progress bar from `shown`, the counter in which `work` reports the
+/// bytes copied.
 async fn with_progress<T>(bar: &Progress, shown: &Cell<u64>, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
@@ -370,7 +375,7 @@ async fn body(
     shown: &Cell<u64>,
 ) -> CliResult<BodyFile> {
     let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = *meta;
-    // The log stores the digest in 128 bits, of which 64 are used.
+    // The log stores a snapshot's digest in a 128-bit field, of which only 64 bits are used.
     let (name, digest) = (name.to_owned(), digest as u64);
     let info = SnapshotInfo { name, id, offset, bytes, digest, timestamp: timestamp_ms };
     let file = BodyFile::create(dir, &info.name, meta).map_err(failure)?;

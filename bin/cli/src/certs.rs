@@ -226,7 +226,7 @@ impl Cluster {
     }
 
     /// The `endpoints = ..` line for client.toml, listing the current members; `None` if the
-    /// cluster does not answer at once.
+    /// cluster does not answer quickly.
     fn members(&self, global: &Global) -> Option<String> {
         let config = ClientConfig::load(self.dir.join("client.toml")).ok()?;
         let ask = async {
@@ -237,8 +237,9 @@ impl Cluster {
         Some(endpoints_line(members.into_iter().map(|member| (member.name, member.address)).collect()) + "\n")
     }
 
-    /// The fallback `endpoints = ..` line, for when the cluster does not answer. It is copied from
-    /// the cluster's client.toml, or built from the nodes' configurations if that file is missing.
+    /// The fallback `endpoints = ..` line, for when the cluster does not answer. The line is copied
+    /// from the cluster's client.toml, or built from the nodes' configurations if that file is
+    /// missing.
     fn endpoints(&self) -> CliResult<String> {
         let file = self.dir.join("client.toml");
         let failed = |why: &str| Failure::usage(format!("cannot read the endpoints from {}: {why}", file.display()));
@@ -264,7 +265,7 @@ impl Cluster {
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
-/// Appends a dummy port to an address without one, so that it parses as `HOST:PORT`.
+/// Appends a dummy port to an address that has no port, so that it parses as `HOST:PORT`.
 fn with_port(address: &str) -> String {
     let host = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
     match host.parse::<std::net::Ipv6Addr>() {
@@ -275,7 +276,7 @@ fn with_port(address: &str) -> String {
 }
 
 /// Replaces a node's key and then its certificate, each by an atomic rename. A running node that
-/// reloads between the two renames finds a mismatched pair, and keeps its old one.
+/// reloads between the two renames finds a mismatched pair, and keeps its old key and certificate.
 pub(crate) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
     let pair = [(key, &issued.key_pem, 0o600), (certificate, &issued.certificate_pem, 0o644)];
     for (path, pem, mode) in pair {

@@ -1,4 +1,4 @@
-//! Keeps the `endpoints` of a `client.toml` in line with the members.
+//! Keeps the `endpoints` of a `client.toml` up to date with the cluster's membership.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,9 +13,9 @@ use super::error::CliResult;
 use super::out::note;
 use super::{Global, context};
 
-/// Rewrites the file that this command uses, after the members have changed from `before` to
-/// `after`. A member that has not moved keeps its address from the file, which may be a NAT
-/// address.
+/// Rewrites the client file that this command uses, after the members have changed from `before` to
+/// `after`. A member whose address has not changed keeps its address from the file, which may be a
+/// NAT address.
 pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], global: &Global) -> CliResult {
     let (file, known) = (context::client_file(global.client.as_deref())?, context::client_config(global)?.endpoints);
     let endpoint = |member: &MemberEntry| {
@@ -23,8 +23,9 @@ pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], glob
         (member.name.clone(), known.get(&member.name).filter(|_| !has_moved).unwrap_or(&member.address).clone())
     };
     let endpoints: BTreeMap<String, String> = after.iter().map(endpoint).collect();
-    // Detects two members that have swapped addresses. If that was a mistake, the leader corrects
-    // the membership, but nothing would correct the file.
+    // Detects two members that have swapped addresses. The client file is not rewritten in that
+    // case: if the swap was a mistake, the leader corrects the membership, but nothing would
+    // correct the file.
     let is_swap = endpoints.iter().any(|(name, address)| {
         known.iter().any(|(other, old)| other != name && old == address && endpoints.contains_key(other))
     });

@@ -82,12 +82,12 @@ pub(crate) fn block_on<T>(global: &Global, work: impl Future<Output = CliResult<
     run(global, Builder::new_multi_thread().worker_threads(1), Box::pin(work))
 }
 
-/// [`block_on`] without a second thread, for a process that mostly waits.
+/// Like [`block_on`], but without a second thread. Used for a process that mostly waits.
 pub(crate) fn block_on_this_thread<T>(global: &Global, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
     run(global, &mut Builder::new_current_thread(), Box::pin(work))
 }
 
-/// [`block_on`] for a benchmark with this many connections.
+/// Like [`block_on`], but for a benchmark with the given number of connections.
 ///
 /// The nodes under test share this machine, so everything runs on the calling thread unless
 /// [`load_threads`] asks for more.
@@ -105,15 +105,16 @@ pub(crate) fn block_on_load<T>(
 }
 
 /// The number of threads for a benchmark's clients: half of the cores, but at most one per
-/// connection, because a connection cannot use more. With many connections it is at least two: for
-/// 100 subscribers on two cores, a single thread doubles the p99 latency.
+/// connection, because a connection cannot use more than one thread. With many connections the
+/// result is at least two: for 100 subscribers on two cores, a single thread doubles the p99
+/// latency.
 fn load_threads(cores: usize, connections: u32) -> usize {
     let least = if connections >= MANY_CONNECTIONS { 2 } else { 1 };
     (cores / 2).min(connections as usize).max(least)
 }
 
-/// From this many connections on, a benchmark gets at least two threads. Measured: a second thread
-/// does not help with 10 connections, and does with 100.
+/// A benchmark with at least this many connections gets at least two threads. In measurements, a
+/// second thread did not help with 10 connections, but did help with 100.
 const MANY_CONNECTIONS: u32 = 32;
 
 /// Builds the runtime and runs `work` on it. `work` is boxed so that this function is not compiled
@@ -166,7 +167,8 @@ impl Signals {
         }
     }
 
-    /// Runs `work`. At a signal, drops it and fails with [`Failure::interrupted`].
+    /// Runs `work`. If SIGINT or SIGTERM arrives first, cancels `work` and fails with
+    /// [`Failure::interrupted`].
     pub(crate) async fn interrupt<T>(&mut self, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
         tokio::select! {
             done = work => done,

@@ -104,7 +104,8 @@ pub(crate) enum Action {
 
 impl Cursor {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
-        // Checked here, because clap does not relate options before and after the subcommand.
+        // Check for conflicting options here, because clap cannot detect conflicts between options
+        // before and after the subcommand.
         if self.topic.is_some() && (self.stream.is_some() || matches!(self.action, Action::List { all: true })) {
             return Err(Failure::usage("--topic cannot be used with --stream or --all"));
         }
@@ -222,7 +223,7 @@ impl AnyCursor {
         })
     }
 
-    /// Moves the cursor from `expected` to `offset`. Fails if something else has moved it.
+    /// Moves the cursor from `expected` to `offset`. Fails if another client has moved the cursor.
     pub(crate) async fn commit(&self, expected: u64, offset: u64) -> CliResult {
         let cursor = match self {
             AnyCursor::Log(_, cursor) => cursor,
@@ -260,7 +261,7 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
         Some(_) => Vec::new(),
         None => match client.cursors().await {
             // A client that is restricted to some streams may not list the whole log's cursors.
-            // With `--all`, show only the cursors of its streams.
+            // With `--all`, show only the cursors of the streams that the client may access.
             Err(error) if all && error.code() == ErrorCode::Forbidden => Vec::new(),
             cursors => cursors?,
         },
@@ -292,7 +293,8 @@ fn describe(info: &CursorInfo) -> String {
     table(std::slice::from_ref(info)) + &describe_unfinished(&unfinished, info.full)
 }
 
-/// Describes a queue's first unfinished records. For a topic, includes each record's partition.
+/// Describes a work queue's first unfinished records. For a topic, includes each record's
+/// partition.
 pub(crate) fn describe_unfinished(records: &[(Option<u32>, &Unfinished)], is_full: bool) -> String {
     const SHOWN: usize = 20;
     let time = |ms: u64| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string();
@@ -324,7 +326,8 @@ pub(crate) fn describe_unfinished(records: &[(Option<u32>, &Unfinished)], is_ful
     text
 }
 
-/// Validates `--default`. It is printed for use in `graven read --from`, so it has that syntax.
+/// Validates `--default`. Its value is printed for use in `graven read --from`, so it must have the
+/// syntax of `--from`.
 fn parse_default(text: &str) -> Result<String, String> {
     parse_from(text).map(|_| text.to_owned())
 }

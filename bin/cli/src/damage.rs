@@ -60,7 +60,8 @@ pub(crate) enum Flaw {
     Hole(Hole),
     /// Damage in the log that could not be narrowed down to a byte range.
     Log(OpenError),
-    /// A damaged checkpoint. `spare`: the node can start from another one, or needs none.
+    /// A damaged checkpoint. `spare` is true if the node can start from another checkpoint, or
+    /// needs no checkpoint.
     Checkpoint { file: String, cause: CheckpointError, spare: bool },
     /// The newest checkpoint is intact, but does not belong to this log.
     Misplaced { file: String, why: Misplaced },
@@ -76,7 +77,7 @@ pub(crate) enum Flaw {
     Snapshot { file: String, chunk: Option<Chunk>, flaw: BodyFlaw },
     /// A damaged file of the archive.
     Archive { file: String },
-    /// A file of the archive is missing, and the node has its records nowhere else.
+    /// An archive file is missing, and the node has no other copy of that file's records.
     MissingArchive { file: String },
 }
 
@@ -133,7 +134,8 @@ impl std::fmt::Display for Flaw {
 }
 
 impl Flaw {
-    /// The name of the damaged file in the data directory. `None` for damage in the log itself.
+    /// The name of the damaged file in the data directory. `None` for damage in the log's segment
+    /// files.
     pub(crate) fn file(&self) -> Option<&str> {
         match self {
             Flaw::Hole(_) | Flaw::Log(_) | Flaw::Headless { .. } => None,
@@ -232,7 +234,8 @@ fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
 }
 
 /// Returns why the checkpoint `found` does not belong to `log`, or `None` if it fits. Hash chains
-/// are compared only if the checkpoint is at the start or the end of the log.
+/// are compared only if the checkpoint ends just before the log's first entry, or at the log's last
+/// entry.
 fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
     let (index, last) = (found.base.index, log.tail.index);
     let is_other = |end: &LogBase| end.index == index && end.chain != found.base.chain;
@@ -295,7 +298,7 @@ impl Checked {
         self.snapshots(disk)
     }
 
-    /// Verifies every byte of the snapshots, except for incomplete and quarantined ones.
+    /// Verifies every byte of the snapshots, except for incomplete and quarantined snapshot files.
     fn snapshots<D: Disk>(&mut self, disk: &D) -> Result<(), CheckError> {
         let cluster = self.log.as_ref().map(|log| log.identity.cluster);
         for stored in body::stored(disk)? {
@@ -307,8 +310,8 @@ impl Checked {
             };
             match verified {
                 Ok(_) => self.snapshots += 1,
-                // Not damage: a newer version of graven wrote the file, and this version starts
-                // without it.
+                // Not damage: a newer version of graven wrote the file, and this version ignores
+                // the file at startup.
                 Err((BodyError::Flawed { flaw: BodyFlaw::Newer { .. }, .. }, _)) => {}
                 Err((BodyError::Flawed { file, flaw }, info)) => {
                     let chunk = info.and_then(|info| chunk_of(&info, &flaw));
@@ -322,9 +325,9 @@ impl Checked {
 }
 
 /// The archive files that the log refers to but that are not in `stored`; `None` if the log cannot
-/// be replayed. A node keeps replaced files until it has fetched their replacements. So nothing
-/// counts as missing if an earlier set of files is complete and covers everything before the log's
-/// start.
+/// be replayed. A node keeps replaced archive files until it has fetched their replacements. So
+/// nothing counts as missing if an earlier set of files is complete and covers everything before
+/// the log's start.
 fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId>) -> Option<Vec<FileId>> {
     let mut usable = graven_snapshot::stored(disk).ok()?.into_iter().filter(|index| *index >= log.base.index);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok())?;
@@ -339,8 +342,8 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         return Some(Vec::new());
     }
     let mut entries: Vec<EntryInfo> = Vec::new();
-    // Read errors are ignored, because recycled segments cause them. The replay still notices a
-    // missing entry.
+    // Ignore read errors, because leftover data in recycled segment files causes them. Replaying
+    // the entries still detects a missing entry.
     for entry in inspect::entries(disk).ok()?.flatten() {
         // A later entry with the same or a lower index replaces the entries from that index on.
         entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));

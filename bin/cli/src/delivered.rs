@@ -34,15 +34,15 @@ pub(crate) struct Delivered {
 struct Progress {
     /// Bytes written to stdout so far.
     written: u64,
-    /// For each record that stdout's reader has not consumed yet: the byte position in the output
-    /// at which it ends, and its record offset plus one.
+    /// One element for each record that stdout's reader has not consumed yet: the byte position in
+    /// the output at which the record ends, and the record's offset plus one.
     ends: VecDeque<(u64, u64)>,
     /// The offset after the last record that stdout's reader has consumed.
     offset: u64,
 }
 
 impl Delivered {
-    /// Starts tracking `stdout`. `offset` is that of the first record to be printed.
+    /// Starts tracking `stdout`. `offset` is the offset of the first record to be printed.
     pub(crate) fn new(stdout: &File, offset: u64) -> Delivered {
         let is_pipe = stdout.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo());
         let pipe = is_pipe.then(|| stdout.try_clone().ok()).flatten();
@@ -62,8 +62,8 @@ impl Delivered {
     /// Registers the records in a buffer that is about to be written. Each item is a record's end
     /// position in that buffer, and its record offset plus one.
     pub(crate) fn expect(&self, ends: impl Iterator<Item = (usize, u64)>) {
-        // Called for its side effect: it removes delivered records from `ends`, which bounds its
-        // size.
+        // Call `offset` for its side effect: it removes delivered records from `ends`, which keeps
+        // that queue small.
         self.offset();
         let progress = &mut *self.progress();
         progress.ends.extend(ends.map(|(end, offset)| (progress.written + end as u64, offset)));
@@ -74,11 +74,11 @@ impl Delivered {
     }
 
     /// The offset after the last record that stdout's reader has consumed. The cursor may advance
-    /// to it.
+    /// to this offset.
     pub(crate) fn offset(&self) -> u64 {
         let mut progress = self.progress();
         // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
-        // only make that too low, which is safe.
+        // only make this estimate too low, which is safe.
         let unread = self.pipe.as_ref().map_or(0, |pipe| rustix::io::ioctl_fionread(pipe).unwrap_or(u64::MAX));
         let taken = progress.written.saturating_sub(unread);
         while let Some((_, offset)) = progress.ends.front().copied().filter(|(end, _)| *end <= taken) {
@@ -108,8 +108,8 @@ pub(crate) enum Target {
 }
 
 impl ReadCursor {
-    /// Moves the cursor, unless its stream was dropped. Cursors are addressed by name, so the
-    /// update would otherwise skip unread records of a recreated stream.
+    /// Moves the cursor, unless its stream was dropped. Cursors are addressed by name, so without
+    /// this check the update could skip unread records of a new stream with the same name.
     async fn commit(&self, expected: u64, offset: u64) -> CliResult {
         if let Some((stream, id)) = &self.stream
             && stream.info().await?.is_none_or(|info| info.id != *id)

@@ -1,5 +1,5 @@
-//! Errors of commands. Each has a code that determines the exit status, and is printed as one
-//! sentence, or as an object with `--json`.
+//! Errors of commands. Each error has a code that determines the exit status. An error is printed
+//! as one sentence, or as a JSON object with `--json`.
 
 use std::{fmt, io};
 
@@ -15,7 +15,8 @@ pub(crate) type CliResult<T = ()> = Result<T, Failure>;
 /// Why a command ends early.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The reader of stdout has closed it, as in `graven read | head`. This is not an error.
+    /// The program that reads stdout has closed the pipe, as in `graven read | head`. This is not
+    /// an error.
     StdoutClosed,
     Error(Box<CliError>),
 }

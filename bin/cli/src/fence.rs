@@ -1,4 +1,5 @@
-//! `graven fence`: the fencing token that rejects appends of older writers.
+//! `graven fence`: manages the fencing token, which makes the cluster reject appends from older
+//! writers.
 
 use clap::{Args, Subcommand};
 use serde_json::json;

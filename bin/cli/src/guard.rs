@@ -2,8 +2,8 @@
 //!
 //! The command must not outlive its lock, even if this process is killed or stopped, or cannot
 //! reach the cluster. A second process, the guard, therefore starts the command and watches the
-//! session's deadline, which this process sends it through a socket. The guard calls `setsid`, and
-//! the command shares its process group.
+//! session's deadline, which this process sends to the guard through a socket. The guard calls
+//! `setsid`, and the command shares the guard's process group.
 //!
 //! | event | reaction of the guard |
 //! |---|---|
@@ -12,7 +12,8 @@
 //! | a process cannot be killed | renews the session itself, so that nobody else gets the lock |
 //! | the command ends | ends the rest of its group, then itself |
 //!
-//! If the guard is killed, this process ends the command, and keeps the session until that is done.
+//! If the guard is killed, this process ends the command, and keeps the session until the command
+//! has exited.
 
 mod hold;
 mod link;
@@ -41,7 +42,7 @@ use super::Global;
 use super::context::Signals;
 use super::error::{CliResult, ErrorCode, Failure};
 
-/// Runs `command` until it or the session ends. Returns its exit status.
+/// Runs `command` until the command exits or the session ends. Returns the command's exit status.
 ///
 /// # Errors
 /// The command cannot be started, or it was ended because the session is about to be lost.
@@ -56,8 +57,9 @@ pub(crate) async fn run(
     let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
     let mut hangup = signals::hangup()?;
     let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
-    // This process adopts orphans until the guard reports the command's id. If the guard is killed
-    // before that, the command can be found even if it has left the guard's process group.
+    // This process adopts orphaned descendants until the guard process reports the command's
+    // process id. If the guard is killed before that, this process can still find the command, even
+    // if the command has left the guard's process group.
     let mut adopts = true;
     members::adopt_orphans(true);
     let mut guard = start_guard(global, session.id(), ttl, fence, command, for_guard).map_err(failed)?;
@@ -70,8 +72,8 @@ pub(crate) async fn run(
             _ = guard.wait() => break,
             Ok(()) = deadline.changed() => {
                 let until = *deadline.borrow_and_update();
-                // A failed send is harmless: either the guard has exited, or it is suspended and a
-                // later deadline will reach it.
+                // Ignore a failure to send the deadline: either the guard process has exited, or it
+                // is suspended and will receive a later deadline.
                 let _ = link.send(Notice::Until(until));
                 continue;
             }
@@ -116,12 +118,13 @@ fn start_guard(
     }
     guard.arg("--").args(command);
     guard.envs(fence.map(|fence| ("GRAVEN_FENCE", fence.to_string())));
-    // Returning drops the `Command`, which closes this process's copy of the guard's socket end.
+    // Returning drops the `Command`, which closes this process's copy of the guard process's end of
+    // the socket.
     guard.stdin(Stdio::from(OwnedFd::from(socket))).spawn()
 }
 
 /// Kills the user's command and its descendants after the guard process was killed. The caller
-/// keeps the session, and thus the lock, alive until they are gone.
+/// keeps the session, and thus the lock, alive until those processes have exited.
 async fn end_unguarded((group, guard_started): (Pid, u64), reports: &[Report]) {
     let mut members = Members::of(group);
     if reports.is_empty() {
@@ -160,8 +163,8 @@ fn outcome(reports: &[Report], command: &[OsString]) -> CliResult<ExitCode> {
     }
 }
 
-/// Strips a leading `--` from the command. clap leaves it there in `graven lock -- -name -- cmd`,
-/// where the first `--` protects a lock name that begins with a dash.
+/// Strips a leading `--` from the user's command. In `graven lock -- -name -- cmd`, the first `--`
+/// protects a lock name that begins with a dash, and clap leaves the second `--` in the command.
 pub(crate) fn without_escape(command: &[OsString]) -> &[OsString] {
     command.strip_prefix(&[OsString::from("--")]).unwrap_or(command)
 }

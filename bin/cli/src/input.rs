@@ -1,8 +1,8 @@
 //! The input of `graven append`: files and stdin, split into records and combined into batches.
 //!
 //! A thread reads and splits the input into a [`Queue`]. The sender takes all waiting records as
-//! soon as it can send another call. A fast input therefore makes large calls, and the records of a
-//! slow one are sent at once.
+//! soon as it can send another append request. A fast input therefore produces large append
+//! requests, and the records of a slow input are sent immediately.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -27,13 +27,13 @@ use super::error::{CliResult, ErrorCode, Failure};
 pub(crate) enum Split {
     /// Each line is a record; only LF ends a line.
     Lines,
-    /// Each record has this many bytes; the last one may have fewer.
+    /// Each record has this many bytes; the last record may have fewer.
     Chunks(usize),
     /// The whole input is one record.
     Whole,
-    /// As `Lines`, without blank lines and byte order marks.
+    /// Like `Lines`, but skips blank lines and byte order marks.
     JsonLines,
-    /// As `Whole`, without a byte order mark.
+    /// Like `Whole`, but skips a leading byte order mark.
     JsonWhole,
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn open_all(files: &[PathBuf]) -> CliResult<Vec<Source>> {
         return Ok(vec![stdin()]);
     }
     raise_open_files_limit();
-    // Holds some file descriptors while the inputs are opened, so that enough remain for connecting
-    // to the cluster afterwards.
+    // Reserve some file descriptors while the inputs are opened, so that enough remain for
+    // connecting to the cluster afterwards.
     let _reserved: Vec<_> = (0..CONNECTION_FILES).map(|_| File::open("/dev/null")).collect();
     files
         .iter()
@@ -91,7 +91,8 @@ const CONNECTION_FILES: usize = 24;
 
 pub(crate) fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // A failure is ignored: if the old limit is too low, opening a file will report that.
+    // Ignore a failure to raise the limit on open files: if the old limit is too low, opening a
+    // file will report an error.
     let _refused = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
@@ -109,16 +110,16 @@ fn too_many_open(error: &io::Error) -> Option<String> {
     }
 }
 
-/// Limits for combining records into calls.
+/// Limits for combining records into append requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grouping {
-    /// Records per call (`--batch`).
+    /// Maximum number of records per append request (`--batch`).
     pub(crate) records: Option<u32>,
     /// The largest record that the cluster accepts.
     pub(crate) max_record_bytes: usize,
 }
 
-/// The batches between the reading thread and the sender.
+/// The queue of record batches that the input-reading thread passes to the sending task.
 pub(crate) struct Queue {
     state: Mutex<State>,
     /// Wakes the reading thread when the sender has made room in the queue.
@@ -138,7 +139,7 @@ struct State {
     stopped: bool,
 }
 
-/// A queued batch of records. The newest batch in the queue may still receive records.
+/// A queued batch of records. The newest batch in the queue may still grow.
 struct Open {
     batch: Batch,
     records: u32,
@@ -151,12 +152,13 @@ struct Open {
 const CALL_BYTES: usize = 1 << 20;
 /// Maximum bytes per append request with `--batch`: the most that one atomic append may contain.
 const LARGE_CALL_BYTES: usize = 16 << 20;
-/// The reading thread pauses when this many bytes are queued. They keep the sender busy while the
-/// next input is read.
+/// The reading thread pauses when this many bytes are queued. This much queued data keeps the
+/// sending task busy while the next input is read.
 const WAITING_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
-/// Upper bound on the size of a `read --format json` line, as a multiple of its record's size. The
-/// line has the headers three times, and a tiny header grows tenfold in JSON.
+/// Upper bound on the size of a `read --format json` line, as a multiple of its record's size. Such
+/// a line contains the record's headers three times, and a tiny header is ten times as large in
+/// JSON.
 const JSON_GROWTH_MAX: usize = 24;
 /// With `--batch`: how long a batch that is not full waits for more records. The documentation
 /// promises at most 20 ms.
@@ -195,7 +197,7 @@ impl Queue {
     }
 
     /// The next batch of records to append, or `None` at the end of the input. An input error is
-    /// returned once, after all records before it.
+    /// returned once, after all records that preceded the error.
     pub(crate) async fn take(&self) -> CliResult<Option<Batch>> {
         loop {
             let until = {
@@ -270,8 +272,9 @@ impl Queue {
             self.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
             let mut state = Some(self.wait_for_room()?);
             let push = |input: &[u8]| {
-                // Checks the queue's size here too: if each record gets large headers, one read of
-                // the input can expand without bound.
+                // Check the queue's size for each record too, not only for each read: if large
+                // headers are added to every record, a single read of the input can produce an
+                // unbounded amount of data.
                 if state.take_if(|state| state.bytes >= WAITING_BYTES + LARGE_CALL_BYTES).is_some() {
                     self.arrived.notify_one();
                     state = self.wait_for_room().ok();
@@ -343,14 +346,14 @@ fn invalid(name: &str, line: u64, why: &str) -> Failure {
     Failure::usage(format!("line {line} of {name} {why}; it and all later records were not sent")).with("line", line)
 }
 
-/// Why a piece of input cannot become a record. All earlier records have been passed on.
+/// Why a piece of input cannot become a record. All earlier records have been queued.
 #[derive(Debug, PartialEq, Eq)]
 enum Unfit {
     TooLarge { size: usize },
     Invalid(String),
 }
 
-/// Splits a stream of bytes into records, in a buffer that grows up to the largest record.
+/// Splits a stream of bytes into records, in a buffer that grows up to the maximum record size.
 struct Splitter {
     split: Split,
     limit: usize,
@@ -358,11 +361,12 @@ struct Splitter {
     filled: usize,
     /// Index of the first byte in `buffer` that has not been searched for a newline yet.
     searched: usize,
-    /// The number of complete pieces so far, including blank lines.
+    /// The number of complete lines or chunks found in the input so far, including blank lines.
     pieces: u64,
 }
 
-/// Initial size of the read buffer. A file fills it in one read, and a pipe returns at most 64 KiB.
+/// Initial size of the read buffer. One read from a file fills the whole buffer, while one read
+/// from a pipe returns at most 64 KiB.
 const READ_BYTES: usize = 256 << 10;
 
 impl Splitter {
@@ -408,8 +412,8 @@ impl Splitter {
         if self.filled > self.limit { Err(Unfit::TooLarge { size: self.filled }) } else { Ok(()) }
     }
 
-    /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] it may be
-    /// empty.
+    /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] that record
+    /// may be empty.
     fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
         if self.filled > 0 || matches!(self.split, Split::Whole | Split::JsonWhole) {
             self.emit(0, self.filled, &mut each)?;

@@ -222,8 +222,8 @@ fn read_stdin() -> CliResult<Vec<u8>> {
     Ok(value)
 }
 
-/// Maximum bytes read from stdin for a value. One more than the cluster allows, so that an
-/// oversized value is refused rather than truncated.
+/// Maximum bytes read from stdin for a value. This is one byte more than the cluster allows, so
+/// that an oversized value is refused rather than truncated.
 const VALUE_BYTES_READ: u64 = (1 << 20) + 1;
 
 /// Formats a value as a JSON string, so that it cannot contain a newline.

@@ -165,8 +165,9 @@ pub(crate) struct Global {
     pub(crate) daemon: Option<Daemon>,
 }
 
-/// Runs a node with its ports, for `graven start`. The program passes it in, so that the commands
-/// and the ports compile independently.
+/// The function that runs a node and its network listeners, for `graven start`. The main program
+/// passes this function in, so that the CLI commands and the listeners can be compiled
+/// independently.
 pub type Daemon = fn(NodeConfig, Options) -> Result<(), DaemonError>;
 
 /// Runs the command line of this process. `commit` is shown by `--version`.
@@ -186,8 +187,8 @@ pub fn main(commit: &Commit, daemon: Daemon) -> ExitCode {
     })
 }
 
-/// Handles a command line that clap did not parse. Prints requested help or the version to stdout,
-/// and condenses a real error to one sentence.
+/// Handles a command line for which clap returned an error. Prints requested help or the version to
+/// stdout, and condenses a real error to one sentence.
 fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
     let text = error.render().to_string();
     match error.kind() {
@@ -226,7 +227,7 @@ mod tests {
     }
 
     /// `--help` lists each command with one line. A second paragraph in a command's doc comment
-    /// would make clap switch all of its options to the long layout.
+    /// would make clap switch all of that command's options to the long layout.
     #[test]
     fn every_command_says_what_it_does_in_one_line() {
         let mut commands: Vec<clap::Command> = Cli::command().get_subcommands().cloned().collect();

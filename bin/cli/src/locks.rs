@@ -1,4 +1,4 @@
-//! `graven lock` and `graven elect`: commands that run on one host at a time.
+//! `graven lock` and `graven elect`: run a user's command on only one host at a time.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -150,7 +150,7 @@ async fn within<T>(until: Option<tokio::time::Instant>, work: impl Future<Output
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ends the session after the user's command has exited, so that the next lock holder need not wait
-/// for its expiry.
+/// for the session to expire.
 pub(crate) async fn end(global: &Global, session: Session, ttl: Duration) {
     let is_live = !session.deadline().borrow().is_zero();
     if tokio::time::timeout(END_MAX, session.end()).await.is_err() && is_live {
@@ -196,8 +196,8 @@ async fn observe(global: &Global, client: &Client, election: &str) -> CliResult 
         if global.json {
             out.json(&json!({"value": value, "fence": fence}))?;
         } else {
-            // Each leader is one line of output, so a newline in the value would look like another
-            // leader.
+            // Replace newlines in the value: each leader is printed as one line, so a newline would
+            // look like the start of another leader's line.
             let value = value.unwrap_or_default().replace(['\n', '\r'], " ");
             let value = if is_terminal { out::printable(&value) } else { value.as_str().into() };
             out.buffer().extend_from_slice(value.as_bytes());

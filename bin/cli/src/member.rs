@@ -95,8 +95,8 @@ impl Member {
             }
             let before = client.members().await?.members;
             self.execute(&client, global).await?;
-            // The membership change is committed, even if the new leader does not answer this query
-            // in time.
+            // The membership change is committed, even if a new leader does not answer this query
+            // for the members in time.
             match client.members().await {
                 Ok(after) => client_file::follow_members(&before, &after.members, global),
                 Err(_) => Ok(()),
@@ -112,8 +112,8 @@ impl Member {
             }
             Action::Add { name, address } => {
                 let id = add(client, name, address, None, global).await?;
-                // Looks up the role, because the node may have been a member already and kept its
-                // old role.
+                // Look up the node's role (voter or learner), because the node may have been a
+                // member already and kept its old role.
                 let members = client.members().await?.members;
                 let role = find(&members, name).map_or("learner", |member| role_name(member.role));
                 let next = match role {
@@ -182,7 +182,7 @@ fn table(members: &MemberList) -> String {
 }
 
 /// Adds a node as a learner and returns its id. With `old`, the new node takes over the address of
-/// the member `old`, which it is going to replace.
+/// the member `old`, which the new node is going to replace.
 ///
 /// The id and incarnation are fetched from the new node itself. Its certificate proves its cluster
 /// and name.
@@ -278,14 +278,14 @@ async fn remove(client: &Client, name: &str) -> CliResult {
         return Ok(());
     };
     match Failure::from(error) {
-        // The client retried the request after a change of leaders, and the first attempt had
-        // removed the member.
+        // The client retried the request after a change of leaders, but the first attempt had
+        // already removed the member.
         Failure::Error(error) if was_member && error.details.contains_key("unknown_member") => Ok(()),
         failure => Err(failure),
     }
 }
 
-/// Whether this command replaced the member, or found that an earlier run already had.
+/// Whether this command replaced the member, or found that an earlier run had already replaced it.
 enum Replaced {
     Now,
     Before,
@@ -300,7 +300,7 @@ async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &
     let members = client.members().await?.members;
     match (find(&members, old), find(&members, new)) {
         // The new node is already a member at this address: an earlier replacement was interrupted
-        // or has completed. The leader refuses the request if that is not the case.
+        // or has completed. The leader refuses the request if neither is the case.
         (_, Some(known)) if known.peer_address == at => {}
         (_, Some(known)) => {
             let next = format!("`graven member update {new} --address {address}` changes that");

@@ -16,13 +16,15 @@ use std::time::Duration;
 use graven_node::Counter;
 use tracing::warn;
 
-/// Capacity of the queue in lines, many times what an election logs.
+/// Capacity of the queue of log lines. It is many times the number of lines that an election
+/// produces.
 const LINES_MAX: usize = 1024;
 /// Longer lines are truncated, so that the queue holds at most 16 MiB.
 const LINE_BYTES_MAX: usize = 16 << 10;
-/// How long an ending process waits until its last lines are written.
+/// How long an exiting process waits until its last lines are written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before the next write to a full pipe that another process has made non-blocking.
+/// Pause before retrying a write to a full pipe. Needed only if another process has made the pipe
+/// non-blocking.
 const FULL_PIPE_PAUSE: Duration = Duration::from_millis(10);
 
 /// A handle that queues log lines for the writing thread. Clones share the queue.
@@ -59,8 +61,8 @@ pub(crate) fn dropped() -> Counter {
 impl NodeLog {
     /// Starts the writing thread, which writes to stderr until [`NodeLog::use_file`].
     pub(crate) fn start() -> io::Result<NodeLog> {
-        // Writes to a duplicate of the descriptor, not to `io::stderr()`, whose lock a blocked
-        // write would hold for ever.
+        // Writes to a duplicate of the descriptor, not to `io::stderr()`, because a blocked write
+        // would hold the lock of `io::stderr()` forever.
         let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let log = NodeLog::writing_to(stderr)?;
         Ok(OF_PROCESS.get_or_init(|| log).clone())
@@ -140,14 +142,15 @@ impl Writer {
                 }
                 Entry::Stderr(line) => drop(write_line(&self.stderr, &line)),
                 Entry::Open(path) => self.open(path),
-                // The reply fails if the waiting thread has timed out, which is harmless.
+                // Sending the reply fails if the waiting thread has timed out, which is harmless.
                 Entry::Flush(written) => drop(written.send(())),
             }
             let dropped = self.dropped.now();
             if dropped > self.told {
                 let lines = dropped - self.told;
                 self.told = dropped;
-                // This warning is queued like any other line. The queue has room again by now.
+                // The warning about dropped lines is queued like any other log line. The queue has
+                // room again by now.
                 warn!(lines, "lines of this log were dropped because it could not be written for a while");
             }
         }

@@ -6,7 +6,7 @@
 //!
 //! The standard library's handle searches all output for newlines. `graven read` writes millions of
 //! records a second, so [`Out`] writes to the file descriptor directly. If the reader of stdout has
-//! gone, the command ends silently.
+//! closed the pipe, the command ends silently.
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -30,10 +30,11 @@ use super::error::{CliResult, Failure, Outcome, stdout_failed};
 pub(crate) struct Out {
     buffer: Vec<u8>,
     file: File,
-    /// Set by [`Out::track`].
+    /// Tracks which printed records the reader of stdout has consumed; `None` until [`Out::track`]
+    /// is called.
     delivered: Option<Arc<Delivered>>,
-    /// For each record in the buffer: the byte position at which it ends, and its record offset
-    /// plus one.
+    /// For each record in the buffer: the byte position at which the record ends, and the record's
+    /// offset plus one.
     ends: Vec<(usize, u64)>,
 }
 
@@ -60,8 +61,8 @@ impl Out {
     /// Notes that the output so far contains all records before `offset`.
     pub(crate) fn reached(&mut self, offset: u64) {
         if self.delivered.is_some() {
-            // A record that printed nothing replaces the previous entry of `ends`, so that the list
-            // stays bounded.
+            // If a record produced no output, replace the previous element of `ends` instead of
+            // adding one, so that the list stays bounded.
             self.ends.pop_if(|(end, _)| *end == self.buffer.len());
             self.ends.push((self.buffer.len(), offset));
         }
@@ -139,7 +140,7 @@ pub(crate) struct ClosedWatch {
     gone: Arc<Notify>,
 }
 
-/// Resolves when the reader of stdout has closed it. Never resolves if `watch` is `None`.
+/// Resolves when the reader of stdout has closed the pipe. Never resolves if `watch` is `None`.
 pub(crate) async fn closed(watch: Option<&ClosedWatch>) {
     match watch {
         Some(watch) => watch.gone.notified().await,
@@ -159,14 +160,14 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
 }
 
 /// Escapes the characters in encoded JSON that could garble a terminal. The JSON encoder itself
-/// escapes only those below U+0020.
+/// escapes only characters below U+0020.
 pub(crate) fn printable_json(json: &str) -> Cow<'_, str> {
     // Every escaped character is below U+10000, so none needs a surrogate pair.
     escaped(json, is_control, |out, c| write!(out, "\\u{:04x}", u32::from(c)))
 }
 
-/// Formats a name or value for one column of a line. Quotes it if it would look like several
-/// columns.
+/// Formats a name or value as one column of an output line. The text is quoted if it would
+/// otherwise look like several columns.
 pub(crate) fn column(text: &str) -> String {
     if text.contains(|c: char| c.is_whitespace() || is_control(c)) { format!("{text:?}") } else { text.to_owned() }
 }
@@ -208,7 +209,8 @@ pub(crate) fn print_result(global: &Global, value: &impl Serialize, text: impl F
 /// note on stderr.
 pub(crate) fn print_done(global: &Global, value: &impl Serialize, text: impl Display) -> CliResult {
     if global.json {
-        // The change is made even if printing fails, so the error must not report it as refused.
+        // The change has been made even if printing fails, so the error must not report the change
+        // as refused.
         return print_json(value).map_err(|failure| failure.with_outcome(Outcome::Unknown));
     }
     note(global, text);

@@ -6,7 +6,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::Global;
 
-/// A progress bar on a terminal, which appears after a second of work. Dropping it removes the bar.
+/// A progress bar on a terminal, which appears after a second of work. Dropping this value removes
+/// the bar.
 #[derive(Debug)]
 pub(crate) struct Progress {
     bar: ProgressBar,
@@ -46,7 +47,8 @@ impl Progress {
         }
     }
 
-    /// Whether the bar should be visible by now. Makes it visible the first time that this is true.
+    /// Whether the progress bar should be visible by now. Shows the bar the first time that the
+    /// result is true.
     fn is_due(&self) -> bool {
         let is_due = self.is_wanted && self.started.elapsed() >= LONG;
         if is_due && self.bar.is_hidden() {

@@ -1,7 +1,8 @@
 //! `graven read`: prints records, and follows new ones.
 //!
-//! The command first queries the bounds of the log: `end` is the leader's commit at that time. Then
-//! one subscription delivers the records. The output buffer is flushed before each wait for more.
+//! The command first queries the bounds of the log: `end` is the end of the committed records at
+//! that time. Then one subscription delivers the records. The output buffer is flushed before each
+//! wait for more records.
 
 mod printer;
 mod source;
@@ -117,8 +118,8 @@ impl Read {
         })
     }
 
-    /// Whether the command reads a set of streams. Call this only after a partition has been
-    /// resolved to its stream.
+    /// Whether the command reads a set of streams. Call this method only after a topic's partition
+    /// has been resolved to the name of its stream.
     fn is_set(&self) -> bool {
         self.topic.is_some() || self.prefix.is_some()
     }
@@ -179,8 +180,8 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     }
 }
 
-/// Creates the cursor `name` if needed, and starts the read at its position. Also returns the
-/// initial offset for tracking which records stdout's reader has consumed.
+/// Creates the cursor `name` if needed, and starts the read at the cursor's position. Also returns
+/// the initial offset for tracking which records stdout's reader has consumed.
 async fn open_cursor(
     client: &Client,
     name: &str,
@@ -205,7 +206,8 @@ async fn open_cursor(
 /// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.
 const DRAIN_POLL: Duration = Duration::from_millis(5);
 
-/// The task that moves the cursor of `read --cursor`. It runs even while a write to stdout blocks.
+/// The task that moves the cursor of `read --cursor`. The task runs even while a write to stdout
+/// blocks.
 struct Committer {
     /// `None` once the task has ended and its result was taken.
     task: Option<JoinHandle<CliResult>>,
@@ -241,8 +243,8 @@ fn interrupted() -> Failure {
     Failure::new(ErrorCode::Unavailable, "interrupted before the last record was printed")
 }
 
-/// Resolves at SIGINT or SIGTERM. With `--follow` that is the normal end of the command, otherwise
-/// an error.
+/// Resolves at SIGINT or SIGTERM. With `--follow`, a signal is the normal way to end the command;
+/// otherwise a signal is reported as an error.
 fn stop_by_signal(follow: bool) -> CliResult<oneshot::Receiver<()>> {
     let mut signals = Signals::install()?;
     let (stop, stopped) = oneshot::channel();
@@ -272,8 +274,8 @@ async fn follow(
 ) -> CliResult {
     if let Some(name) = &args.node {
         if !client.nodes().contains(name) {
-            // The node may have joined after the client file was written. The status names all
-            // members.
+            // The requested node may have joined the cluster after the client file was written.
+            // Querying the status makes the client learn all current members.
             let _ = client.status().await;
         }
         let known = client.nodes();
@@ -299,7 +301,7 @@ async fn follow(
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
     // For a single stream, only the first gap in the offsets is reported: gaps come from
-    // compaction, and may be many.
+    // compaction, and there may be many gaps.
     printer.notes_gap = source.stream.is_some();
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
     if let (From::Last(count), false) = (args.from, source.knows_first) {
@@ -316,8 +318,8 @@ async fn follow(
         followed = followed => return followed,
         () = passed(args.until_time()) => {}
     }
-    // The `--until` time has passed. Records from before it may still be on their way, so read on
-    // to the current end of the log.
+    // The `--until` time has passed. Records from before that time may still be in transit, so keep
+    // reading up to the current end of the log.
     let end = Source::find(client, args, global).await?.offsets.end;
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
 }
@@ -356,7 +358,8 @@ const BEHIND_FOR: Duration = Duration::from_millis(20);
 struct Plan {
     start: Start,
     until: Option<u64>,
-    /// The part of the requested range that was trimmed (`--skip-trimmed`).
+    /// The part of the requested offset range that was already trimmed, and is skipped because of
+    /// `--skip-trimmed`.
     trimmed: Option<Range<u64>>,
 }
 
@@ -397,7 +400,8 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let trimmed = (offset < begin).then(|| offset..until.map_or(begin, |until| until.min(begin)));
     let start = match args.from {
         From::Time(time) => Start::Time(time),
-        // Not a fixed offset, because a trim may remove that record before the subscription begins.
+        // Start at the beginning rather than at the first record's offset, because a trim may
+        // remove that record before the subscription begins.
         From::Start => Start::Beginning,
         _ => Start::Offset(begin),
     };
@@ -445,7 +449,8 @@ async fn stream(
                     printer.notes_gap = false;
                     note(global, "the stream is compacted, so its offsets have gaps");
                 }
-                // Never move back: after a failover, the new node may report a lower offset.
+                // Never move the read position backwards: after a failover, the new node may report
+                // a lower offset.
                 printer.next = printer.next.max(next_offset);
             }
             Some(Ok(_)) => {}

@@ -115,8 +115,8 @@ pub(crate) fn note_voided(tokens: &[String], global: &Global) {
     }
 }
 
-/// Tells the user what `--until` did to later changes: token revocations and the fence stay in
-/// force, while trimmed records and dropped streams are back.
+/// Tells the user how `--until` affected changes made after that point: token revocations and the
+/// fencing token stay in force, while trimmed records and dropped streams are restored.
 fn note_undone(undone: &Undone, first: u64, global: &Global) {
     let Undone { revoked, fence, trimmed, dropped } = undone;
     if !revoked.is_empty() {

@@ -44,7 +44,8 @@ impl Schedule {
             let mut out = Out::stdout()?;
             let printed =
                 if global.json { out.json(&json!({"scheduled": count})) } else { out.line(&count.to_string()) };
-            // The records are stored even if their number cannot be printed.
+            // The records are stored even if printing their count fails, so the error must not
+            // report them as refused.
             printed.map_err(|failure| failure.with_outcome(Outcome::Unknown))
         });
         printed.map_err(|failure| {

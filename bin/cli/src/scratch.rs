@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{CliResult, Failure};
 
-/// A new directory. Dropping it removes the directory with its contents.
+/// A newly created temporary directory. Dropping this value removes the directory and its contents.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     pub(crate) path: PathBuf,
@@ -16,7 +16,7 @@ pub(crate) struct Scratch {
 impl Scratch {
     pub(crate) fn create(parent: &Path) -> CliResult<Scratch> {
         let path = parent.join(format!("graven-trial-{:08x}", rand::random::<u32>()));
-        // Accessible to this user only, because it may contain a copy of a log.
+        // Make the directory accessible only to this user, because it may contain a copy of a log.
         DirBuilder::new()
             .mode(0o700)
             .create(&path)
@@ -25,7 +25,7 @@ impl Scratch {
     }
 
     /// Creates the temporary directory under the working directory. `/tmp` is avoided because it is
-    /// often in memory, where a sync does nothing.
+    /// often an in-memory file system, on which a sync does nothing.
     pub(crate) fn create_here() -> CliResult<Scratch> {
         let here = std::env::current_dir().map_err(|error| Failure::io("use the working directory", &error))?;
         Scratch::create(&here)

@@ -115,7 +115,8 @@ async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, gl
         };
         match put {
             Ok(info) => break info,
-            // A regular file can be sent again, a pipe cannot.
+            // Retry the upload only for a regular file, because a pipe cannot be read a second
+            // time.
             Err(Failure::Error(error))
                 if error.code == ErrorCode::Unavailable
                     && error.outcome == Outcome::Refused
@@ -198,8 +199,8 @@ pub(crate) fn read_failed(cause: io::Error) -> Failure {
     failure.map_or_else(|| Failure::internal(format!("cannot read the snapshot: {cause}")), Failure::from)
 }
 
-/// An output file that is written under a temporary name and renamed when complete. Dropping it
-/// before then removes it.
+/// An output file that is written under a temporary name and renamed when complete. Dropping this
+/// value before the rename removes the temporary file.
 struct PartialFile<'a> {
     path: &'a Path,
     temporary: PathBuf,
@@ -238,7 +239,7 @@ impl<'a> PartialFile<'a> {
 
 impl Drop for PartialFile<'_> {
     fn drop(&mut self) {
-        // After `publish`, the temporary name no longer exists, and this does nothing.
+        // After `publish`, the temporary name no longer exists, so the removal does nothing.
         let _ = std::fs::remove_file(&self.temporary);
     }
 }

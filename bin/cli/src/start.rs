@@ -50,8 +50,8 @@ impl Start {
     fn run_node(&self, global: &Global, log: &NodeLog) -> CliResult {
         let config = node_config(&self.config)?;
         write_log(&config.log, global, log)?;
-        // Checks for an interrupted `graven recover` before loading the certificates, because it
-        // may have replaced only some of them.
+        // Checks for an interrupted `graven recover` before loading the certificates, because the
+        // recovery may have replaced only some of the certificates.
         if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
             let again = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
             let dir = config.data_dir.display();
@@ -81,8 +81,8 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
         // status 2, after which supervisors do not restart the node.
         DaemonError::Start(StartError::FeatureLevel { .. }) => Failure::config(error),
         DaemonError::Fatal(Fatal::FeatureLevel { .. } | Fatal::Disowned { .. }) => Failure::config(error),
-        // A socket cannot be bound: the address is in use, or not one of this host's. Both may be
-        // temporary, so supervisors restart the node.
+        // A socket cannot be bound: the address is in use, or does not belong to this host. Both
+        // causes may be temporary, so supervisors restart the node.
         DaemonError::Start(StartError::Peers(_) | StartError::Clients(_)) => {
             Failure::new(ErrorCode::Unavailable, error)
         }
@@ -106,18 +106,18 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
     }
 }
 
-/// The shell commands, shown in error messages, that replace this node by a new one when its data
+/// The shell commands, shown in error messages, that replace this node by a new node when its data
 /// directory is lost or damaged.
 ///
-/// They can be pasted unchanged if the certificate authority is beside the node's directory, as
-/// `graven init` and `graven dev` leave it.
+/// The commands can be pasted unchanged if the certificate authority is beside the node's
+/// directory, where `graven init` and `graven dev` put it.
 struct Replacement {
     commands: [String; 3],
     /// Whether the commands contain the placeholder `DIR`, because the directory with the
     /// certificate authority was not found.
     needs_dir: bool,
-    /// Where the new node's directory must be if this node runs as a systemd service, else `None`.
-    /// The directory must belong to the service's user.
+    /// The required location of the new node's directory if this node runs as a systemd service;
+    /// otherwise `None`. The directory must belong to the service's user.
     service_dir: Option<PathBuf>,
 }
 
@@ -127,8 +127,8 @@ impl Replacement {
     }
 
     fn on_host(config: &NodeConfig, has_systemd: bool) -> Replacement {
-        // Prefers the certificate authority that `graven recover` created, if any. The one beside
-        // the node's directory then belongs to the old cluster.
+        // Prefers the certificate authority that `graven recover` created, if any. After a
+        // recovery, the authority beside the node's directory belongs to the old cluster.
         let recovered = config.file.parent().and_then(newest_place);
         let beside = || config.file.parent().and_then(Path::parent).map(Path::to_owned);
         let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());
@@ -157,7 +157,7 @@ impl Replacement {
         Replacement { commands, needs_dir: cluster.is_none(), service_dir }
     }
 
-    /// The error for a data directory that is missing, empty or another node's.
+    /// The error for a data directory that is missing, empty or belongs to another node.
     fn of_missing(&self, what: String) -> Failure {
         let end = if what.ends_with('?') { "" } else { ";" };
         let next = self.next_step();
@@ -208,7 +208,8 @@ fn fresh_name(old: &str, is_taken: impl Fn(&str) -> bool) -> String {
         },
         _ => (old, 1),
     };
-    // Shortens the name so that any numeric suffix fits. Names are ASCII, so any cut is valid.
+    // Shortens the name so that any numeric suffix fits. Names are ASCII, so they can be truncated
+    // at any byte.
     let stem = stem.get(..NAME_STEM_MAX).unwrap_or(stem).trim_end_matches(['-', '_']);
     let names = (number.saturating_add(1)..=u32::MAX).map(|number| format!("{stem}-{number}"));
     names.into_iter().find(|name| !is_taken(name)).unwrap_or_else(|| "NEW".to_owned())

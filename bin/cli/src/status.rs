@@ -92,8 +92,8 @@ pub(crate) async fn cluster_status(global: &Global, client: &mut Option<Client>)
 }
 
 /// Makes a node's extra status fields independent of its version: adds missing known fields as
-/// `null`, and removes unknown ones. The known fields are `fields`, plus those that the client
-/// library sets.
+/// `null`, and removes unknown fields. The known fields are `fields`, plus the fields that the
+/// client library sets.
 fn only_known(node: &mut NodeStatus, fields: &[StatusField]) {
     let mut reported = std::mem::take(&mut node.more);
     let names = fields.iter().map(|field| field.name).chain([NodeStatus::MEMBER, NodeStatus::UNREACHABLE_REASON]);
@@ -178,7 +178,8 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(nodes, STATUS_FIELDS)))
 }
 
-/// Warns of a node that is in the client file or runs, but is no member of the cluster.
+/// Warns of a node that is not a member of the cluster, but is running or is listed in the client
+/// file.
 fn no_member(node: &NodeStatus) -> Option<String> {
     let next = if node.reachable {
         "stop it if it was removed, else `graven member add` adds it"
@@ -211,8 +212,8 @@ pub(crate) fn lacks_archive(node: &NodeStatus) -> Option<String> {
     Some(format!("{} lacks files of the archive ({files}), and asks the other nodes for them", node.name))
 }
 
-/// Describes Kafka's open transactions at the leader, if there are any. Also returns the age of the
-/// oldest one in milliseconds.
+/// Describes the Kafka transactions that are open at the leader, if there are any. Also returns the
+/// age of the oldest transaction in milliseconds.
 pub(crate) fn open_transactions(status: &ClusterStatus) -> Option<(String, u64)> {
     let leader = status.nodes.iter().find(|node| Some(&node.name) == status.leader.as_ref())?;
     let [count, oldest_ms, bytes, offset] = TRANSACTION_FIELDS.map(|field| match leader.more.get(field) {
@@ -239,12 +240,12 @@ fn disk_stalled(node: &NodeStatus) -> Option<String> {
     Some(format!("disk of {} has not finished a write for {waits}; check it before the node stops", node.name))
 }
 
-/// A write that is pending for this long causes a warning. By default, a leader transfers its
+/// A disk write that is pending for this long causes a warning. By default, a leader transfers its
 /// leadership after the same time.
 const DISK_STALLED_MS: u64 = 1000;
 
 fn falling_behind(node: &NodeStatus) -> Option<String> {
-    // Skips a node that is down: its lag grows as a matter of course.
+    // Skip a node that is down, because its lag is expected to grow.
     let how = node.behind.as_ref().filter(|_| node.reachable).and_then(describe_lag)?;
     Some(format!("{} keeps falling behind: {how}; `graven doctor` says what to check", node.name))
 }
@@ -270,8 +271,8 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     })
 }
 
-/// How long before its expiry a certificate is reported. Nodes warn in their logs from the same day
-/// on.
+/// How long before its expiry a certificate is reported. Nodes warn in their logs at the same
+/// threshold.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
 fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {

@@ -133,7 +133,8 @@ impl Retention {
     }
 }
 
-/// Parses the time without use after which a stream is dropped. Returns seconds.
+/// Parses a stream's time to live: how long the stream may stay unused before it is dropped.
+/// Returns seconds.
 fn parse_ttl(text: &str) -> Result<u32, String> {
     let seconds = parse_duration(text)?.as_secs();
     u32::try_from(seconds).ok().filter(|seconds| *seconds > 0).ok_or_else(|| format!("{text} is not from 1s to 49710d"))
@@ -152,7 +153,8 @@ struct JsonDetails<'a> {
     retention: JsonRetention,
     compact: bool,
     cursors: &'a [CursorInfo],
-    /// `None` if the node is too old to describe topics.
+    /// The partitions and consumer groups of the stream's topic; `None` if the node's version is
+    /// too old to describe topics.
     #[serde(flatten)]
     whole: Option<JsonWhole<'a>>,
 }
@@ -259,7 +261,7 @@ impl Action {
     }
 }
 
-/// A stream in a list.
+/// The JSON form of one stream in the output of `graven stream list`.
 #[derive(Serialize)]
 struct JsonListed<'a> {
     #[serde(flatten)]

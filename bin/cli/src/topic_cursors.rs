@@ -10,13 +10,14 @@ use super::out::note;
 use super::{Global, out};
 use crate::cursors::{Action, describe_unfinished, start_of, unknown};
 
-/// The name of the stream of a partition. Fails if the topic does not have it.
+/// The name of the stream that stores a topic's partition. Fails if the topic has no such
+/// partition.
 pub(crate) async fn stream_of(client: &Client, topic: &str, partition: u32) -> CliResult<String> {
     Ok(checked_partition(topic, partition, client.run(&CountPartitions(topic.to_owned())).await?)?)
 }
 
-/// Prints a note if `stream` is only the first of several partitions. Best effort, because older
-/// nodes cannot tell.
+/// Prints a note if `stream` is only the first of several partitions. Best effort, because nodes of
+/// older versions do not report partitions.
 pub(crate) async fn note_other_partitions(client: &Client, stream: &str, global: &Global) {
     if !global.quiet
         && let Ok(count @ 2..) = client.run(&CountPartitions(stream.to_owned())).await

@@ -1,4 +1,5 @@
-//! What `stream list`, `stream info` and `doctor` show of whole topics and their groups.
+//! The information about topics and their consumer groups that `stream list`, `stream info` and
+//! `doctor` show.
 
 use graven_net::client::{Client, RequestError};
 use graven_net::tls::UnixTime;
@@ -13,7 +14,7 @@ use serde_json::json;
 use super::error::CliResult;
 use super::{Global, out};
 
-/// The partitions and groups of a topic.
+/// The partitions and consumer groups of a topic.
 pub(crate) struct Whole {
     partitions: Vec<PartitionInfo>,
     groups: Vec<GroupInfo>,
@@ -21,7 +22,8 @@ pub(crate) struct Whole {
 }
 
 impl Whole {
-    /// `None` if the node is too old to describe topics.
+    /// Queries the partitions and consumer groups of `topic`; `None` if the node's version is too
+    /// old to describe topics.
     pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<Option<Whole>> {
         let Some(partitions) = if_known(client.run(&DescribePartitions(topic.to_owned())).await)? else {
             return Ok(None);
@@ -42,7 +44,8 @@ impl Whole {
         JsonWhole::of(&self.partitions, &self.groups, self.scheduled)
     }
 
-    /// The tables of partitions and groups, each after an empty line.
+    /// Formats a table of the partitions and a table of the consumer groups, each preceded by an
+    /// empty line.
     pub(crate) fn tables(&self) -> String {
         let row = |it: &PartitionInfo| {
             [it.partition.into(), it.first_offset, it.next_offset, it.records(), it.bytes].map(|it| it.to_string())
@@ -67,7 +70,7 @@ impl Whole {
     }
 }
 
-/// The reply to an operation; `None` if the node is too old to know it.
+/// Unwraps the reply to a request; `None` if the node's version is too old to support the request.
 pub(crate) fn if_known<T>(reply: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match reply {
         Err(error) if error.code() == ErrorCode::Usage => Ok(None),
@@ -88,7 +91,7 @@ pub(crate) async fn topics(client: &Client, prefix: &str) -> Result<Vec<TopicInf
     }
 }
 
-/// `graven stream list --topics`.
+/// Implements `graven stream list --topics`.
 pub(crate) async fn print_topics(client: &Client, prefix: &str, global: &Global) -> CliResult {
     let topics = topics(client, prefix).await?;
     let row = |it: &TopicInfo| {

@@ -1,4 +1,4 @@
-//! `graven transact`: commits appends and changes of keys and cursors, all or none.
+//! `graven transact`: atomically commits a set of appends, key changes and cursor changes.
 
 use std::path::PathBuf;
 

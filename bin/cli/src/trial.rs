@@ -15,7 +15,7 @@ use super::scratch::Scratch;
 use super::{Global, context, restore};
 
 /// Restores a verified backup into a temporary directory, starts a node there, and checks its range
-/// of offsets. Skips all this with a note if the disk lacks the space.
+/// of offsets. Skips all this with a note if the disk has too little free space.
 pub(crate) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> CliResult {
     let parent = std::env::temp_dir();
     let needed = backup.manifest().bytes + ROOM_BYTES;

@@ -88,7 +88,8 @@ impl Verify {
     async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
         let (client, mut evidence) = (context::connect(global).await?, Vec::new());
         if let Some(node) = self.node.as_ref().filter(|node| !client.nodes().contains(node)) {
-            // The node may have joined after the client's file was written.
+            // The requested node may have joined the cluster after the client file was written, so
+            // look for it in the current status.
             if client.status().await.nodes.iter().all(|known| known.name != *node) {
                 return Err(context::unknown_node(node, &client.nodes()));
             }

@@ -1,7 +1,7 @@
 //! `graven wal`: inspects, verifies and repairs the log in a data directory.
 //!
-//! `inspect` and `verify` read through [`ReadOnlyDisk`], which cannot change a byte. So does
-//! `repair` without `--accept-data-loss`.
+//! `inspect` and `verify` read through [`ReadOnlyDisk`], which cannot modify any file. `repair`
+//! uses it too, unless `--accept-data-loss` is given.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -134,7 +134,8 @@ fn unread(error: &CheckError, dir: &Path) -> Failure {
 /// details list all damaged ranges and files.
 fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     let holes = || flaws.iter().filter_map(|flaw| if let Flaw::Hole(hole) = flaw { Some(hole) } else { None });
-    // If some damage has cost entries, the message omits damaged ranges that have cost none.
+    // If any damaged range destroyed log entries, the message omits the damaged ranges that
+    // destroyed no entries.
     let is_costly = holes().any(Hole::needs_frames);
     let is_named = |flaw: &&Flaw| !matches!(flaw, Flaw::Hole(hole) if is_costly && !hole.needs_frames());
     let (files, log): (Vec<&Flaw>, Vec<&Flaw>) = flaws.iter().filter(is_named).partition(|flaw| flaw.file().is_some());
@@ -203,8 +204,9 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
     };
     let plan = plan.map_err(|error| failure(&error, dir))?;
     if accept_data_loss && let Some((_, last)) = plan.keeps {
-        // Moves away checkpoints that cover truncated entries, which the next start would trust. If
-        // the process crashes before this, running the repair again moves them.
+        // Move aside the checkpoints that cover truncated entries, because the node would trust
+        // those checkpoints at its next start. If this process crashes before the move, running the
+        // repair again moves them.
         let aside = plan.quarantine.clone().unwrap_or_else(|| CUT_CHECKPOINTS.to_owned());
         graven_snapshot::move_above(&RealDisk::open(dir), last, &aside)
             .map_err(|error| Failure::internal(format!("{}: {error}", dir.display())))?;
@@ -288,13 +290,13 @@ fn is_gone(error: &OpenError) -> bool {
     matches!(error, OpenError::Io { cause, .. } if cause.kind() == std::io::ErrorKind::NotFound)
 }
 
-/// Maximum number of scans of a log that keeps changing. An entry that is merely being written does
-/// not look damaged in this many scans in a row.
+/// Maximum number of scans of a log that keeps changing. An entry that a running node is still
+/// writing may look damaged in one scan, but not in this many consecutive scans.
 const MAX_SCANS: u32 = 5;
-/// How often to rescan a log whose segments a running node keeps deleting. All scans together take
-/// about ten seconds, in which even a slow disk deletes a few thousand segments.
+/// How many times to rescan a log whose segments a running node keeps deleting. All scans together
+/// take about ten seconds, in which even a slow disk deletes a few thousand segments.
 const MAX_SCANS_DURING_TRIM: u32 = 1000;
-/// Pause between two scans, in which a running node finishes the entry that it is writing.
+/// Pause between two scans, so that a running node can finish the entry that it is writing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
 fn show(found: &Inspection, global: &Global) -> CliResult {

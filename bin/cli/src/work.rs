@@ -36,7 +36,7 @@ use super::out::note;
 use super::{Global, guard, topic_cursors};
 use crate::cursors::start_of;
 
-/// Maximum size of `GRAVEN_KEY`. Linux refuses a variable above 128 KiB.
+/// Maximum size of `GRAVEN_KEY`. Linux refuses an environment variable larger than 128 KiB.
 const KEY_BYTES_MAX: usize = 64 << 10;
 
 /// Run a command for each record of a stream or topic, shared among all who run this
@@ -107,26 +107,27 @@ enum Format {
     Json,
 }
 
-/// `EX_TEMPFAIL` of sysexits.h. A command that exits with it returns its records to the queue
-/// without using up an attempt.
+/// `EX_TEMPFAIL` of sysexits.h. A command that exits with this status returns its records to the
+/// work queue without using up a delivery attempt.
 const TEMPORARY_FAILURE: i32 = 75;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
+/// Time between SIGTERM and SIGKILL for a command that runs longer than `--limit`.
 const GRACE: Duration = Duration::from_secs(5);
-/// The least time between two notes that a topic's queue is full.
+/// Minimum interval between two notes that tell the user that a topic's work queue is full.
 const FULL_NOTE_EVERY: Duration = Duration::from_secs(60);
-/// How often a worker checks whether a stream's queue is full.
+/// How often a worker checks whether a stream's work queue is full.
 const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// What the concurrent commands of this process share.
+/// State shared by the concurrently running commands of this process.
 struct Shared<'a> {
     global: &'a Global,
-    /// Set when the process should exit once its running commands have finished.
+    /// True once this process should exit, which it does as soon as its running commands have
+    /// finished.
     stop: watch::Sender<bool>,
     guard: GuardedCommands,
-    /// When the user was last told that the topic's queue is full.
+    /// When the user was last told that the topic's work queue is full.
     noted_full: Cell<Option<Instant>>,
 }
 
@@ -135,7 +136,7 @@ enum End {
     /// The command succeeded. Holds its output for `--to`.
     Succeeded(Vec<u8>),
     Exited(ExitStatus),
-    /// The command's output cannot be stored, for this reason.
+    /// The command's output cannot be stored. Holds the reason.
     Unusable(String),
     /// The command ran longer than `--limit`.
     Late,
@@ -145,12 +146,13 @@ enum End {
 
 enum Outcome {
     Done,
-    /// The records are acknowledged with the command's output.
+    /// The command's output was appended, and its input records were acknowledged in the same
+    /// transaction.
     Stored,
     /// The command succeeded, but appending its output failed or has an unknown outcome.
     NotStored(RequestError),
     Failed(String),
-    /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the queue.
+    /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the work queue.
     Postponed,
     /// A signal stopped the command or this process. Does not count as a failed attempt.
     Interrupted,
@@ -204,12 +206,13 @@ impl Work {
         self.topic.as_deref().filter(|_| self.partition.is_none())
     }
 
-    /// The name of the stream of a partition. Without `--topic`, there is only partition 0.
+    /// The name of the stream that stores a topic's partition. Without `--topic`, there is only
+    /// partition 0.
     fn stream_of(&self, partition: u32) -> String {
         partition_name(self.topic.as_ref().or(self.stream.as_ref()).map_or("", String::as_str), partition)
     }
 
-    /// Names a record in a note.
+    /// Formats a record's offset, and for a topic its partition, for messages to the user.
     fn label(&self, partition: u32, offset: u64) -> String {
         if self.topic.is_some() { format!("{offset} of partition {partition}") } else { offset.to_string() }
     }
@@ -262,13 +265,13 @@ impl Work {
         options
     }
 
-    /// Takes records from the queue and runs the command on them, until `stop` is set or the stream
-    /// is closed and drained.
+    /// Takes records from the work queue and runs the command on them, until `stop` is set or the
+    /// stream is closed and drained.
     async fn work(&self, mut worker: Worker, shared: &Shared<'_>) -> CliResult {
         let (Shared { global, stop, .. }, mut pause) = (shared, FIRST_PAUSE);
         while !*stop.borrow() {
-            // Do not cancel this request on a signal: records that it had already leased would be
-            // blocked until the lease expires.
+            // Do not cancel this request on a signal: records that the request had already leased
+            // would be blocked until the lease expires.
             let task = match worker.take(true).await {
                 Ok((Some(task), _)) => task,
                 Ok((None, true)) => break,
@@ -280,7 +283,8 @@ impl Work {
                     }
                     continue;
                 }
-                // The `--ordered` setting does not match the cursor, so retrying is useless.
+                // The `--ordered` setting differs from the setting of the work queue's cursor, so
+                // retrying is useless.
                 Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
                 Err(error) => {
                     passing(error, global)?;
@@ -313,7 +317,8 @@ impl Work {
                 Outcome::Postponed => {
                     note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
                 }
-                // A full disk or an exhausted quota would refuse the next output too.
+                // Pause before the next record: with a full disk or an exhausted quota, the next
+                // command's output would be refused too.
                 Outcome::NotStored(error) if !error.failure().details.contains_key("offsets") => {}
                 _ => {
                     pause = FIRST_PAUSE;
@@ -357,7 +362,8 @@ impl Work {
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
     }
 
-    /// Runs the command on the dead letters of one partition. Returns how many have failed again.
+    /// Runs the command on the dead letters of one partition. Returns the number of records that
+    /// failed again.
     async fn redrive_partition(&self, partition: u32, letters: &NamedStream, shared: &Shared<'_>) -> CliResult<usize> {
         let Shared { global, stop, .. } = shared;
         let mut options = self.options();
@@ -483,19 +489,21 @@ impl Work {
             End::Exited(status) => status,
         };
         if let Some(copier) = copier {
-            // Wait only briefly for the rest of stderr: a child of the command may keep it open.
+            // Wait only briefly for the rest of stderr: a child of the command may keep the stderr
+            // pipe open.
             let _ = tokio::time::timeout(FIRST_PAUSE, copier).await;
         }
         if status.signal().is_some() {
-            // Waits briefly for this process's own signal: a service manager signals all processes
-            // of a service, possibly the command first.
+            // Wait briefly in case this process is about to be signalled too: a service manager
+            // signals all processes of a service, and may signal the command first.
             sleep(SIGNAL_DELAY, stop).await;
         }
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
     }
 
-    /// Waits for the command and, if it succeeds, for the end of its output. Ends its process
-    /// `group` at `--limit`, when the output is too large, or when the lease is lost.
+    /// Waits for the command to exit and, if the command succeeds, for the end of its output. Kills
+    /// the process group `group` if the command exceeds `--limit`, if its output is too large, or
+    /// if the lease is lost.
     async fn supervise(&self, child: &mut Child, group: Pid, task: &Task) -> End {
         let output = output::read(child.stdout.take()).map(|read| read.map_err(End::Unusable));
         let exit = async {
@@ -509,7 +517,8 @@ impl Work {
             () = tokio::time::sleep(self.limit) => End::Late,
         };
         let is_ended = match end {
-            // The command's children may outlive it, so its exit does not end the wait.
+            // Wait for the whole process group, not only for the command, because the command's
+            // children may outlive it.
             End::Late => tokio::select! {
                 _ = join(end_groups([group], GRACE), child.wait()) => true,
                 () = task.lost() => false,
@@ -525,8 +534,8 @@ impl Work {
     }
 }
 
-/// Prints a note whenever the queue becomes full, because a full queue looks like an empty one to
-/// its workers. Never returns.
+/// Prints a note whenever the work queue becomes full, because workers cannot tell a full queue
+/// from an empty queue. Never returns.
 async fn report_full(cursor: StreamCursor, global: &Global) -> CliResult {
     let mut was_full = false;
     loop {
@@ -601,8 +610,8 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
     let fields = RecordFields::of(&letter.meta);
     let meta = match meta["base64"].as_str() {
         Some(encoded) => base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok()?,
-        // A dead letter omits oversized metadata but keeps the key and headers, so the metadata is
-        // rebuilt from those.
+        // A dead letter (the copy in `STREAM/failed`) omits oversized metadata but keeps the key
+        // and headers, so rebuild the metadata from the key and headers.
         None if meta.is_null() && !fields.is_empty() => fields.encode(timestamp.cast_signed()),
         None => meta.as_str().unwrap_or_default().into(),
     };

@@ -1,4 +1,5 @@
-//! `graven bench append`: appends to a cluster, each call fsynced on a majority.
+//! `graven bench append`: measures appends to a cluster. Each append is fsynced on a majority of
+//! the nodes.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +60,7 @@ impl Append {
         })
     }
 
-    /// Measures once. Returns the figures, and whether a signal ended the measurement early.
+    /// Runs one measurement. Returns the results, and whether a signal ended the measurement early.
     async fn measure(&self, config: &ClientConfig, signals: &mut Signals, global: &Global) -> CliResult<(Value, bool)> {
         let client = &Client::connect(config.clone()).await?;
         let mut stages = self.stages.then(Stages::default);
@@ -91,8 +92,8 @@ impl Append {
         if is_interrupted {
             running.stop();
         }
-        // Capped at --seconds, because the clients stop counting then, even if this task wakes
-        // later.
+        // Cap the duration at --seconds, because the clients stop counting at that time, even if
+        // this task wakes up later.
         let seconds = begin.elapsed().as_secs_f64().min(self.seconds as f64);
         let cpu_seconds = own_cpu_seconds() - cpu_before;
         let after = Counters::read(client).await;

@@ -1,4 +1,4 @@
-//! `graven bench catch-up`: the catch-up of a restarted follower under a steady load.
+//! `graven bench catch-up`: measures how fast a restarted follower catches up under a steady load.
 
 use std::time::{Duration, Instant};
 
@@ -77,8 +77,8 @@ impl CatchUp {
             cluster.restart(&follower).await?;
             let began = Instant::now();
             let until = next_offset(&client, &leader).await?;
-            // Uses a new client: the existing one remembers that the follower was down, and would
-            // back off before it reconnects.
+            // Uses a new client: the existing client remembers that the follower was down, and
+            // would back off before it reconnects.
             reaches(&Client::connect(config.clone()).await?, &follower, until).await?;
             Ok((began.elapsed().as_secs_f64(), (until - from) * RECORD_BYTES as u64))
         };

@@ -22,7 +22,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Runs `work` against a temporary cluster with `--dev`, otherwise against the configured one.
+    /// Runs `work` against a temporary cluster with `--dev`, otherwise against the configured
+    /// cluster.
     pub(super) async fn run<T>(
         &self,
         global: &Global,
@@ -61,7 +62,7 @@ impl Counters {
         now.saturating_sub(before.0.get(name).map_or(0, counter))
     }
 
-    /// The largest increase of a counter among the nodes.
+    /// The largest increase of one counter on any single node since the sample `before`.
     pub(super) fn most_since(&self, before: &Counters, counter: fn(&NodeStats) -> u64) -> u64 {
         self.0.keys().map(|name| self.since(before, name, counter)).max().unwrap_or(0)
     }

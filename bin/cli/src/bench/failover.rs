@@ -1,4 +1,4 @@
-//! `graven bench failover`: the time without acknowledgements after a leader is killed.
+//! `graven bench failover`: measures how long appends go unacknowledged after a leader is killed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ pub(super) struct Failover {
 }
 
 const CLIENTS: usize = 8;
-/// Calls in flight per client, with one record each.
+/// Number of appends in flight per client. Each append has one record.
 const IN_FLIGHT: usize = 4;
 const BEFORE: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,8 @@ impl Failover {
     }
 }
 
-/// Returns the time until all clients have appended again, and the number of leaders meanwhile.
+/// Kills and restarts all nodes. Returns the time until all clients have appended again, and the
+/// number of leaders elected in that time.
 async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) -> CliResult<(Duration, usize)> {
     let (mut clients, mut acknowledged) = (JoinSet::new(), Vec::new());
     for _ in 0..count {
@@ -89,7 +90,8 @@ async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) ->
         cluster.restart_ended()?;
         let mut terms = terms_after(term, &mut acknowledged).await;
         let gap = restarted.elapsed();
-        // The reconnecting clients may depose the new leader after they have all appended once.
+        // Keep watching after every client has appended once, because the reconnecting clients may
+        // still cause another election.
         tokio::time::sleep(2 * BEFORE).await;
         terms.extend(terms_after(term, &mut acknowledged).await);
         Ok((gap, terms.len()))
@@ -101,12 +103,13 @@ async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) ->
     }
 }
 
-/// Waits until each client has an acknowledgement of a term after `term`. Returns those terms.
+/// Waits until each client has received an acknowledgement from a leader of a Raft term later than
+/// `term`. Returns those terms.
 async fn terms_after(term: u64, clients: &mut [watch::Receiver<(u64, Instant)>]) -> BTreeSet<u64> {
     let mut terms = BTreeSet::new();
     for newest in clients {
         let later = newest.wait_for(|(later, _)| *later > term).await.map(|newest| newest.0);
-        // The client has failed, which the caller reports.
+        // The client has failed. Wait forever here, because the caller reports the failure.
         let Ok(later) = later else { return std::future::pending().await };
         terms.insert(later);
     }

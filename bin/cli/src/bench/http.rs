@@ -1,7 +1,7 @@
 //! `graven bench http`: measures appends and live subscribers over HTTP. `graven bench append`
 //! measures appends through the client library.
 //!
-//! Each connection sends a request when the previous one is answered, as the load generator wrk
+//! Each connection sends a request when the previous request is answered, as the load generator wrk
 //! does. With `--rate`, requests are scheduled at even intervals, and latency counts from the
 //! scheduled time, as in wrk2.
 
@@ -204,8 +204,8 @@ async fn follow(address: &str) -> CliResult<Response<Incoming>> {
     accepted(sender.send_request(request).await.map_err(lost)?).await
 }
 
-/// Reads server-sent events, and measures the time from each record's append request to its
-/// arrival.
+/// Reads server-sent events, and measures the time from each record's append request to the
+/// record's arrival at the subscriber.
 async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Latencies> {
     let mut latencies = Latencies::new()?;
     let (mut body, text) = (events.into_body(), memmem::Finder::new("\"text\":\""));

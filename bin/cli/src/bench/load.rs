@@ -37,11 +37,12 @@ pub(super) struct Load {
     rate: Option<u64>,
 }
 
-/// Benchmark clients that do not append yet.
+/// Benchmark clients that have been created but have not started to append.
 pub(super) struct Clients {
     load: Load,
     pub(super) connections: Vec<Client>,
-    /// Empty if each client opens its session when it starts.
+    /// The already opened appenders. Empty if each client opens its session only when the benchmark
+    /// starts.
     appenders: Vec<Appender>,
 }
 
@@ -53,10 +54,10 @@ pub(super) struct Running {
 
 /// The results of all clients within the measured time.
 pub(super) struct Outcome {
-    /// For each append, the time from when it was due to be sent until its acknowledgement.
+    /// For each append, the time from its scheduled send time until its acknowledgement.
     pub(super) latencies: Latencies,
     pub(super) records: u64,
-    /// Number of clients that an error ended early.
+    /// Number of clients that stopped early because of an error.
     pub(super) errors: u64,
     first_error: Option<String>,
 }
@@ -78,7 +79,8 @@ impl Load {
         Ok(Clients { load: self.clone(), connections, appenders })
     }
 
-    /// Creates clients that all connect and open their sessions at once, when they start.
+    /// Creates clients that are not connected yet. When the benchmark starts, they all connect and
+    /// open their sessions at the same time.
     pub(super) fn unconnected(&self, config: &ClientConfig) -> CliResult<Clients> {
         let connections = (0..self.connections()).map(|_| Client::lazy(config.clone())).collect::<Result<_, _>>()?;
         Ok(Clients { load: self.clone(), connections, appenders: Vec::new() })
@@ -86,8 +88,8 @@ impl Load {
 }
 
 impl Clients {
-    /// Starts the clients, which append until `end`. Only calls that are acknowledged after `begin`
-    /// are counted.
+    /// Starts the clients, which append until `end`. Only appends that are acknowledged after
+    /// `begin` are counted.
     pub(super) fn start(&mut self, begin: Instant, end: Instant) -> Running {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
@@ -115,7 +117,8 @@ impl Clients {
         if let Some(rate) = self.load.rate {
             let stop = Arc::clone(&stop);
             task::spawn_blocking(move || {
-                // Hands out the calls round robin. A client that has failed loses its turns.
+                // Distribute the scheduled appends over the clients round robin. Appends assigned
+                // to a failed client are dropped.
                 pace(rate, Instant::now(), end, PACE_STEP, |number, at| {
                     let _ = calls[number as usize % calls.len()].blocking_send(at);
                     if stop.load(Ordering::Relaxed) { Err(Failure::interrupted()) } else { Ok(()) }
@@ -168,7 +171,7 @@ pub(super) async fn beside<T>(
     let mut running = clients.start(begin, begin + Duration::from_secs(86_400));
     let result = tokio::select! {
         result = work => result?,
-        // A client has failed. `work` may be waiting for its records, so it is abandoned.
+        // A client has failed. Abandon `work`, because it may be waiting for that client's records.
         Some(ended) = running.tasks.join_next() => {
             let error = ended.map_err(Failure::internal)??.first_error;
             return Err(Failure::internal(format!("an append failed: {}", error.unwrap_or_default())));
@@ -178,11 +181,12 @@ pub(super) async fn beside<T>(
     Ok((result, running.finish(global).await?.latencies))
 }
 
-/// With `--rate`: how many scheduled calls may queue up for one client. When a queue is full, the
+/// With `--rate`: how many scheduled appends may queue up for one client. When a queue is full, the
 /// benchmark falls behind the rate.
 const WAITING_CALLS: usize = 4096;
-/// With `--rate`: minimum sleep of the pacing thread, which then issues all due calls at once.
-/// Waking for each call would double this process's CPU time (a third of a core at 16,000 calls/s).
+/// With `--rate`: minimum sleep of the pacing thread, which then issues all due appends at once.
+/// Waking for each append would double this process's CPU time (a third of a core at 16,000
+/// appends/s).
 const PACE_STEP: Duration = Duration::from_micros(250);
 
 struct Appending {
@@ -190,15 +194,16 @@ struct Appending {
     begin: Instant,
     end: Instant,
     stop: Arc<AtomicBool>,
-    /// With a rate: the times at which this client's calls are due.
+    /// With `--rate`: the scheduled send times of this client's appends.
     due: Option<mpsc::Receiver<Instant>>,
-    /// When the first call was due, if its latency includes the time to connect.
+    /// The scheduled time of this client's first append; set only if that append's latency should
+    /// include the time to connect.
     first_due: Option<Instant>,
 }
 
 impl Appending {
-    /// Waits until the next call is due, and returns the time from which its latency counts. `None`
-    /// when the benchmark is over.
+    /// Waits until the next append is due, and returns the start time for measuring its latency.
+    /// Returns `None` when the benchmark is over.
     async fn next_call(&mut self) -> Option<Instant> {
         let at = match &mut self.due {
             Some(due) => due.recv().await?,

@@ -1,4 +1,5 @@
-//! `graven bench lock`: the latency of locks compared with appends, and the cost of idle sessions.
+//! `graven bench lock`: measures the latency of locks compared with appends, and the CPU cost of
+//! idle sessions.
 
 use std::time::{Duration, Instant};
 
@@ -32,8 +33,8 @@ pub(super) struct Lock {
 
 const TTL: Duration = Duration::from_secs(10);
 const BEGUN_AT_ONCE: usize = 64;
-/// How long the holder delays its release, so that the competing lock request is already waiting at
-/// the leader.
+/// How long the lock holder waits before it releases the lock, so that the competing lock request
+/// is already waiting at the leader.
 const PARKED: Duration = Duration::from_millis(5);
 
 impl Lock {

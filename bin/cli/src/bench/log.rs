@@ -1,4 +1,4 @@
-//! Logs that benchmarks write without a node.
+//! Builds log entries for benchmarks that write a log directly, without a node.
 
 use std::path::Path;
 

@@ -115,8 +115,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-/// Combines several reports of the same structure: each number is the median, everything else is
-/// from the first report.
+/// Combines several JSON reports of the same structure. Each number in the result is the median
+/// across the reports; all other values are taken from the first report.
 fn medians(reports: &[Value]) -> Value {
     match reports.first() {
         Some(Value::Object(first)) => {

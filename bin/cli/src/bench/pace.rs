@@ -1,15 +1,15 @@
-//! Generates calls at an even rate.
+//! Schedules benchmark operations at a constant rate.
 
 use std::time::{Duration, Instant};
 
 use crate::error::CliResult;
 
-/// Runs `call` for each call that is due between `begin` and `end`, at `rate` calls per second.
-/// Blocks the thread.
+/// Invokes `call` at a constant rate of `rate` times per second, from `begin` until `end`. Blocks
+/// the thread.
 ///
-/// `call` receives a sequence number and the time from which to measure latency. That is the due
-/// time, so a delay caused by an earlier call counts as latency. If this thread overslept, it is
-/// the wake-up time instead. Each sleep lasts at least `step`.
+/// `call` receives a sequence number and the time from which to measure latency. That time is
+/// normally the scheduled time, so a delay caused by an earlier call counts as latency. If this
+/// thread overslept, the wake-up time is passed instead. Each sleep lasts at least `step`.
 pub(super) fn pace(
     rate: u64,
     begin: Instant,

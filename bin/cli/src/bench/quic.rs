@@ -1,5 +1,6 @@
 //! `graven bench quic`: measures QUIC between two processes on this machine, with graven's sockets,
-//! certificates and settings. No traffic of a cluster can be faster than these figures.
+//! certificates and settings. The results are an upper bound on the network performance of a
+//! cluster.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,8 +1,8 @@
-//! `graven bench read`: subscribers that read an existing log, or follow a growing one.
+//! `graven bench read`: subscribers that read an existing log, or follow a growing log.
 //!
 //! Without `--rate` all subscribers read the same records. With `--rate` they follow the log while
-//! records are appended, one per call, and each record contains the time of its call. The appending
-//! clients and the subscribers are in this process, so one clock measures the latencies.
+//! records are appended, one per append, and each record contains the time of its append. The
+//! appending clients and the subscribers are in this process, so one clock measures the latencies.
 
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,7 @@ pub(super) struct Read {
 /// Payload bytes per append while the log is filled before the read benchmark.
 const FILL_BYTES: usize = 256 << 10;
 /// Number of sessions that append while subscribers follow. One session allows only 256 appends in
-/// flight, which a delay of 13 ms uses up at 20,000 appends a second.
+/// flight, and at 20,000 appends per second a delay of 13 ms would reach that limit.
 const APPENDERS: usize = 8;
 /// With `--rate`: length of the prefix of each record, which holds the run's id and the append
 /// time.
@@ -142,7 +142,7 @@ async fn read(
             let mut received = Received::default();
             while let Ok(Some(item)) = tokio::time::timeout_at(end.into(), subscription.next()).await {
                 if let Item::Records(records) = item? {
-                    // Touches each record, as a real subscriber does.
+                    // Access each record, as a real subscriber would.
                     received.records += records.len() as u64;
                     received.bytes += records.iter().map(|record| record.payload.len() as u64).sum::<u64>();
                 }
@@ -170,7 +170,8 @@ async fn read(
     }))
 }
 
-/// Appends `records` random records for the subscribers to read. Returns the offset after the last.
+/// Appends `records` random records for the subscribers to read. Returns the offset after the last
+/// record.
 async fn fill(bench: &Read, writer: &Client, records: u64) -> CliResult<u64> {
     let payload: Vec<u8> = (0..bench.size).map(|_| rand::random()).collect();
     let mut appender = writer.appender().await?;
@@ -252,7 +253,7 @@ async fn follow(
 /// Stamps records with their append time, and reads the stamp back when a subscriber gets them.
 #[derive(Debug, Clone, Copy)]
 struct Clock {
-    /// A random id that distinguishes the records of this run from older ones.
+    /// A random id that distinguishes the records of this run from the records of earlier runs.
     run: u64,
     start: Instant,
     /// The end of the warm-up, relative to `start`.
@@ -286,8 +287,7 @@ impl Clock {
     }
 }
 
-/// Appends one record after the other at an even rate. Returns the number of appends in the
-/// measured time.
+/// Appends single records at a constant rate. Returns the number of appends in the measured time.
 fn append(
     mut appenders: Vec<Appender>,
     rate: u64,

@@ -1,4 +1,5 @@
-//! `graven bench stream`: the cost of many streams: creating, appending, opening, and memory.
+//! `graven bench stream`: measures the cost of having many streams: the time to create, append to
+//! and open them, and their memory use.
 
 use std::time::{Duration, Instant};
 
@@ -98,7 +99,8 @@ impl Stream {
     }
 }
 
-/// Stride through the list of streams. It is a prime, so that every stream gets its turn.
+/// Stride through the list of streams. The stride is a prime number, so that every stream is
+/// visited.
 const STEP: usize = 7919;
 const RECORD: &[u8] = &[b'x'; 256];
 

@@ -1,7 +1,7 @@
 //! Worker processes of a benchmark, which run the same executable.
 //!
-//! A worker prints its port on stdout. It ends when its stdin closes, so it never outlives the
-//! process that started it.
+//! A worker prints its port on stdout. A worker exits when its stdin closes, so it never outlives
+//! its parent process.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -20,7 +20,8 @@ use crate::error::{CliResult, Failure};
 pub(super) const NAME: &str = "n1";
 /// How long to wait for a new worker to print its port, which normally happens at once.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a worker may take to exit before it is killed. Some workers first delete gigabytes.
+/// How long a worker may take to exit before it is killed. Some workers must first delete gigabytes
+/// of files.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running worker. Dropping it kills the process.

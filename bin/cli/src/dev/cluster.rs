@@ -27,28 +27,29 @@ pub(crate) struct Cluster {
 
 struct NodeProcess {
     at: u16,
-    /// `None` for a node that has ended or was not started by this process.
+    /// The node's process id; `None` if the node has exited or was not started by this process.
     pid: Option<Pid>,
     ready: bool,
-    /// The pipe to the node's stdin. The node stops when it closes, so it never outlives this
-    /// process.
+    /// The pipe to the node's stdin. The node stops when the pipe closes, so the node never
+    /// outlives this process.
     stdin: Option<ChildStdin>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// Recovery is complete and the node listens.
+    /// The node has completed recovery and is listening on its ports.
     Ready,
     Exited(ExitStatus),
 }
 
-/// Timeout for a node's startup. Recovery reads little more than the active segment, so most of
-/// this is margin for slow machines.
+/// Timeout for a node's startup. Recovery is fast because it reads little more than the active
+/// segment, so most of this timeout is a margin for slow machines.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// Timeout for finding a leader. An election takes a fraction of a second, so most of this is
-/// margin for slow machines.
+/// Timeout for finding a leader. An election takes a fraction of a second, so most of this timeout
+/// is a margin for slow machines.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
-/// How long to wait for a node to stop: its own limit of 10 s, plus a margin for slow machines.
+/// How long to wait for a node to stop: the node's own shutdown limit of 10 s, plus a margin for
+/// slow machines.
 const STOPPED_WITHIN: Duration = Duration::from_secs(12);
 /// Capacity of the event channel. At most seven nodes send two events each, so senders never block.
 const EVENTS: usize = 32;
@@ -70,7 +71,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts the cluster, runs `work` once it has a leader, and stops it.
+    /// Starts the cluster, runs `work` once the cluster has a leader, and then stops the cluster.
     pub(crate) async fn run<T>(
         home: Home,
         global: &Global,
@@ -123,7 +124,7 @@ impl Cluster {
         self.home.note_started(&started)
     }
 
-    /// Waits until the nodes of an earlier, killed `graven dev` have exited. They stop by
+    /// Waits until the nodes of an earlier, killed `graven dev` have exited. Those nodes stop by
     /// themselves, because their stdin has closed.
     async fn wait_for_earlier(&self) {
         let deadline = Instant::now() + STOPPED_WITHIN;
@@ -171,7 +172,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every node is ready or has ended. Returns those that have ended.
+    /// Waits until every node is ready or has ended. Returns the nodes that have ended.
     async fn settled(&mut self) -> CliResult<Vec<(u16, ExitStatus)>> {
         let deadline = Instant::now() + READY_WITHIN;
         let mut ended = Vec::new();
@@ -194,7 +195,7 @@ impl Cluster {
         Ok(ended)
     }
 
-    /// The number of running nodes, including those that the user started.
+    /// The number of running nodes, including nodes that the user started manually.
     pub(crate) fn alive(&self) -> usize {
         let ours = self.nodes.iter().filter(|node| node.pid.is_some()).count();
         ours + self.nodes.iter().filter(|node| node.pid.is_none() && self.home.running(node.at).is_some()).count()
@@ -256,22 +257,22 @@ impl Cluster {
 
     /// Stops every node that this process started, by closing its stdin.
     ///
-    /// A signal is avoided: a service manager may already have sent one to all processes, and a
-    /// second signal makes a node exit without a clean shutdown.
+    /// No signal is sent, because a service manager may already have sent a signal to all
+    /// processes, and a second signal makes a node exit without a clean shutdown.
     pub(crate) fn terminate(&mut self) {
         for node in &mut self.nodes {
             node.stdin = None;
         }
     }
 
-    /// Ends every node that this process started, without a clean shutdown. A node exits at once at
-    /// its second signal, so this sends two.
+    /// Ends every node that this process started, without a clean shutdown. Sends two signals,
+    /// because a node exits immediately when it receives a second signal.
     pub(crate) fn terminate_at_once(&mut self) {
         self.signal(Signal::TERM);
         self.signal(Signal::INT);
     }
 
-    /// Waits until every node that this process started has ended. Kills those that do not stop in
+    /// Waits until every node that this process started has ended. Kills nodes that do not stop in
     /// time.
     pub(crate) async fn stopped(&mut self) {
         let deadline = Instant::now() + STOPPED_WITHIN;
@@ -304,7 +305,7 @@ impl Cluster {
 }
 
 impl NodeProcess {
-    /// A node that the user started. This process never stops it.
+    /// Represents a node that the user started manually. This process never stops such a node.
     fn foreign(at: u16) -> NodeProcess {
         NodeProcess { at, pid: None, ready: true, stdin: None }
     }

@@ -1,8 +1,9 @@
 //! The directory of a development cluster.
 //!
-//! `dev.json` contains the options with which the cluster was created, and whether it is complete.
-//! The running `graven dev` locks `dev.lock` and lists its node processes there. The next `graven
-//! dev` can thus distinguish a node that is still stopping from one that the user started.
+//! `dev.json` contains the options with which the cluster was created, and whether its creation
+//! finished. The running `graven dev` locks `dev.lock` and lists its node processes there. The next
+//! `graven dev` can thus distinguish a node that is still stopping from a node that the user
+//! started manually.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +22,7 @@ use super::super::error::{CliResult, Failure};
 use super::super::init;
 
 /// The options of `graven dev`. An option that is `None` takes the value of the existing cluster,
-/// or the default for a new one.
+/// or the default for a new cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) dir: PathBuf,
@@ -32,13 +33,13 @@ pub(crate) struct Request {
 
 /// The locked directory of a `graven dev` cluster.
 pub(crate) struct Home {
-    /// Absolute path.
+    /// Absolute path of the development cluster's directory.
     pub(crate) dir: PathBuf,
     pub(crate) record: Record,
     lock: File,
     /// The process ids of the nodes that the previous `graven dev` started, by node name.
     pub(crate) earlier: BTreeMap<String, i32>,
-    /// Whether opening the directory had to recreate missing client files.
+    /// Whether missing client files had to be recreated when the directory was opened.
     pub(crate) restored: bool,
 }
 
@@ -96,8 +97,8 @@ impl Home {
         Home { record: Record::wanted(request)?, ..home }.make(request)
     }
 
-    /// Opens a one-node cluster that was restored from a backup into `dir` as a development
-    /// cluster.
+    /// Opens `dir` as a development cluster. The directory holds a one-node cluster that was
+    /// restored from a backup.
     pub(crate) fn of_one_node(dir: &Path, base_port: u16) -> CliResult<Home> {
         Record { version: 1, nodes: 1, base_port, complete: true }.write(dir)?;
         Home::open(&Request { dir: dir.to_owned(), nodes: None, base_port: None, settings: Vec::new() })
@@ -141,8 +142,8 @@ impl Home {
         self.record.complete = false;
         let made = self.make_files(request);
         if let Err(failure) = made {
-            // A cluster that could not be created, for example because of an invalid --set, leaves
-            // no files behind.
+            // Remove all files if the cluster could not be created, for example because of an
+            // invalid --set.
             let _ = self.clear();
             for name in [RECORD_FILE, LOCK_FILE, ".gitignore"] {
                 let _ = fs::remove_file(self.dir.join(name));
@@ -159,7 +160,7 @@ impl Home {
         self.record.write(&self.dir)?;
         let nodes = self.record.new_nodes()?;
         // Turns off TLS on the HTTP port, so that a newcomer's requests need no certificate. The
-        // user's --set values are added after this default and override it.
+        // user's --set values are added after this default and override the default.
         let mut settings = vec![Setting { key: "http.plain".to_owned(), value: true.into() }];
         settings.extend(request.settings.iter().cloned());
         let cluster = NewCluster { dir: self.dir.clone(), nodes, settings };
@@ -229,12 +230,12 @@ impl Home {
         self.dir.join(node_name(at)).join("graven.toml")
     }
 
-    /// The Kafka port of node `at`. `None` if its configuration has none or cannot be read.
+    /// The Kafka port of node `at`. `None` if its configuration has no such port or cannot be read.
     pub(crate) fn kafka_port(&self, at: u16) -> Option<u16> {
         Some(NodeConfig::load(self.config_file(at)).ok()?.kafka.listen?.port())
     }
 
-    /// The HTTP port of node `at`. `None` if its configuration has none or cannot be read.
+    /// The HTTP port of node `at`. `None` if its configuration has no such port or cannot be read.
     pub(crate) fn http_port(&self, at: u16) -> Option<u16> {
         Some(NodeConfig::load(self.config_file(at)).ok()?.http.listen?.port())
     }
@@ -254,7 +255,8 @@ impl Home {
 fn running_pid(file: &Path) -> Option<i32> {
     let number: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     let alive = Pid::from_raw(number).is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH));
-    // Checks the command line, because after a reboot another program may have this process id.
+    // Check the process's command line, because after a reboot another program may have this
+    // process id.
     let named = fs::read_to_string(format!("/proc/{number}/cmdline")).map_or(true, |line| line.contains("start"));
     (alive && named && !is_zombie(number)).then_some(number)
 }
@@ -284,7 +286,7 @@ impl Record {
     fn read(dir: &Path) -> CliResult<Record> {
         let path = dir.join(RECORD_FILE);
         let text = fs::read_to_string(&path).map_err(|error| cannot("read", &path, &error))?;
-        // A power failure may have left the file empty. That happens only before any node is
+        // A power failure may have left `dev.json` empty. That happens only before any node is
         // created, so the cluster counts as incomplete.
         if text.trim().is_empty() {
             return Ok(Record { version: 1, nodes: DEFAULT_NODES, base_port: DEFAULT_BASE_PORT, complete: false });
@@ -315,7 +317,8 @@ impl Record {
         (0..self.nodes).map(node).collect::<Result<_, _>>().map_err(Failure::usage)
     }
 
-    /// The port of node `at` for its peers. The next three ports are for clients, HTTP and Kafka.
+    /// The port on which node `at` listens for other nodes. The next three ports are for clients,
+    /// HTTP and Kafka.
     pub(crate) fn port(&self, at: u16) -> u16 {
         self.base_port + PORT_STEP * at
     }
@@ -355,7 +358,7 @@ pub(crate) fn free_base_port(nodes: u16) -> CliResult<u16> {
     }
 }
 
-/// How many random base ports are tried. The first nearly always works.
+/// How many random base ports are tried. The first attempt nearly always works.
 const PORT_ATTEMPTS: u32 = 20;
 
 /// The name of the node with the zero-based index `at`: `n1` for 0.

@@ -1,4 +1,4 @@
-//! Log files of the nodes: the stderr of each, in three rotated files of bounded size.
+//! Log files of the nodes. Each node's stderr is written to three rotated files of bounded size.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -14,8 +14,8 @@ pub(crate) struct RotatingLog {
     limit: u64,
 }
 
-/// Size at which a log file is rotated. The three kept files cover some days, or some hours with
-/// many errors.
+/// Size at which a log file is rotated. The three kept files cover a few days, or a few hours if
+/// there are many errors.
 const FILE_BYTES: u64 = 16 << 20;
 /// Number of kept files: `graven.log`, `graven.log.1` and `graven.log.2`.
 const FILES: u32 = 3;
@@ -31,8 +31,8 @@ impl RotatingLog {
         Ok(RotatingLog { path: path.to_owned(), file, written, limit })
     }
 
-    /// Appends `bytes`, after rotating the file if they do not fit. One write is never split across
-    /// files.
+    /// Appends `bytes`, after rotating the file if the bytes do not fit. One write is never split
+    /// across files.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.written > 0 && self.written + bytes.len() as u64 > self.limit {
             self.rotate()?;
@@ -61,8 +61,8 @@ impl RotatingLog {
     }
 }
 
-/// Copies `from` into the log. Reads to its end even if the log cannot be written, because a full
-/// pipe would block the node.
+/// Copies a node's output `from` into its log file. Keeps reading to the end even if the log file
+/// cannot be written, because a full pipe would block the node.
 pub(crate) async fn pump(mut from: impl AsyncRead + Unpin, mut log: RotatingLog) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read @ 1..) = from.read(&mut buffer).await {

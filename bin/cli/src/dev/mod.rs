@@ -72,14 +72,14 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
         }
     }
     match ended {
-        // A signal is the normal way to end. A stdout that was closed before `ready` could be
-        // printed is not an error either.
+        // A signal is the normal way to end `graven dev`. It is also not an error if stdout was
+        // closed before `ready` could be printed.
         None | Some(Err(Failure::StdoutClosed)) => Ok(()),
         Some(result) => result,
     }
 }
 
-/// Waits until the cluster is ready, then reports nodes that end. Returns only on an error.
+/// Waits until the cluster is ready, then reports each node that exits. Returns only on an error.
 async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> CliResult {
     cluster.wait_ready().await?;
     let leader = cluster.leader().await?;

@@ -18,8 +18,8 @@ pub(super) struct Facts {
 
 #[derive(Debug, Clone)]
 pub(super) struct ClusterFacts {
-    /// A status report taken at least [`super::LAG_INTERVAL`] before `status`, to detect lagging
-    /// nodes.
+    /// An earlier cluster status, taken at least [`super::LAG_INTERVAL`] before `status`, to detect
+    /// lagging nodes.
     pub(super) earlier: ClusterStatus,
     /// The most recent status report.
     pub(super) status: ClusterStatus,
@@ -27,13 +27,16 @@ pub(super) struct ClusterFacts {
     pub(super) nodes: BTreeMap<String, NodeFacts>,
     /// The membership as the leader reports it. `None` if there is no leader or it did not answer.
     pub(super) members: Option<MemberList>,
-    /// The oldest record that is still needed, which keeps the leader from freeing the log's space.
+    /// Describes the oldest record that is still needed. The leader cannot free the log's disk
+    /// space beyond that record.
     pub(super) front: Option<LogFront>,
-    /// The number and some names of the topics whose `cleanup.policy=compact` has no effect.
+    /// The number of topics whose `cleanup.policy=compact` has no effect, and the names of some of
+    /// those topics.
     pub(super) uncompacted: (u64, Vec<String>),
-    /// The cursors of streams that lag most.
+    /// The stream cursors with the largest lag.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
-    /// The groups that lag most; `None` if the node did not describe them.
+    /// The consumer groups with the largest lag; `None` if the node did not describe its consumer
+    /// groups.
     pub(super) groups: Option<Vec<graven_protocol::topic_info::GroupInfo>>,
     /// The expiry dates and key permissions of this client's own credentials.
     pub(super) client: Credentials,
@@ -43,7 +46,7 @@ pub(super) struct ClusterFacts {
     pub(super) refusals: BTreeMap<String, String>,
 }
 
-/// The health report of a node, and the times of the request and the answer.
+/// The health report of a node, and the local times at which the report was requested and received.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NodeFacts {
     pub(super) health: NodeHealth,
@@ -52,7 +55,8 @@ pub(super) struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// The offset of the node's clock from this host's, and its uncertainty, in milliseconds.
+    /// The difference between the node's clock and this host's clock, and the uncertainty of that
+    /// difference, in milliseconds.
     pub(super) fn clock(&self) -> (i64, i64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let way = signed(self.answered_ms.saturating_sub(self.asked_ms));
@@ -67,7 +71,7 @@ pub(super) struct Credentials {
     pub(super) certificate_expires: Option<String>,
     /// When the certificate authority's certificate expires, in RFC 3339 format.
     pub(super) ca_expires: Option<String>,
-    /// Private keys that every user of the host can read.
+    /// The private key files that are readable by every user of the host.
     pub(super) readable_keys: Vec<String>,
 }
 
@@ -83,7 +87,8 @@ pub(super) struct FileFacts {
     pub(super) credentials: Credentials,
     pub(super) certificate: CertificateIs,
     pub(super) log: LogIs,
-    /// Why the node must not start, even with an undamaged log.
+    /// The reason why the node must not start even if its log is undamaged; `None` if there is no
+    /// such reason.
     pub(super) barred: Option<Barred>,
     /// The number of open files of the node's process, and its limit. `None` for a stopped node.
     pub(super) open_files: Option<Usage>,
@@ -97,7 +102,7 @@ pub(super) enum CertificateIs {
     /// the node's address.
     Incomplete(String),
     /// The certificate cannot be loaded: a stopped node does not start, and a running node keeps
-    /// its older one.
+    /// its previously loaded certificate.
     Unusable(String),
 }
 
@@ -120,15 +125,15 @@ pub(super) struct Damaged {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LogIs {
-    /// A process uses the log, so it was not read.
+    /// The log was not read, because a running process has it open.
     Running,
-    /// Every byte of the log was verified, and none is damaged.
+    /// Every byte of the log was verified, and no damage was found.
     Whole {
         /// Size of an incomplete write at the end of the log.
         torn_bytes: u64,
     },
     Damaged(Vec<Damaged>),
-    /// The data directory is missing, empty, or that of another node.
+    /// The data directory is missing, empty, or belongs to another node.
     NotOurs(String),
     /// A newer version wrote the log.
     Newer(String),

@@ -1,4 +1,5 @@
-//! Collects the facts: from a cluster through a client, or from the files of a node.
+//! Collects the input of `graven doctor`, either from a cluster through a client, or from the files
+//! of a node.
 
 use std::fs;
 use std::io::Write;
@@ -60,8 +61,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     };
     tokio::time::sleep(LAG_INTERVAL).await;
     let mut status = cluster_status(global, &mut client).await?;
-    // If there is no leader, polls for longer than an election takes before reporting that. Does
-    // not wait if no node answers at all.
+    // If there is no leader, polls for longer than an election takes before reporting the missing
+    // leader. Does not wait if no node answers at all.
     for _ in 0..LEADER_ATTEMPTS {
         if status.leader.is_some() || client.is_none() {
             break;
@@ -108,8 +109,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     Ok(facts)
 }
 
-/// Tests whether an unreachable node is unreachable because a certificate is refused. If so,
-/// returns the node's name and the error message.
+/// Tests whether a refused certificate is the reason why a node is unreachable. If so, returns the
+/// node's name and the error message.
 async fn refusal(client: Client, name: String) -> Option<(String, String)> {
     let report = tokio::time::timeout(REFUSAL_TIMEOUT, client.node_report(&name)).await.ok()?;
     let failure = report.err()?.into_failure();
@@ -117,7 +118,7 @@ async fn refusal(client: Client, name: String) -> Option<(String, String)> {
 }
 
 async fn ask(client: Client, name: String) -> Option<(String, NodeFacts)> {
-    // The first request may include the connection setup, so only the second one is timed.
+    // The first request may include the connection setup, so only the second request is timed.
     client.node_health(&name).await.ok()?;
     let asked_ms = now_ms();
     let health = client.node_health(&name).await.ok()?;
@@ -135,19 +136,21 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
     let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
     let syncs = measured(&config.data_dir);
-    // The checks that may bar the node from starting are skipped for a log that could not be read.
+    // If the log could not be read, skip the checks for conditions that forbid the node to start.
     let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
     let files = FileFacts {
         name: config.name.clone(),
         config: quoted(file),
         data_dir: config.data_dir.display().to_string(),
-        // Runs after the sync measurement, whose temporary file is gone by now.
+        // Inspect the data directory only now, after the sync measurement has removed its temporary
+        // file.
         place: health::place(&config),
         syncs,
         credentials: Credentials {
             certificate_expires: health::expires(&config.tls.certificate),
             ca_expires: health::expires(&config.tls.ca),
-            // Left empty, because `health::place` already checks the node's key.
+            // Leave this list empty, because `health::place` already checks the permissions of the
+            // node's private key.
             readable_keys: Vec::new(),
         },
         certificate: certificate_of(&config),
@@ -187,7 +190,8 @@ fn log_of(config: &NodeConfig) -> LogIs {
     if let Some(foreign) = checked.log.as_ref().and_then(|log| foreign(config, &log.identity)) {
         return LogIs::NotOurs(foreign);
     }
-    // Skips damage to the file `recovering`: `barred` reports it, because it prevents a start.
+    // Skip damage to the file `recovering`. That damage prevents the node from starting, so
+    // `barred` reports it.
     let flaws = checked.flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Marker));
     let damaged: Vec<Damaged> = flaws.map(|flaw| Damaged { what: flaw.to_string(), next: flaw.next(dir) }).collect();
     if damaged.is_empty() {
@@ -204,8 +208,8 @@ fn barred(config: &NodeConfig) -> Option<Barred> {
     }
 }
 
-/// Returns an error message if the log's node id or cluster id differs from that in the configured
-/// certificate.
+/// Returns an error message if the log's node id or cluster id differs from the id in the
+/// configured certificate.
 fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<String> {
     let reports = graven_net::tls::check([&config.tls.certificate]).ok()?;
     let own = reports.iter().find(|report| report.node().is_some())?;
@@ -241,8 +245,8 @@ fn sync_times(file: &mut fs::File) -> std::io::Result<Vec<u64>> {
     Ok(took)
 }
 
-/// How often the status is polled before a missing leader is reported. This takes two seconds, or
-/// several election timeouts.
+/// How many times the status is polled before a missing leader is reported. The polls take two
+/// seconds in total, which is several election timeouts.
 const LEADER_ATTEMPTS: usize = 4;
 /// How long to wait for a node to refuse a certificate. A refusal takes one round trip, and a node
 /// that is down must not delay the command.

@@ -1,4 +1,4 @@
-//! Derives the findings from the facts, without any I/O.
+//! Derives the findings of `graven doctor` from the collected data, without any I/O.
 //!
 //! | code | level | finding |
 //! |---|---|---|
@@ -42,7 +42,7 @@ use time::format_description::well_known::Rfc3339;
 use super::facts::{Credentials, Facts};
 use crate::out::human_size;
 
-/// Severity of a finding, the worst first.
+/// Severity of a finding. The variants are ordered from most to least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Level {
@@ -149,8 +149,8 @@ impl Found {
         }
     }
 
-    /// Adds a note if the certificate authority's certificate expires soon or has expired. It is
-    /// only a note, because nodes and clients do not check the authority's own dates.
+    /// Adds a note if the certificate authority's certificate expires soon or has expired. This
+    /// finding is only a note, because nodes and clients do not check the authority's own dates.
     fn authority(&mut self, node: Option<&str>, expires: Option<&str>, now_ms: u64) {
         let mut near = Found::default();
         let advice = "nothing for graven; other programs that verify nodes by ca.crt may refuse them from then on";
@@ -256,23 +256,23 @@ impl Found {
 /// Tells the user how to install a new node certificate.
 const COPY_CERTIFICATE: &str = "copy the new node.key and then node.crt to the node's directory; it loads them without a restart (docs/certificates.md)";
 const DAY_SECONDS: i64 = 86_400;
-/// A certificate is reported this many days before it expires. Nodes warn in their logs from the
-/// same day on.
+/// A certificate is reported this many days before it expires. Nodes warn in their logs at the same
+/// threshold.
 const NEAR_DAYS: i64 = 30;
 /// Minimum uptime before a node's write rate is used to predict when its disk will be full.
 const GROWTH_SEEN_MS: u64 = 600_000;
 /// A warning is given if the free disk space lasts fewer hours than this at the node's write rate.
 const SPACE_HOURS: u64 = 24;
-/// A warning is given if less than `1 / SPACE_PART` of the file system is free: it is then slow,
-/// and soon full.
+/// A warning is given if less than `1 / SPACE_PART` of the file system is free, because such a file
+/// system is slow and will soon be full.
 const SPACE_PART: u64 = 20;
 /// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
 /// Slow syncs cause elections.
 const SLOW_SYNC_US: u64 = 50_000;
 /// Minimum number of measured syncs before their p99 latency is judged.
 const SYNCS_SEEN: u64 = 10;
-/// An open-file limit below this causes a warning. It is the default of most shells, and enough for
-/// a node with a few clients.
+/// An open-file limit below this causes a warning. This value is the default of most shells, and is
+/// enough for a node with a few clients.
 const FILES_MIN: u64 = 1024;
 /// The recommended open-file limit, as in the systemd unit `dist/graven@.service`.
 const FILES_WANTED: u64 = 65_536;

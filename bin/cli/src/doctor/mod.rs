@@ -1,7 +1,7 @@
 //! `graven doctor`: finds problems of a cluster or a node, and advises what to do about each.
 //!
-//! [`gather`] collects [`facts`], [`judge`] derives the findings from them without any I/O, and
-//! this module prints them.
+//! [`gather`] collects [`facts`], [`judge`] derives the findings from those facts without any I/O,
+//! and this module prints them.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
-//! Renews the session from the guard when `graven lock` cannot.
+//! Lets the guard process renew the lock's session when `graven lock` cannot.
 //!
-//! The guard may be unable to kill a process, for example one of another user. Without the renewal,
-//! that process would run beside the next holder of the lock.
+//! The guard may be unable to kill a process, for example a process of another user. Without the
+//! renewal, that process would run at the same time as the next holder of the lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,13 +31,14 @@ impl Hold {
         Hold { ending, is_over, task }
     }
 
-    /// Whether the cluster has ended the session, so that others may have its locks.
+    /// Whether the cluster has ended the session, so that other clients may have acquired the
+    /// session's locks.
     pub(super) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Stops renewing and ends the session, so that the next lock holder need not wait for its
-    /// expiry.
+    /// Stops renewing and ends the session, so that the next lock holder need not wait for the
+    /// session to expire.
     pub(super) async fn end(self) {
         self.ending.send_replace(true);
         let _ = tokio::time::timeout(END_WITHIN, self.task).await;
@@ -74,8 +75,8 @@ async fn keep(
     }
 }
 
-/// Lower bound of the client timeout that is derived from the session's time to live. Connecting
-/// can take this long on a busy machine.
+/// The client timeout is derived from the session's time to live, but is never less than this.
+/// Connecting can take this long on a busy machine.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

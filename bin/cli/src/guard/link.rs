@@ -1,7 +1,7 @@
 //! The socket between `graven lock` and its guard, the child process that supervises the command.
 //!
 //! Both ends run the same executable, so the format may change between versions. `graven lock`
-//! sends [`Notice`]s, the guard [`Report`]s.
+//! sends [`Notice`]s, and the guard sends [`Report`]s.
 
 use std::io::{IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
@@ -28,7 +28,7 @@ pub(super) enum Notice {
     Got(Signal, Sent),
 }
 
-/// What is known about who else got a signal that `graven lock` received.
+/// Which other processes are known to have received a signal that `graven lock` received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
     /// A terminal sent the signal to its foreground process group, which does not include the
@@ -42,13 +42,13 @@ pub(super) enum Sent {
 /// A message from the guard process that supervises the command to `graven lock`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
-    /// The command has been started as this process.
+    /// The command has been started. Holds the identity of its process.
     Started(Identity),
     /// The command has exited with this status, and none of its processes is left.
     Ended(u8),
     /// The command could not be started, with this `errno`.
     NotStarted(u8),
-    /// The command was told to end because the lock is about to be lost.
+    /// The guard process told the command to exit, because the lock is about to be lost.
     Lost,
 }
 
@@ -115,7 +115,8 @@ pub(super) struct Master {
 }
 
 impl Master {
-    /// Sends the guard its first deadline, and this process's stdin for the command.
+    /// Sends the guard process the session's first deadline, and passes it this process's stdin for
+    /// the command to use.
     pub(super) fn begin(socket: UnixStream, until: Duration) -> std::io::Result<Master> {
         let stdin = std::io::stdin();
         let fds = [stdin.as_fd()];
@@ -127,13 +128,13 @@ impl Master {
         Ok(Master { socket, received: Vec::new() })
     }
 
-    /// Sends a notice without blocking. Fails if the guard has exited, or has been suspended for so
-    /// long that the socket's buffer is full.
+    /// Sends a message to the guard process without blocking. Fails if the guard has exited, or has
+    /// been suspended for so long that the socket's buffer is full.
     pub(super) fn send(&mut self, notice: Notice) -> std::io::Result<()> {
         self.socket.write_all(&notice.encode())
     }
 
-    /// Everything that the guard has reported so far. Never blocks.
+    /// Returns all messages that the guard process has sent so far. Never blocks.
     pub(super) fn reports(&mut self) -> Vec<Report> {
         let _ = self.socket.read_to_end(&mut self.received);
         self.received.chunks_exact(REPORT_BYTES).filter_map(Report::decode).collect()
@@ -164,13 +165,15 @@ impl GuardEnd {
         let (Some(stdin), Some(Notice::Until(until))) = (received, Notice::decode(bytes)) else {
             return Err(std::io::ErrorKind::InvalidData.into());
         };
-        // macOS has no `MSG_CMSG_CLOEXEC`. The guard has not started a process yet.
+        // macOS has no `MSG_CMSG_CLOEXEC`, so set close-on-exec separately. The descriptor cannot
+        // leak in between, because the guard process has not started a child yet.
         fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
         socket.set_nonblocking(true)?;
         Ok((GuardEnd { socket, unread: Vec::new(), is_alone: false }, stdin, until))
     }
 
-    /// Returns the notices that have arrived since the last call, without blocking.
+    /// Returns the messages from `graven lock` that have arrived since the last call, without
+    /// blocking.
     pub(super) fn receive(&mut self) -> Vec<Notice> {
         let mut bytes = [0; 64 * NOTICE_BYTES];
         while !self.is_alone {
@@ -188,7 +191,8 @@ impl GuardEnd {
     }
 
     pub(super) fn report(&mut self, report: Report) {
-        // Fails if `graven lock` has ended. Nobody needs the report then.
+        // Ignore write errors: the write fails only if `graven lock` has exited, and then nobody
+        // needs the report.
         let _ = self.socket.write_all(&report.encode());
     }
 }

@@ -1,7 +1,8 @@
 //! Finds the processes of a command that runs under a lock, by scanning `/proc`.
 //!
 //! These *members* are the command, the processes in its process group, and all their descendants.
-//! A daemon is not a member: its parent has ended, and it has left the group.
+//! A process that has daemonised is not a member, because its parent has exited and it has left the
+//! process group.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,24 +12,25 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 /// Finds and kills the processes of one command.
 #[derive(Debug)]
 pub(super) struct Members {
-    /// The id of the command's process group, which equals the process id of the guard that leads
-    /// it.
+    /// The id of the command's process group, which equals the process id of the guard process (the
+    /// group leader).
     group: i32,
-    /// The command's processes from earlier scans. They stay tracked even after their parent has
-    /// exited.
+    /// The command's processes that earlier scans of `/proc` found. A process stays tracked even
+    /// after its parent has exited.
     found: BTreeSet<Identity>,
     killed: BTreeSet<Identity>,
 }
 
-/// A process. The start time distinguishes it from a later process with the same id.
+/// The identity of a process: its id and its start time. The start time distinguishes the process
+/// from a later process with the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Identity {
     pub(super) pid: i32,
     pub(super) started: u64,
 }
 
-/// Which processes of the command are meant: only its process group, or also descendants that have
-/// left the group.
+/// Selects which of the command's processes an operation applies to: only those in its process
+/// group, or also descendants that have left the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     Group,
@@ -48,7 +50,8 @@ impl Members {
         Members { group: group.as_raw_nonzero().get(), found: BTreeSet::new(), killed: BTreeSet::new() }
     }
 
-    /// Tracks `process` as one of the command's, even if it leaves the process group.
+    /// Tracks `process` as belonging to the guarded command, even if the process leaves the
+    /// command's process group.
     pub(super) fn add(&mut self, process: Identity) {
         self.found.insert(process);
     }
@@ -91,7 +94,7 @@ impl Members {
         Some(alive)
     }
 
-    /// Signals those of the command's processes that have left its process group.
+    /// Sends a signal to each of the command's processes that has left the command's process group.
     pub(super) fn signal_outside(&mut self, signal: Signal) {
         let guard = self.group;
         for member in self.alive(Scope::All).unwrap_or_default().iter().filter(|it| it.group != guard) {
@@ -117,7 +120,7 @@ impl Members {
 }
 
 /// Maximum number of scans of `/proc` in one call of [`Members::kill`]. Each scan finds the
-/// processes that were forked during the previous one. The caller repeats the call.
+/// processes that were forked during the previous scan. The caller repeats the call.
 const KILL_PASSES: usize = 16;
 
 impl Process {
@@ -126,8 +129,8 @@ impl Process {
         let _ = Pid::from_raw(self.id.pid).map(|pid| kill_process(pid, signal));
     }
 
-    /// Whether the calling process lacks the permission to signal this one, typically because it
-    /// belongs to another user.
+    /// Whether the calling process lacks the permission to signal this process, typically because
+    /// another user owns it.
     pub(super) fn is_protected(&self) -> bool {
         let tested = Pid::from_raw(self.id.pid).map(rustix::process::test_kill_process);
         tested == Some(Err(rustix::io::Errno::PERM))

@@ -1,40 +1,44 @@
-//! Forwards signals to the command, unless it has received them already.
+//! Forwards signals from `graven lock` to the guarded command, unless the command has already
+//! received them.
 //!
 //! A service manager may send a signal to every process of a service, or only to `graven lock`. The
-//! guard process can tell which, because nobody has a reason to signal the guard alone. If the
-//! guard receives a signal, all processes did, including the command.
+//! guard process can distinguish the two cases, because nobody has a reason to signal the guard
+//! alone. If the guard receives a signal, then all processes received it, including the command.
 
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-/// Decides which signals of `graven lock` to forward to the command. A signal that the guard
-/// process received too went to all processes, and is not forwarded.
+/// Decides which of the signals that `graven lock` receives are forwarded to the command. If the
+/// guard process received the same signal, the signal was sent to all processes, so it is not
+/// forwarded.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     /// Signals that the guard process received itself, each with its arrival time.
     witnessed: Vec<(Signal, Duration)>,
-    /// Signals that `graven lock` received, with the time at which each is forwarded.
+    /// Signals that `graven lock` received and that have not been forwarded yet, each with the time
+    /// at which it will be forwarded.
     pending: Vec<(Signal, Duration)>,
     /// The last signal that `graven lock` received and its arrival time, to detect duplicates.
     last: Option<(Signal, Duration)>,
 }
 
-/// How long forwarding a signal is delayed, to see whether the guard process receives it too. That
-/// is ample for a service manager, and for a script that signals one process after another.
+/// How long forwarding a signal is delayed, to see whether the guard process receives the same
+/// signal. The delay is ample for a service manager, and for a script that signals one process
+/// after another.
 pub(super) const WITNESS_WITHIN: Duration = Duration::from_millis(500);
-/// How long the guard process remembers a signal that it received, to match it with the same signal
-/// reported by `graven lock`.
+/// How long the guard process remembers a received signal, in case `graven lock` later reports the
+/// same signal.
 const WITNESSED_FOR: Duration = Duration::from_secs(5);
-/// A signal that repeats within this time counts as one. For example, `timeout` signals its child
-/// and then the child's process group.
+/// A signal that repeats within this time counts as a single signal. For example, `timeout` signals
+/// its child and then the child's process group.
 const SAME_WITHIN: Duration = Duration::from_millis(100);
 /// Maximum length of each list of signals in [`Relay`]. Further signals are dropped.
 const WAITING_MAX: usize = 16;
 
 impl Relay {
-    /// Records a signal that the guard process received itself. The command has then got it too, so
-    /// a pending forward of the same signal is cancelled.
+    /// Records a signal that the guard process received itself. In that case the command received
+    /// the signal too, so any pending forwarding of that signal is cancelled.
     pub(super) fn witness(&mut self, signal: Signal, now: Duration) {
         if let Some(at) = self.pending.iter().position(|(pending, _)| *pending == signal) {
             self.pending.remove(at);
@@ -52,8 +56,8 @@ impl Relay {
         }
     }
 
-    /// Whether the guard process recently received `signal`, which implies that the command did
-    /// too. Consumes the record of that signal.
+    /// Whether the guard process recently received `signal`, which implies that the command
+    /// received it too. If so, the signal is removed from the list of received signals.
     pub(super) fn has_reached_command(&mut self, signal: Signal, now: Duration) -> bool {
         self.witnessed.retain(|(_, at)| now < *at + WITNESSED_FOR);
         let found = self.witnessed.iter().position(|(witnessed, _)| *witnessed == signal);

@@ -10,7 +10,8 @@ use super::super::error::CliResult;
 
 /// Catches the signals that ask a process to end.
 ///
-/// SIGHUP stays ignored for a process that was started with `nohup`, and for its command.
+/// If this process was started with `nohup`, SIGHUP stays ignored, both here and in the guarded
+/// command.
 #[derive(Debug)]
 pub(super) struct CaughtSignals {
     interrupt: Stream,
@@ -71,13 +72,14 @@ fn ignores(signal: Signal) -> bool {
     mask >> (signal.as_raw() - 1) & 1 == 1
 }
 
-/// Whether this process is in the foreground of a terminal, which then sends it signals such as
-/// SIGINT.
+/// Whether this process is in the foreground of a terminal. If so, the terminal sends this process
+/// signals such as SIGINT.
 pub(super) fn is_in_foreground() -> bool {
     let stat = fs::read("/proc/self/stat").unwrap_or_default();
     let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').skip(2)).into_iter().flatten();
-    // The fields from here on are: process group, session, terminal, foreground process group.
+    // The next fields of `/proc/self/stat` are: process group, session, terminal, foreground
+    // process group.
     let (group, foreground) = (fields.next(), fields.nth(2));
     group.is_some() && group == foreground
 }

@@ -1,4 +1,5 @@
-//! `graven guard`: the process that starts the command and ends it before its lock expires.
+//! `graven guard`: the process that starts the user's command, and terminates the command before
+//! the lock expires.
 
 use std::io::Write as _;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -40,7 +41,8 @@ pub(crate) struct Guard {
 
 impl Guard {
     pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
-        // Fails only for the leader of a process group, which a new child process never is.
+        // `setsid` fails only for a process group leader, and a new child process is never a group
+        // leader.
         setsid().map_err(|cause| Failure::internal(format!("cannot begin a process group: {cause}")))?;
         let failed = |cause: std::io::Error| Failure::internal(format!("stdin is not the socket of graven: {cause}"));
         let socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
@@ -49,8 +51,8 @@ impl Guard {
     }
 
     async fn guard(&self, global: &Global, mut link: GuardEnd, stdin: OwnedFd, until: Duration) -> CliResult<ExitCode> {
-        // Signals to the process group are meant for the command, so the guard catches them to
-        // survive. The command does not inherit these handlers.
+        // Signals to the process group are meant for the command, so the guard process catches them
+        // to avoid being terminated. The command does not inherit these handlers.
         let signals = CaughtSignals::install()?;
         let _others = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()].map(signal);
         let ttl = Duration::from_millis(self.ttl_ms);
@@ -95,7 +97,8 @@ impl Guard {
     }
 }
 
-/// The guard's state while it supervises the command and the deadline of its lock.
+/// The state of the guard process while it supervises the user's command and watches the lock's
+/// deadline.
 struct Watch {
     ttl: Duration,
     /// The deadline of the session, as last reported by `graven lock`.
@@ -111,7 +114,7 @@ struct Watch {
 
 impl Watch {
     /// Supervises the command until none of its processes is left. Returns its exit status, and the
-    /// task that renews the session if the guard had to start one.
+    /// task that renews the session if the guard process had to start such a task.
     async fn run(&mut self, command: &mut Child, hold: impl Fn() -> Hold) -> (u8, Option<Hold>) {
         let (mut status, mut held) = (None, None);
         loop {
@@ -122,7 +125,7 @@ impl Watch {
             }
             // Reads the clock before receiving the newest deadline. In the other order, a
             // suspension between the two steps could pair a stale deadline with a fresh time and
-            // kill the command.
+            // wrongly kill the command.
             let now = since_boot();
             self.receive(now);
             let left = self.until.saturating_sub(now);
@@ -132,7 +135,8 @@ impl Watch {
                     self.lose(now).await;
                 }
             } else {
-                // Enough time is left. A renewal that was overdue may have arrived after all.
+                // The session has enough time left, so the lock is not lost. An overdue renewal may
+                // have succeeded after all.
                 self.is_lost = false;
             }
             if status.is_none() {
@@ -140,8 +144,9 @@ impl Watch {
                     self.pass_on(signal).await;
                 }
             }
-            // Kills when the lock is about to expire. Also kills when the command has exited,
-            // because processes that it left behind would otherwise run on without the lock.
+            // Kill the command's processes when the lock is about to expire. Also kill them when
+            // the command has exited, because leftover child processes would otherwise keep running
+            // without the lock.
             if status.is_some() || left < self.ttl / KILLED_AT {
                 let scope = if self.is_lost { Scope::All } else { Scope::Group };
                 match (self.members.kill(scope), status) {
@@ -168,8 +173,8 @@ impl Watch {
     async fn lose(&mut self, now: Duration) {
         self.is_lost = true;
         self.link.report(Report::Lost);
-        // Avoids a second SIGTERM: `graven lock` may have died from one that went to all processes,
-        // including the command.
+        // Avoid sending the command a second SIGTERM: `graven lock` may have died from a SIGTERM
+        // that was sent to all processes, including the command.
         if !self.relay.has_reached_command(Signal::TERM, now) {
             self.members.signal_outside(Signal::TERM);
             self.signal_group(Signal::TERM).await;
@@ -188,8 +193,8 @@ impl Watch {
 
     async fn signal_group(&mut self, signal: Signal) {
         end_group(signal);
-        // The guard is in the signalled group too. Consumes its own copy of the signal, which would
-        // otherwise look like one from outside.
+        // The guard process is a member of the signalled process group, so it receives the signal
+        // too. Discard that signal, which would otherwise look as if another process had sent it.
         let _ = tokio::time::timeout(POLL_INTERVAL, self.signals.next_of(signal)).await;
     }
 
@@ -203,7 +208,7 @@ impl Watch {
 /// Prints rate-limited warnings about processes that cannot be killed and so keep the lock held.
 #[derive(Debug, Default)]
 pub(super) struct LockWarning {
-    /// When a surviving process was first noticed.
+    /// When the guard process first noticed a process that survived being killed.
     since: Option<Duration>,
     told: Option<(Duration, bool)>,
 }
@@ -239,25 +244,27 @@ fn warn(text: &str) {
 }
 
 fn end_group(signal: Signal) {
-    // Cannot fail, because this process is in the group.
+    // Signalling the process group cannot fail, because this process is a member of the group.
     let _ = kill_process_group(getpid(), signal);
 }
 
-/// The exit status as shells report it: 128 plus the number of the signal that ended the process.
+/// The exit status as shells report it. For a process that a signal ended, the status is 128 plus
+/// the signal number.
 fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
 /// The guarded command gets SIGTERM when only a quarter of its session's time to live is left.
-/// SIGKILL follows at a tenth (`KILLED_AT`), so that it is dead before the session expires.
+/// SIGKILL follows when a tenth is left (`KILLED_AT`), so that the command is dead before the
+/// session expires.
 const WARNED_AT: u32 = 4;
 const KILLED_AT: u32 = 10;
 /// Interval at which the session's deadline is checked. A single long timer would not notice that
 /// the host was suspended.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a killed process gets to exit before the user is warned. It takes longer only if it is
-/// blocked in the kernel.
+/// How long a killed process gets to exit before the user is warned. A process needs longer only if
+/// it is blocked in the kernel.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
 /// Interval between two warnings about the same command.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,9 +1,10 @@
-//! `graven work-guard`: the process that ends the commands of a `graven work` that was killed or
-//! stopped, before their records go to another worker.
+//! `graven work-guard`: a process that terminates the running commands of a `graven work` process
+//! that was killed or stopped. The commands must end before their records are leased to another
+//! worker.
 //!
 //! One guard serves all commands of a worker. Its stdin is a pipe that carries numbers (`i32`,
-//! little-endian): the id of a command's process group when it starts, the negated id when it has
-//! ended, and 0 as a heartbeat.
+//! little-endian): the id of a command's process group when the command starts, the negated id when
+//! the command has ended, and 0 as a heartbeat.
 
 use std::collections::HashSet;
 use std::io::{PipeWriter, Write as _};
@@ -26,7 +27,7 @@ use crate::Global;
 use crate::context::block_on_this_thread;
 use crate::error::{CliResult, Failure};
 
-/// Number of heartbeats that a worker sends to its guard per lease period.
+/// Number of heartbeats that a worker sends to its guard process per lease period.
 const HEARTBEATS: u32 = 20;
 /// The longest time between SIGTERM and SIGKILL for the commands of a dead worker.
 const GRACE_MAX: Duration = Duration::from_secs(5);
@@ -43,17 +44,18 @@ pub(crate) struct WorkGuard {
 impl WorkGuard {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         block_on_this_thread(global, async {
-            // The guard catches signals to survive them: a service manager signals all processes,
-            // and the worker then still waits for its commands.
+            // The guard process catches signals so that they do not terminate it. A service manager
+            // signals all processes, and the guard is still needed while the worker waits for its
+            // commands to finish.
             let _signals = CaughtSignals::install()?;
             let pipe = std::io::stdin().as_fd().try_clone_to_owned().and_then(Receiver::from_owned_fd);
             let mut pipe =
                 pipe.map_err(|cause| Failure::internal(format!("stdin is not the pipe of graven: {cause}")))?;
             let (lease, mut groups) = (Duration::from_millis(self.lease_ms), HashSet::new());
-            // A worker renews its leases every third of the lease period, so at least two thirds
-            // remain when its heartbeats stop.
+            // A worker renews its leases every third of the lease period, so at least two thirds of
+            // each lease remain when the worker's heartbeats stop.
             loop {
-                // Each `i32` is written atomically, so a timeout never leaves one half read.
+                // Each `i32` is written atomically, so a timeout never leaves a number partly read.
                 match timeout(lease / 5 * 3, pipe.read_i32_le()).await {
                     Ok(Ok(0)) => {}
                     Ok(Ok(id @ 1..)) => drop(groups.insert(id)),
@@ -68,8 +70,8 @@ impl WorkGuard {
     }
 }
 
-/// Sends SIGTERM to the process groups of commands and to their descendants, and SIGKILL to those
-/// that are left after `grace`.
+/// Sends SIGTERM to the process groups of commands and to their descendants, and SIGKILL to the
+/// processes that are left after `grace`.
 pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Duration) {
     let deadline = Instant::now() + grace;
     let mut left: Vec<_> = groups.into_iter().map(|group| (group, Members::of(group))).collect();
@@ -91,7 +93,8 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
     }
 }
 
-/// The worker's end of the pipe to its guard. The guard ends when this is dropped.
+/// The worker's end of the pipe to its guard process. The guard process exits when this value is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct GuardedCommands {
     pipe: PipeWriter,
@@ -105,7 +108,8 @@ impl GuardedCommands {
             let ((for_guard, pipe), mut guard) = (std::io::pipe()?, Command::new(own_program()?));
             let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
             guard.arg0("graven").args(["work-guard", "--lease-ms", &lease_ms.to_string()]);
-            // In a group of its own, the guard survives signals to the worker's group.
+            // Give the guard process its own process group, so that signals to the worker's process
+            // group do not reach the guard.
             guard.stdin(for_guard).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()?;
             Ok(GuardedCommands { pipe, lease })
         };

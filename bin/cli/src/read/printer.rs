@@ -16,7 +16,7 @@ pub(super) struct Printer {
     pub(super) out: Out,
     format: Format,
     pub(super) selection: Selection,
-    /// The cursors of `--topic --cursor`.
+    /// With `--topic --cursor`: the cursors that store the read position in each partition.
     pub(super) cursors: Option<Arc<TopicCursors>>,
     ending: Option<u8>,
     json: bool,
@@ -24,11 +24,12 @@ pub(super) struct Printer {
     pub(super) left: u64,
     /// The offset after the last received record.
     pub(super) next: u64,
-    /// Whether to note the next gap in the offsets. Set for a single stream, until its first gap.
+    /// Whether to tell the user about the next gap in the offsets. True only when a single stream
+    /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
-    /// Skips records until the first one with at least this timestamp.
+    /// Records are skipped until the first record whose timestamp is at least this value.
     pub(super) from_time: u64,
-    /// Ends the output at the first record with at least this timestamp.
+    /// The output ends at the first record whose timestamp is at least this value.
     until_time: u64,
 }
 
@@ -101,8 +102,8 @@ impl Printer {
         }
     }
 
-    /// Reports that `stream`, one of several being read, was trimmed up to its offset `to`, past
-    /// unread records.
+    /// Reports that unread records of `stream` were trimmed, up to the stream offset `to`. Used
+    /// when several streams are read together.
     pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64, global: &Global) -> CliResult {
         if let Some(cursors) = &self.cursors {
             cursors.note(0, stream, to);

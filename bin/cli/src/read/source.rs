@@ -19,12 +19,15 @@ use crate::topic_cursors::note_other_partitions;
 pub(super) struct Source<'a> {
     client: &'a Client,
     args: &'a Read,
-    /// The stream or topic, and its id; `None` for the whole log or a prefix.
+    /// The stream or topic, and its id; `None` when the whole log, or all streams with a name
+    /// prefix, are read.
     pub(super) stream: Option<(NamedStream, u64)>,
     pub(super) offsets: Range<u64>,
-    /// Whether `offsets` excludes the trimmed records.
+    /// Whether `offsets` begins at the first record that is not trimmed. If false, the range may
+    /// include trimmed records.
     pub(super) knows_first: bool,
-    /// The only node to read from: because of `--node`, or because there is no leader.
+    /// The only node to read from, if any. Set if `--node` is given, or if the cluster has no
+    /// leader.
     node: Option<String>,
 }
 
@@ -59,12 +62,12 @@ impl<'a> Source<'a> {
             global,
             format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
         );
-        // Read from the node that reported these offsets: without a leader, the others may never
-        // learn that its records are committed.
+        // Read from the node that reported these offsets: without a leader, the other nodes may
+        // never learn that those records are committed.
         Ok(Source { client, args, stream, offsets, knows_first: !args.is_set(), node: Some(node) })
     }
 
-    /// Looks up the offsets linearizably, which needs a leader.
+    /// Looks up the range of existing offsets with a linearizable read, which needs a leader.
     pub(super) async fn confirmed(client: &'a Client, args: &'a Read) -> CliResult<Source<'a>> {
         let node = args.node.clone();
         let mut source = Source { client, args, stream: None, offsets: 0..0, knows_first: false, node };
@@ -105,8 +108,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Checks that the record at the offset of `id` is still the one that `id` names. A trimmed
-    /// record is no error, because the reader has already seen it.
+    /// Checks that the record at the offset in `id` is still the record that `id` identifies. A
+    /// trimmed record is not an error, because the reader has already seen that record.
     pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
         if id.offset >= self.offsets.end {
             return Ok(id.check(None)?);
@@ -125,7 +128,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The name of the stream of a partition. Without a leader, the number is not checked.
+/// The name of the stream that stores a topic's partition. If there is no leader, the partition
+/// number is not validated.
 pub(super) async fn partition(client: &Client, topic: &str, number: u32, global: &Global) -> CliResult<String> {
     let count = CountPartitions(topic.to_owned());
     match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), client.run(&count)).await {

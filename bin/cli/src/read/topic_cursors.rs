@@ -1,7 +1,8 @@
-//! The cursors of `graven read --topic --cursor`: one in each partition, as for a Kafka group.
+//! The cursors of `graven read --topic --cursor`: one cursor in each partition, as for a Kafka
+//! consumer group.
 //!
-//! Delivery is tracked by log offset, as for any read. This module translates that offset to those
-//! of the partitions.
+//! Delivery is tracked by log offset, as for any read. This module translates the log offset to an
+//! offset in each partition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,7 +41,8 @@ struct State {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Partition {
-    /// The cursor's offset in the cluster; `None` for a partition that was added during the read.
+    /// The cursor's offset as stored in the cluster; `None` for a partition that was added during
+    /// the read.
     committed: Option<u64>,
     /// The target offset of a cursor update whose outcome is unknown. That update must be retried
     /// before any other.
@@ -65,13 +67,15 @@ impl TopicCursors {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cursors' offsets before anything is delivered.
+    /// The start offset of the cursor in each partition. Call this method before any record is
+    /// delivered.
     pub(super) fn offsets(&self) -> Vec<u64> {
         self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
     }
 
-    /// Records that the cursor in `stream` may advance to `offset`, once the output up to
-    /// `log_offset` and all earlier entries are delivered.
+    /// Notes that the cursor of the partition `stream` may advance to `offset` once the reader of
+    /// stdout has consumed all output up to the log offset `log_offset`. Notes take effect in the
+    /// order in which they were made.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
         state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));
@@ -80,7 +84,7 @@ impl TopicCursors {
         }
     }
 
-    /// Moves the cursors past the records that are delivered.
+    /// Moves the partitions' cursors past the records that the reader of stdout has consumed.
     pub(crate) async fn commit(&self) -> CliResult {
         self.state().deliver(self.delivered.offset());
         let is_due = |partition: &Partition| partition.delivered > partition.committed.unwrap_or(0);

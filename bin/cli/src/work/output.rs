@@ -1,4 +1,5 @@
-//! `graven work --to`: appends a command's stdout and acknowledges its input in one transaction.
+//! `graven work --to`: appends a command's stdout and acknowledges the command's input records in
+//! one transaction.
 
 use graven_net::client::{Batch, Client, RequestError, StreamAttributes, Task, Transaction};
 use graven_protocol::transactions::TRANSACTION_BYTES_MAX;
@@ -8,7 +9,8 @@ use tokio::process::ChildStdout;
 use crate::error::{CliResult, ErrorCode, Failure, Outcome};
 use crate::{Global, topic_cursors};
 
-/// Creates the stream `out` if needed. Fails if it is closed, or the cluster has no transactions.
+/// Creates the stream `out` if needed. Fails if the stream is closed, or if the cluster does not
+/// support transactions.
 pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliResult {
     let stream = client.stream(out);
     if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed) {
@@ -38,7 +40,7 @@ pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String>
     Ok(output)
 }
 
-/// Why an output was not stored.
+/// Why a command's output was not stored.
 pub(super) enum NotStored {
     /// The output is too large, or does not match the stream's content type. Counts as a failure of
     /// the command.
@@ -55,8 +57,8 @@ pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Res
     let failure = error.failure();
     let is_invalid =
         failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
-    // Strips the transaction's line number from the message, because the user did not write the
-    // transaction.
+    // Remove the line number within the transaction from the error message. The user did not write
+    // the transaction, so the number would mean nothing to them.
     let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
     let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
     match failure.outcome {

@@ -146,8 +146,8 @@ impl Floor {
     }
 }
 
-/// The QUIC settings of the benchmark's connections. The flow-control window is the one that real
-/// nodes use between each other.
+/// The QUIC settings of the benchmark's connections. The flow-control window is the same as between
+/// real nodes.
 fn settings(lane: Lane) -> RawSettings {
     RawSettings { lane, mtu: Mtu::Auto, window_bytes: graven_net::peer::WINDOW_BYTES }
 }
@@ -157,11 +157,11 @@ async fn dial(port: u16, lane: Lane, tls: &TlsIdentity) -> CliResult<RawConnecti
     RawConnection::dial(address, NAME, settings(lane), tls).await.map_err(Failure::internal)
 }
 
-/// The unacknowledged writes to the QUIC stream. Each has the total number of calls sent up to and
-/// including that write, and the time of the write.
+/// The unacknowledged writes to the QUIC stream. Each element holds the total number of appends
+/// sent up to and including that write, and the time of the write.
 type Sent = RefCell<VecDeque<(u64, Instant)>>;
 
-/// Sends calls, with at most `window` of them in flight, until an error.
+/// Sends append requests until an error occurs, with at most `window` requests in flight.
 async fn send(
     call: &Bytes,
     window: u64,
@@ -169,7 +169,7 @@ async fn send(
     mut done: watch::Receiver<u64>,
     sent: &Sent,
 ) -> io::Error {
-    // Combines small calls in one write, as the real client does.
+    // Combine small append requests into one write, as the real client does.
     let together = (WRITE_CHUNK_BYTES / call.len()).max(1);
     let calls = Bytes::from(call.repeat(together));
     let mut next = 0;
@@ -186,8 +186,9 @@ async fn send(
     }
 }
 
-/// Reads acknowledgements, each the total number of completed calls. Passes the newest total to
-/// `on_done`, then publishes it in `done`. Ends when `on_done` returns `false`.
+/// Reads acknowledgements, each of which holds the total number of completed appends. Passes the
+/// newest total to `on_done`, then publishes that total in `done`. Ends when `on_done` returns
+/// `false`.
 async fn receive(
     mut receiver: RawReceiver,
     done: &watch::Sender<u64>,
@@ -200,7 +201,7 @@ async fn receive(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         bytes.extend(chunks.iter().flatten());
-        // Acknowledgements are cumulative 8-byte counts, so only the last complete one matters.
+        // Acknowledgements are cumulative 8-byte counts, so only the last complete count matters.
         let whole = bytes.len() / 8 * 8;
         if let Some(last) = bytes[..whole].last_chunk() {
             let calls = u64::from_le_bytes(*last);

@@ -1,5 +1,6 @@
-//! A worker process that stands in for a node, without Raft. It writes the received appends to its
-//! log, forwards them to its followers, and reports how many a majority has synced.
+//! A worker process that simulates a node without running Raft. The worker writes the received
+//! appends to its log, forwards them to its followers, and reports how many appends a majority has
+//! synced.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -44,12 +45,13 @@ pub(crate) struct FloorNode {
     follower: Vec<u16>,
 }
 
-/// How many calls each node has synced: this node at index 0, then its followers.
+/// How many appends each node has synced: this node at index 0, then its followers.
 type Synced = watch::Sender<Vec<u64>>;
 
-/// Maximum lag of the slowest node in bytes. Beyond it, the leader stops reading from the client.
+/// Maximum lag of the slowest node in bytes. Beyond this lag, the leader stops reading from the
+/// client.
 const BEHIND_BYTES: u64 = 64 << 20;
-/// Capacity of the channels to and from the log thread, which gets one write at a time.
+/// Capacity of the channels to and from the log thread. The thread is given one write at a time.
 const JOBS: usize = 1;
 
 impl FloorNode {
@@ -66,8 +68,8 @@ impl FloorNode {
             let _ = log.thread.join();
             served
         });
-        // Cleans up in case the parent process was killed and cannot: each node removes its own
-        // log, and the last node removes the benchmark's directory.
+        // Clean up here, because the parent process cannot if it was killed. Each node removes its
+        // own log, and the last node removes the benchmark's directory.
         let log = |at: u64| self.dir.join(format!("n{at}"));
         let _ = std::fs::remove_dir_all(log(self.at));
         if !(1..=3).any(|at| log(at).exists()) {
@@ -130,15 +132,15 @@ async fn serve(
     }
 }
 
-/// The highest count of synced calls that a majority of the nodes has reached.
+/// The highest count of synced appends that a majority of the nodes has reached.
 fn majority(synced: &[u64]) -> u64 {
     let mut sorted = synced.to_vec();
     sorted.sort_unstable();
     sorted[(sorted.len() - 1) / 2]
 }
 
-/// Forwards the calls to one follower. Keeps at most [`WINDOW_BYTES`] in flight that the follower
-/// has not synced.
+/// Forwards the appends to one follower. At most [`WINDOW_BYTES`] may be sent but not yet synced by
+/// the follower.
 async fn forward(
     node: &FloorNode,
     port: u16,
@@ -154,7 +156,7 @@ async fn forward(
         while let Some(body) = queue.recv().await {
             let bytes = body.len() as u64;
             let in_flight = |synced: &Vec<u64>| sent - (synced[at] * node.call_bytes as u64).min(sent);
-            // A call larger than the flow-control window is sent when nothing else is in flight.
+            // An append larger than the flow-control window is sent when nothing else is in flight.
             let has_room = |left: u64| left < node.call_bytes as u64 || left + bytes <= WINDOW_BYTES;
             let _ = seen.wait_for(|synced| has_room(in_flight(synced))).await;
             sender.send(&mut body.chunks().to_vec()).await?;
@@ -170,8 +172,8 @@ async fn forward(
     tokio::try_join!(send, told).map(|_| ()).map_err(Failure::internal)
 }
 
-/// Writes the calls to the log with group commit: all calls that arrive during a write go into the
-/// next one.
+/// Writes the appends to the log with group commit: all appends that arrive during one write are
+/// batched into the next write.
 async fn write(
     mut frames: Frames<'_>,
     mut queue: mpsc::UnboundedReceiver<Body>,
@@ -208,7 +210,8 @@ async fn write(
     }
 }
 
-/// Collects the received bytes and cuts them into log entries at call boundaries.
+/// Collects the received bytes and splits them into log entries, each of which holds only whole
+/// appends.
 struct Frames<'a> {
     node: &'a FloorNode,
     waiting: Vec<Bytes>,
@@ -216,8 +219,8 @@ struct Frames<'a> {
 }
 
 impl Frames<'_> {
-    /// Builds a log entry from the calls that have fully arrived. Returns it with the number of
-    /// calls, or `None` if no call is complete.
+    /// Builds a log entry from the appends that have fully arrived. Returns the entry and the
+    /// number of appends in it, or `None` if no append is complete.
     fn next(&mut self) -> Option<(Frame, u64)> {
         let have: usize = self.waiting.iter().map(Bytes::len).sum();
         let calls = have.min(MAX_BODY_BYTES) / self.node.call_bytes;

@@ -18,7 +18,8 @@ pub(super) struct LogTarget {
     stop: Stop,
 }
 
-/// The log's sync setting that corresponds to `method`. `None` for msync, which the log lacks.
+/// The log's sync setting that corresponds to `method`. `None` for msync, which the log does not
+/// support.
 pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
     match method {
         Method::Fdatasync => Some(SyncMethod::Fdatasync),
@@ -32,8 +33,8 @@ pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
 const STEP_BYTES: u64 = 4 << 20;
 
 impl LogTarget {
-    /// Creates a log in an empty directory, and fills its first segment. Returns `None` if the log
-    /// does not support the method here.
+    /// Creates a log in an empty directory, and fills its first segment. Returns `None` if the sync
+    /// method is not supported on this file system.
     pub(super) fn make(dir: &Path, sync: SyncMethod, segment_bytes: u64, stop: &Stop) -> CliResult<Option<LogTarget>> {
         let options = Options { segment_bytes, sync, ..Options::default() };
         match create_log(dir, &options) {
@@ -44,7 +45,7 @@ impl LogTarget {
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
-        // A log's first segment is not zero-filled like the later ones. Fills it now, with a single
+        // A log's first segment is not zero-filled like later segments. Fill it now, with a single
         // sync, so that the measurement starts in a zero-filled segment.
         log.begin(super::LARGEST_BATCH)?;
         log.rest()?;
@@ -62,8 +63,8 @@ impl LogTarget {
         let mut builder = GroupBuilder::new();
         builder.push(&[], &payload).map_err(|error| failure(&error))?;
         let group = builder.finish(GroupHeaderSpec::default());
-        // Computes the body's checksum outside the measured time. In a real node too, it is known
-        // before the entry is built.
+        // Computes the body's checksum outside the measured time. A real node also knows the
+        // checksum before the entry is built.
         (self.body, self.body_crc) = (group.body().clone(), group.crc());
         Ok(())
     }
@@ -84,7 +85,7 @@ impl Target for LogTarget {
         self.wal.sync().map_err(append_failure)
     }
 
-    /// Deletes or recycles old segments and zero-fills the next ones, as an idle node does.
+    /// Deletes or recycles old segments and zero-fills the spare segments, as an idle node does.
     fn rest(&mut self) -> CliResult {
         self.wal.release_before(self.wal.last_index()).map_err(append_failure)?;
         while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {

@@ -1,5 +1,5 @@
-//! Measures write latency in short time slices. Two targets can thus take turns, and other load on
-//! the machine affects both alike.
+//! Measures write latency in short time slices. The log and a raw file can thus be measured
+//! alternately, so that other load on the machine affects both equally.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use crate::bench::latencies::Latencies;
 use crate::bench::median;
 use crate::error::{CliResult, ErrorCode, Failure};
 
-/// Set by a signal, to end the measurement early.
+/// A flag that SIGINT or SIGTERM sets to end the measurement early.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Stop(Arc<AtomicBool>);
 

@@ -1,4 +1,5 @@
-//! `graven bench fsync`: compares the ways to make bytes durable on this disk with graven's log.
+//! `graven bench fsync`: measures each way to make writes durable on this disk, and compares the
+//! results with graven's log.
 //!
 //! All files are in a new directory under `--dir`, which is removed afterwards unless the process
 //! is killed. The log and a raw file take turns in short time slices, so that other load on the
@@ -63,19 +64,20 @@ pub(super) struct Fsync {
 /// The measured write sizes in bytes, from a single record to a batch of a bulk load.
 const BATCHES: [usize; 4] = [512, 4 << 10, 64 << 10, LARGEST_BATCH];
 const LARGEST_BATCH: usize = 1 << 20;
-/// Minimum size of the measured file. In a smaller one, all batches would go to the same blocks.
+/// Minimum size of the measured file. In a smaller file, all batches would go to the same blocks.
 const MIN_SIZE_BYTES: u64 = 4 << 20;
-/// Segment size of the measured log: a node's default. A small `--size` reduces it.
+/// Segment size of the measured log, which equals a node's default. A small `--size` reduces the
+/// segment size.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Number of segments for which the measured log needs disk space: the active one, those written in
-/// one time slice, and those prepared ahead.
+/// Number of segments for which the measured log needs disk space: the active segment, the segments
+/// written in one time slice, and the preallocated spare segments.
 const LOG_SEGMENTS: u64 = 6;
-/// Duration of a run without `--full`, including preparation and removal.
+/// Duration of a run without `--full`, including the preparation and removal of files.
 const QUICK: Duration = Duration::from_secs(16);
-/// How long the raw file or the log is measured before the other takes its turn. Short, so that
-/// both see the same load on the machine.
+/// Length of a time slice. The raw file and the log are measured in alternating slices, which are
+/// short so that both see the same load on the machine.
 const SLICE: Duration = Duration::from_millis(100);
-/// Minimum number of time slices per measurement. A median of fewer says little.
+/// Minimum number of time slices per measurement. The median of fewer slices would be unreliable.
 const MIN_SLICES: usize = 3;
 
 impl Fsync {
@@ -248,8 +250,8 @@ impl Session {
         }
     }
 
-    /// Creates the log that is compared with a raw file. `None` unless the file is zero-filled and
-    /// the log supports the sync method.
+    /// Creates the log that is compared with a raw file. Returns `None` unless the raw file is
+    /// zero-filled and the log supports the sync method.
     fn log(&self, method: Method, prepared: Prepared) -> CliResult<Option<LogTarget>> {
         let (Some(sync), Prepared::ZeroFill) = (log::sync_method(method), prepared) else { return Ok(None) };
         let dir = self.dir.join("log");
@@ -257,8 +259,8 @@ impl Session {
         LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)
     }
 
-    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, at
-    /// most a proportional part of the time left until the deadline.
+    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, the
+    /// result is capped at a proportional part of the time left until the benchmark's deadline.
     fn time_for(&self, share: u32) -> Duration {
         let wanted = self.each * share;
         if self.full {
@@ -363,7 +365,8 @@ fn segment_bytes(size: u64) -> u64 {
     (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
-/// The relative measuring time of a method: 2 if the log is measured beside the raw file, else 1.
+/// The relative measuring time of a sync method: 2 if both the log and the raw file are measured,
+/// otherwise 1.
 fn weight((method, prepared): (Method, Prepared)) -> u32 {
     if prepared == Prepared::ZeroFill && log::sync_method(method).is_some() { 2 } else { 1 }
 }

@@ -65,8 +65,8 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// Returns a warning if the load average exceeds the number of cores. The benchmark would then wait
-/// for a processor after each sync.
+/// Returns a warning if the load average exceeds the number of cores. On such a busy machine, the
+/// benchmark would wait for a CPU after each sync.
 pub(in crate::bench) fn busy() -> Option<String> {
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     let load: f64 = load.split(' ').next()?.parse().ok()?;
@@ -85,7 +85,8 @@ struct Mount {
 }
 
 /// Finds the mount that holds `dir`: the one with the longest mount point that is a prefix of
-/// `dir`. If a point is mounted several times, the last mount hides the others and wins.
+/// `dir`. If several mounts have the same mount point, the last one is chosen, because it hides the
+/// others.
 fn mount_of(mounts: &str, dir: &Path) -> Option<Mount> {
     let mut best: Option<(usize, Mount)> = None;
     for line in mounts.lines() {
@@ -137,8 +138,8 @@ fn unescape(text: &str) -> String {
     plain
 }
 
-/// Reads `queue/SETTING` in sysfs for the block device `number` (`MAJOR:MINOR`). A partition has
-/// the settings of its disk.
+/// Reads `queue/SETTING` in sysfs for the block device `number` (`MAJOR:MINOR`). For a partition,
+/// the setting of the whole disk is read.
 fn queue_setting(number: &str, setting: &str) -> Option<String> {
     let device = fs::canonicalize(Path::new("/sys/dev/block").join(number)).ok()?;
     [device.as_path(), device.parent()?]
@@ -147,7 +148,7 @@ fn queue_setting(number: &str, setting: &str) -> Option<String> {
         .map(|text| text.trim().to_owned())
 }
 
-/// The alignment in bytes that `O_DIRECT` writes to `file` need.
+/// The alignment in bytes that is required for `O_DIRECT` writes to `file`.
 #[cfg(target_os = "linux")]
 pub(super) fn direct_unit(file: &fs::File) -> usize {
     use std::os::linux::fs::MetadataExt;

@@ -33,7 +33,8 @@ impl Method {
         }
     }
 
-    /// The corresponding value of `wal.sync`. The log lacks msync.
+    /// The value of the setting `wal.sync` that selects this sync method; `None` for msync, which
+    /// the log does not support.
     pub(super) fn setting(self) -> Option<&'static str> {
         match self {
             Method::Fdatasync => Some("fdatasync"),
@@ -71,8 +72,8 @@ impl Prepared {
         }
     }
 
-    /// Whether writing the file once destroys this initial state, so that the file must be
-    /// recreated before it is written again.
+    /// Whether the file loses this initial state once it is written, and must therefore be
+    /// recreated before each pass.
     fn is_used_up(self) -> bool {
         matches!(self, Prepared::Nothing | Prepared::Fallocate)
     }
@@ -94,8 +95,8 @@ pub(super) struct RawFile {
 }
 
 enum Open {
-    /// A file that is written with `pwrite`. It may also be memory-mapped, to match the log, which
-    /// maps its segments.
+    /// A file that is written with `pwrite`. The file may also be memory-mapped, for a fair
+    /// comparison with the log, which maps its segments.
     Plain(File, Option<Arc<dyn DiskMap>>),
     Mapped(MappedFile),
 }
@@ -143,7 +144,8 @@ impl RawFile {
         self.len
     }
 
-    /// Returns to the start of the file. Recreates the file if it must be empty or unwritten again.
+    /// Returns to the start of the file. Recreates the file if the measurement needs an empty or
+    /// never written file.
     fn rewind(&mut self) -> CliResult {
         if self.prepared.is_used_up() {
             self.open = None;
@@ -204,7 +206,8 @@ impl RawFile {
                 }
                 Open::Mapped(MappedFile::map(&file, self.size)?)
             }
-            // Not memory-mapped: each `O_DIRECT` write would have to evict the mapped pages.
+            // Do not memory-map the file: each `O_DIRECT` write would have to evict the mapped
+            // pages.
             Method::DirectDsync => Open::Plain(file, None),
             _ if self.prepared == Prepared::Nothing => Open::Plain(file, None),
             _ => Open::Plain(file, Some(self.disk.open(NAME, None)?.map(self.size)?)),
@@ -231,7 +234,8 @@ impl Target for RawFile {
         let done = match &mut self.open {
             Some(Open::Plain(file, _map)) => {
                 let written = file.write_all_at(bytes, self.at);
-                // Only fdatasync needs a second call: with `O_DSYNC`, the write itself is durable.
+                // Only fdatasync needs a separate sync call: with `O_DSYNC`, the write itself is
+                // durable.
                 if self.method == Method::Fdatasync { written.and_then(|()| file.sync_data()) } else { written }
             }
             Some(Open::Mapped(map)) => {

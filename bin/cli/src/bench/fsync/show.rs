@@ -72,7 +72,8 @@ impl Report {
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
-    /// `None` with `--writers`, which does not measure the log.
+    /// The benchmark's conclusion; `None` with `--writers`, because the log is not measured in that
+    /// mode.
     fn verdict(&self) -> Option<Verdict> {
         let sample = |row: &Row| Sample {
             method: row.method,
@@ -178,8 +179,8 @@ P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the
 RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that
 ";
 
-/// The histogram column of a duration, on a logarithmic scale: column `n` ends at 1.5^n
-/// microseconds.
+/// Returns the histogram column for a duration. The scale is logarithmic: the upper bound of column
+/// `n` is 1.5^n microseconds.
 fn column_of(nanoseconds: u64) -> usize {
     let microseconds = nanoseconds as f64 / 1000.0;
     if microseconds <= 1.0 { 0 } else { (microseconds.ln() / COLUMN_RATIO.ln()).ceil() as usize }

@@ -1,19 +1,21 @@
-//! The conclusion of `graven bench fsync`: the rate of synced appends, the `wal.sync` to choose,
-//! and whether the syncs seem real.
+//! The conclusion of `graven bench fsync`: the rate of synced appends, the recommended value of
+//! `wal.sync`, and whether syncs appear to really reach the disk.
 
 use serde_json::{Value, json};
 
 use super::place::Place;
 use super::raw::Method;
 
-/// Syncs per second that no disk reaches if it really syncs.
+/// A sync rate (per second) that is too high for any disk that really makes writes durable.
 pub(super) const TOO_GOOD: f64 = 100_000.0;
-/// Syncs per second that flash memory reaches only with a cache that needs no flush.
+/// A sync rate (per second) that an SSD reaches only if its write cache does not have to be
+/// flushed.
 const CACHED: f64 = 5_000.0;
-/// How much faster than the default a method must be to be recommended. Less is noise.
+/// The minimum speed-up over the default sync method for which another method is recommended. A
+/// smaller gain may be measurement noise.
 const CLEAR_GAIN: f64 = 1.15;
 
-/// The rate of one method at one batch size.
+/// The measured sync rate of one sync method at one batch size.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
     pub(super) method: Method,
@@ -24,15 +26,17 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Verdict {
     method: Method,
-    /// The geometric mean over the batch sizes of the method's rate relative to the default's.
+    /// The speed-up of the recommended sync method over the default method, as the geometric mean
+    /// over all batch sizes.
     gain: f64,
-    /// The method's samples with the smallest and the largest batch.
+    /// The recommended sync method's measurements at the smallest and the largest batch size.
     single: Sample,
     bulk: Sample,
     durability: Durability,
 }
 
-/// What the speed and the file system suggest. Only a power failure proves anything.
+/// A guess, from the sync rate and the file system type, at whether syncs really make data durable.
+/// Only a power failure test could prove that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Durability {
     Plausible,
@@ -43,7 +47,8 @@ enum Durability {
 }
 
 impl Verdict {
-    /// `None` unless `log` has samples of the default method.
+    /// Derives the benchmark's conclusion; `None` unless `log` has measurements of the default sync
+    /// method.
     pub(super) fn of(place: &Place, log: &[Sample], raw: &[Sample]) -> Option<Verdict> {
         let samples = |method| log.iter().copied().filter(move |sample| sample.method == method);
         let (mut method, mut gain) = (Method::Fdatasync, 1.0);
@@ -52,7 +57,8 @@ impl Verdict {
             let ratios: Vec<f64> =
                 pairs.map(|(own, default)| own.syncs_per_second / default.syncs_per_second).collect();
             let mean = ratios.iter().product::<f64>().powf(1.0 / ratios.len().max(1) as f64);
-            // Single appends, the first batch size, must not pay for a gain in bulk.
+            // Do not recommend a method that is faster for large batches but slower for single
+            // appends (the first batch size).
             if mean >= CLEAR_GAIN && mean > gain && ratios[0] >= 1.0 {
                 (method, gain) = (other, mean);
             }
@@ -137,7 +143,8 @@ mod tests {
         Place { filesystem: filesystem.to_owned(), device, mount_options: options.to_owned(), write_cache }
     }
 
-    /// The verdict for these rates of `direct`, beside 1,000 and 100 of the default.
+    /// Returns the verdict if direct I/O reaches the sync rates `direct` for small and large
+    /// batches, while the default method reaches 1,000 and 100 syncs per second.
     fn verdict(direct: [f64; 2]) -> Value {
         let samples = |method, [single, bulk]: [f64; 2]| {
             [(512, single), (1_000_000, bulk)].map(|(batch_bytes, syncs_per_second)| Sample {

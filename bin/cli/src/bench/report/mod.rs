@@ -44,9 +44,10 @@ pub(super) struct Report {
 struct Figure {
     row: &'static Row,
     command: String,
-    /// `None` if the measurement failed.
+    /// The benchmark's measured value; `None` if the measurement failed.
     figure: Option<f64>,
-    /// `None` if the row has no limit, or its measurement failed.
+    /// The best value possible on this machine, for comparison; `None` if this benchmark has no
+    /// such limit, or if measuring the limit failed.
     limit: Option<f64>,
 }
 
@@ -69,12 +70,13 @@ impl Figure {
         self.figure.is_none() || (self.limit.is_none() && !matches!(self.row.limit, Limit::None))
     }
 
-    /// The figure divided by the limit.
+    /// The measured value divided by the best possible value.
     fn ratio(&self) -> Option<f64> {
         Some(self.figure? / self.limit?)
     }
 
-    /// The part of the limit that is reached. Higher is better, for times too.
+    /// The fraction of the best possible performance that was reached. Higher is always better,
+    /// because the ratio is inverted for durations.
     fn share(&self) -> Option<f64> {
         self.ratio().map(|ratio| if self.row.unit.is_rate() { ratio } else { 1.0 / ratio })
     }
@@ -91,7 +93,7 @@ impl Report {
         }
         std::fs::create_dir_all(&self.output)
             .map_err(|error| Failure::usage(format!("cannot create {}: {error}", self.output.display())))?;
-        // Before the benchmarks add their own load.
+        // Check the machine's load average now, before the benchmarks add their own load.
         let mut warnings = Vec::from_iter(super::fsync::busy());
         for warning in &warnings {
             note(global, format_args!("warning: {warning}"));
@@ -117,8 +119,8 @@ impl Report {
         }
     }
 
-    /// Expands a row's command to a full command line, filling in the placeholders `TIME` and
-    /// `MISSED`.
+    /// Expands the benchmark command of a report row to a full command line, filling in the
+    /// placeholders `TIME` and `MISSED`.
     fn command_line(&self, command: &str) -> String {
         let (seconds, missed) = if self.quick { ("1", "128M") } else { ("4", "1G") };
         format!("graven bench {}", command.replace("TIME", seconds).replace("MISSED", missed))
@@ -126,7 +128,7 @@ impl Report {
 }
 
 /// Runs every benchmark command that `rows` need, once per round. Returns each command's median
-/// results. A command with a failed round has no result, and a warning.
+/// results. If a command fails in any round, it gets a warning instead of a result.
 async fn measure(
     report: &Report,
     rows: &[&'static Row],
@@ -161,7 +163,7 @@ async fn measure(
     Ok(found.into_iter().map(|(command, runs)| (command, super::medians(&runs))).collect())
 }
 
-/// The figures of a command, or why it has none.
+/// Runs one benchmark command. Returns its JSON results, or the reason why it failed.
 async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Result<Value, String>> {
     let mut command = Command::new(std::env::current_exe().map_err(Failure::internal)?);
     // Gives the child its own process group, so that Ctrl-C reaches only this process, which then
@@ -173,8 +175,8 @@ async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Result<Valu
     let output = tokio::select! {
         output = &mut ended => output.map_err(Failure::internal)?,
         () = signals.recv() => {
-            // SIGTERM lets the child remove its files. Its process id cannot have been reused,
-            // because it has not been waited for yet.
+            // SIGTERM lets the child remove its files. The child's process id cannot have been
+            // reused, because the child has not been reaped yet.
             let _ = pid.map(|pid| kill_process(pid, Signal::TERM));
             let _ = ended.await;
             return Err(Failure::interrupted());
@@ -185,7 +187,7 @@ async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Result<Valu
 
 fn parse(printed: &[u8]) -> Result<Value, String> {
     let figures: Value = serde_json::from_slice(printed).map_err(|error| format!("printed no JSON: {error}"))?;
-    // Without records, a benchmark still prints latencies.
+    // A benchmark prints latencies even if it completed no record, so treat that case as a failure.
     if figures["records"] == 0 {
         return Err("completed no record".to_owned());
     }

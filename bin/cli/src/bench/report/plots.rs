@@ -10,8 +10,8 @@ type Drawn = Result<(), Box<dyn Error>>;
 const WIDTH: u32 = 960;
 /// Width in pixels of the labels left of the bar chart.
 const LABELS: u32 = 430;
-/// Axis units per bar or quantile. More than 1, because plotters puts labels only at integers, and
-/// a bar's label belongs at its middle.
+/// Number of axis units per bar or quantile. The number is more than 1, because plotters puts
+/// labels only at integers, and a bar's label belongs at its middle.
 const STEP: i32 = 100;
 const FONT: (&str, i32) = ("sans-serif", 14);
 const TITLE: (&str, i32) = ("sans-serif", 18);
@@ -30,7 +30,8 @@ pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
         .x_label_area_size(24)
         .y_label_area_size(LABELS)
         .build_cartesian_2d(0.0..longest, (0..STEP * bars.len() as i32).with_key_points(middles))?;
-    // Reversed, so that the bars run from top to bottom in the order of the report's table.
+    // Reverse the order, so that the bars run from top to bottom like the rows of the report's
+    // table.
     let of = |at: i32| bars.iter().rev().nth((at / STEP) as usize);
     chart
         .configure_mesh()

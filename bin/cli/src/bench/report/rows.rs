@@ -1,4 +1,4 @@
-//! The rows of the benchmark report: what each measures, and the best possible value to compare
+//! The rows of the benchmark report: what each row measures, and the best possible value to compare
 //! with.
 
 use serde_json::Value;
@@ -24,11 +24,13 @@ pub(super) enum Unit {
 
 /// The best possible result on this machine, with which a row's measured result is compared.
 pub(super) enum Limit {
-    /// The row has nothing to compare with.
+    /// No best possible value is known for this benchmark.
     None,
-    /// A description, and a value from the default configuration.
+    /// A fixed limit: its description, and a function that derives its value from the default
+    /// configuration.
     Fixed(&'static str, fn() -> f64),
-    /// A description, and the benchmarks whose results add up to the limit.
+    /// A measured limit: its description, and the benchmarks whose results are added up to give its
+    /// value.
     Measured(&'static str, &'static [Part]),
 }
 
@@ -66,8 +68,9 @@ const APPEND: Limit = Limit::Measured(
     "2 QUIC round trips and a sync, three writers on the disk",
     &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
 );
-/// The lower bound of the time from an append to its arrival at a subscriber. It equals that of an
-/// append, because the record and the acknowledgement travel at the same time.
+/// The lower bound of the time from an append to its arrival at a subscriber. It equals the lower
+/// bound of append latency, because the leader sends the record to subscribers and the
+/// acknowledgement to the client at the same time.
 const ARRIVAL: Limit = Limit::Measured(
     "the same: a record goes to the subscriber while the acknowledgement returns",
     &[(QUIC, |found| Some(2.0 * number(found, "/settings/0/p50_us")?)), (DISK, SYNC)],
@@ -79,7 +82,7 @@ const ARRIVAL_P99: Limit = Limit::Measured(
 
 const FLOOR: &str = "the same bytes through QUIC and three logs, without Raft";
 
-/// All rows, in the order of the page. Records have 256 bytes unless the row says otherwise.
+/// All rows of the report, in display order. Records have 256 bytes unless the row says otherwise.
 pub(super) const ROWS: &[Row] = &[
     Row {
         what: "one client, one append in flight: p50",
@@ -216,7 +219,7 @@ impl Unit {
         }
     }
 
-    /// Whether larger figures are better.
+    /// Whether this unit is a rate, so that larger values are better.
     pub(super) fn is_rate(self) -> bool {
         matches!(self, Unit::Records | Unit::Megabytes)
     }

@@ -11,7 +11,8 @@ use super::{Found, Level};
 use crate::out::human_size;
 use crate::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, open_transactions, text_of};
 
-/// Kafka's default limit for a transaction.
+/// A Kafka transaction that is open for this long causes a warning. The value is Kafka's default
+/// maximum transaction timeout.
 const LONG_TRANSACTION_MS: u64 = 15 * 60_000;
 
 pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
@@ -126,8 +127,8 @@ fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
     found.add(Level::Warning, "cursor_stalled", None, what, advice);
 }
 
-/// Reports the oldest record that is still needed, which keeps the space of dropped and trimmed
-/// streams from being freed.
+/// Reports the oldest record that is still needed, because that record prevents freeing the disk
+/// space of dropped and trimmed streams.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
     let of = stream.as_ref().map_or_else(|| "outside of streams".to_owned(), |name| format!("of stream {name:?}"));
@@ -145,8 +146,8 @@ fn log_front(front: &LogFront, found: &mut Found) {
     found.add(Level::Note, "log_front", None, what, advice);
 }
 
-/// Returns the facts without the nodes that are not members, and adds a note for each such node.
-/// Their reachability, lag and version do not matter.
+/// Returns the collected cluster data without the nodes that are not members, and adds a note for
+/// each such node. The reachability, lag and version of a non-member do not matter.
 fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     let mut cluster = cluster.clone();
     let (others, members): (Vec<_>, Vec<_>) = cluster.status.nodes.into_iter().partition(is_no_member);
@@ -191,12 +192,12 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
     );
 }
 
-/// Finds another node's explanation of why it cannot reach the node `name`, formatted as a suffix
-/// for a message.
+/// Finds the reason that another node gives for not reaching the node `name`. The result is
+/// formatted as a suffix for a message.
 fn said_of(name: &str, nodes: &[NodeStatus]) -> Option<String> {
     nodes.iter().find_map(|node| {
-        // The list has the form "n2 at ADDRESS: REASON; n3 at ..". A reason may itself contain ";
-        // ", so an item ends only where a node's name follows.
+        // The list of unreachable peers has the form "n2 at ADDRESS: REASON; n3 at ..". A reason
+        // may itself contain "; ", so an item ends only where a node's name follows.
         let text = format!("; {}", text_of(node, UNREACHABLE_PEERS)?);
         let start = text.find(&format!("; {name} at "))? + 2;
         let rest = text.get(start..)?;
@@ -321,8 +322,8 @@ fn clocks(cluster: &ClusterFacts, found: &mut Found) {
     let (low, high) = (offsets().min().unwrap_or(0), offsets().max().unwrap_or(0));
     let level = |by: i64| if by.abs() >= CLOCK_ERROR_MS { Level::Error } else { Level::Warning };
     let advice = "set up time synchronisation (chrony, systemd-timesyncd): certificates and the timestamps of records depend on it";
-    // If all nodes agree with each other but not with this host, this host's clock is the wrong
-    // one.
+    // If the nodes' clocks agree with each other but not with this host's clock, then this host's
+    // clock is wrong.
     if clocks.len() > 1 && clocks.iter().filter(is_off).count() == clocks.len() && high - low < CLOCK_WARNING_MS {
         let what = format!("this host's clock is {} the nodes' clocks", apart(-low));
         found.add(Level::Warning, "clock", None, what, advice);
@@ -373,7 +374,8 @@ fn peers(cluster: &ClusterFacts, found: &mut Found) {
         // A node that has just started has not connected to all peers yet.
         let settled = node.health.uptime_ms >= SETTLED_MS;
         for other in node.health.peers.iter().filter(|peer| settled && !peer.up).filter_map(|peer| by_id(peer.id)) {
-            // The other nodes connect to a restarted one within seconds.
+            // Skip a peer that has just restarted, because the other nodes need a few seconds to
+            // reconnect to it.
             if other.uptime_ms.is_some_and(|ms| ms < SETTLED_MS) {
                 continue;
             }
@@ -387,10 +389,11 @@ fn peers(cluster: &ClusterFacts, found: &mut Found) {
 }
 
 const VOTERS_MIN: usize = 3;
-/// Clock offset that causes a warning. It is far above the error of a synchronised clock, but still
-/// harmless for certificates.
+/// Clock offset that causes a warning. This offset is far above the error of a synchronised clock,
+/// but still harmless for certificates.
 const CLOCK_WARNING_MS: i64 = 500;
-/// Clock offset that counts as an error. Above it, the cluster refuses to trim records by age.
+/// Clock offset that counts as an error. Above this offset, the cluster refuses to trim records by
+/// age.
 const CLOCK_ERROR_MS: i64 = 5000;
 /// Uptime after which a node is expected to have connected to all of its peers.
 const SETTLED_MS: u64 = 10_000;

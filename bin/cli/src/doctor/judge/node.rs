@@ -24,8 +24,8 @@ pub(super) fn judge_node(name: &str, node: &NodeFacts, found: &mut Found) {
             human_size(socket.send),
             human_size(socket.wanted)
         );
-        // Advises raising only the sysctl that is too low. The other may already be larger than
-        // graven needs, and must not be lowered.
+        // Advises raising only the sysctl that is too low. The other sysctl may already be larger
+        // than graven needs, and must not be lowered.
         let limits = [("rmem_max", socket.receive), ("wmem_max", socket.send)];
         let small = limits.iter().filter(|(_, granted)| *granted < socket.wanted);
         let raise: String = small.map(|(key, _)| format!(" net.core.{key}={}", socket.wanted)).collect();
@@ -61,7 +61,8 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
     }
     match &files.log {
         LogIs::Running => {}
-        // No advice to start the node: it has been reported above as unfit to start.
+        // Do not advise starting the node, because an earlier finding says that the node must not
+        // start.
         LogIs::Whole { .. } if files.barred.is_some() => {}
         LogIs::Whole { torn_bytes } => {
             let start = format!("graven start --config {}", files.config);
@@ -109,7 +110,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
     found.open_files(name, files.open_files);
 }
 
-/// Minimum number of won elections for a warning of unstable leadership. Restarts and upgrades
-/// cause a few, which is normal.
+/// A node must have won at least this many elections before unstable leadership is reported.
+/// Restarts and upgrades normally cause a few elections.
 const ELECTIONS_MIN: u64 = 5;
 const ELECTIONS_PER_HOUR: u64 = 2;
