@@ -53,9 +53,9 @@ pub struct Follower {
     /// The sequence number of the latest heartbeat that the follower answered; compare it with
     /// [`crate::Core::heartbeat_round`].
     pub round: u64,
-    /// The index that the follower had acknowledged before it lost entries; `None` if it has lost
-    /// none. The follower does not count towards the commit quorum until its log reaches this index
-    /// again.
+    /// The index that the follower had acknowledged before it lost entries; `None` if it lacks none
+    /// of them now. The follower does not count towards the commit quorum until its log reaches
+    /// this index again.
     pub lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub full: bool,
@@ -99,8 +99,8 @@ pub(crate) struct Progress {
     pub(crate) advanced_at: Tick,
     /// The sequence number of the latest heartbeat that the follower answered.
     pub(crate) round: u64,
-    /// The index that the follower had acknowledged before it lost entries; `None` if it has lost
-    /// none. The follower must reach this index to count towards the commit quorum again.
+    /// The index that the follower had acknowledged before it lost entries; `None` if it lacks none
+    /// of them now. The follower must reach this index to count towards the commit quorum again.
     pub(crate) lost: Option<Index>,
     /// Whether the follower's last heartbeat reply said that its disk is full.
     pub(crate) full: bool,

@@ -97,7 +97,8 @@ impl ConnectionPool {
     }
 
     /// Sends a liveness probe to the node of `link` if no other node is connected. Dials the
-    /// standby connection if the probed node is dead. Returns `true` if the probe was inconclusive.
+    /// standby connection if only another node answers. Returns `true` if the probe does not
+    /// explain the wait: the node answers it, or all nodes are silent.
     pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
         if link.is_forwarded || !self.standby.begin_probe() {
             return false;
@@ -133,9 +134,9 @@ impl ConnectionPool {
     }
 }
 
-/// The number of inconclusive probes after which the standby connection is dialled. That many
-/// probes take 1 to 3 s with an idle, nearby node, and longer with a busy node. The number is
-/// random, so that a node's clients do not all dial at once.
+/// The number of doubts (unexplained waits and retries) after which the standby connection is
+/// dialled. That many doubts take 1 to 3 s with an idle, nearby node, and longer with a busy node.
+/// The number is random, so that a node's clients do not all dial at once.
 pub(super) fn doubts_allowed() -> u32 {
     rand::random_range(10..30)
 }

@@ -41,8 +41,8 @@ const ROUND_BYTES: usize = 1 << 20;
 /// must still fit after these bytes.
 const TAIL_BYTES_MAX: usize = 4 << 20;
 /// A stricter limit on the uncommitted bytes, which applies before the leader proposes an append
-/// larger than [`TAIL_BYTES_MAX`]. A disk's free space is guaranteed to fit one such append, but
-/// not that append plus the usual amount of uncommitted bytes.
+/// larger than [`TAIL_BYTES_MAX`]. A disk that does not report itself full has room for one such
+/// append, but not for that append plus the usual amount of uncommitted bytes.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// The tables that appends are validated against. They include the effects of uncommitted entries.

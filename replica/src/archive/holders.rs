@@ -1,9 +1,9 @@
 //! The replica's side of the archive: which nodes have which files, and when an archive step can be
 //! completed.
 //!
-//! Each node reports one number to the leader: the [fingerprint](FileList::fingerprint) of its file
-//! list plus the count of its missing files. The node sends this number along with its snapshot
-//! ids.
+//! Each node reports a number to the leader: the [fingerprint](FileList::fingerprint) of its file
+//! list plus the count of its missing files. A node that also has all files of the pending step
+//! reports that step's fingerprint too. The numbers are sent along with the snapshot ids.
 
 use std::sync::Arc;
 

@@ -212,7 +212,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             round.report.held.extend(task.archive.offered_fingerprint());
         }
         // Readers keep using the old file list until this node has all files of the new list. They
-        // switch earlier only if the old list no longer reaches the start of the log.
+        // switch earlier if the old list no longer reaches the start of the log, if one of its
+        // files is missing or damaged, or if the disk has no room for a new file.
         let old = self.records.list();
         let old_suffices =
             old.front >= self.records.log().base().next_offset && old.files.iter().all(|it| self.has(it));

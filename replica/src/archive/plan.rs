@@ -28,8 +28,8 @@ const READ_FACTOR: u64 = 8;
 /// not cause many small steps.
 const READ_BYTES_LEAST: u64 = 256 << 20;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// One day. Archive files are merged only if they end on the same day, because after a restart the
-/// log's retention can remove only whole files.
+/// One day. Files of the main lane are merged only if they end on the same day, because after a
+/// restart the log's retention can remove only whole files.
 pub(super) const DAY_MS: u64 = 86_400_000;
 
 /// Plans the next archive step.

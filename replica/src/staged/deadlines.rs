@@ -25,8 +25,8 @@ const RESERVE_PARTS: u64 = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     next_look: Option<Tick>,
-    /// Present only while the disk is full. Holds the Raft term, the time at which the disk became
-    /// full, and the time at which this leader first noticed that.
+    /// Used while the disk is full. Holds the Raft term, the start of the outage that cannot be
+    /// logged, and the time at which this leader first noticed the full disk.
     unlogged: Option<(u64, u64, u64)>,
     /// Bytes of the disk reserve that clients' aborts have used since the disk became full.
     spent: u64,
@@ -45,9 +45,9 @@ impl Deadlines {
         }
     }
 
-    /// The current time for checking transaction deadlines, on a disk that has been full since
-    /// `since_ms`. Other outages stop this clock. Here, the time since this leader noticed the full
-    /// disk still counts, because an abort may be the only way to free space.
+    /// The current time for checking transaction deadlines, on a full disk, during an outage that
+    /// began at `since_ms`. Other outages stop this clock. Here, the time since this leader noticed
+    /// the full disk still counts, because an abort may be the only way to free space.
     fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
         self.unlogged.take_if(|(of_term, of_outage, _)| (*of_term, *of_outage) != (term, since_ms));
         let (.., seen_ms) = *self.unlogged.get_or_insert((term, since_ms, time_ms));

@@ -32,8 +32,8 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The producer id and epoch from the request that started the current epoch. They are kept to
-    /// recognise a retry of that request.
+    /// The producer id and epoch that may still ask for the current epoch: those in the request
+    /// that started it, which may be retried, or those whose transaction has timed out.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
     /// When the transactional id entered its current state, measured on a clock that stops during

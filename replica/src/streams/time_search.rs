@@ -149,8 +149,8 @@ impl TimeSearch {
     }
 }
 
-/// Opens a cursor at the first untrimmed record of the first entry whose highest timestamp is at
-/// least `since`.
+/// Opens a cursor at the first untrimmed record of the first entry whose bound (see the module's
+/// documentation) is at least `since`.
 fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
     Ok(StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?.0)
 }

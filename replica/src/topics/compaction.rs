@@ -1,7 +1,8 @@
 //! Turns the compaction of a topic's partitions on and off.
 //!
-//! Compaction is enabled only by a request that sets `cleanup.policy`, never by a value that is
-//! already stored. Earlier versions stored the value `compact` but promised to keep all records.
+//! Compaction is enabled only by a request that asks for it or changes `cleanup.policy`, never by a
+//! value that is already stored. Earlier versions stored the value `compact` but promised to keep
+//! all records.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::archive::{CLEANUP_POLICY, asks_for_compaction, cleanup_policy};

@@ -20,8 +20,8 @@ use crate::streams::table::{Stream, Streams};
 pub(crate) struct Slowest<'a> {
     streams: &'a Streams,
     cursors: &'a StreamCursors,
-    /// For each topic, the names of the consumer groups whose members subscribe to it. Built
-    /// lazily.
+    /// For each topic, the names of the consumer groups that have members, and that subscribe to
+    /// the topic or have committed an offset in it. Built lazily.
     groups: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
 }
 
@@ -42,8 +42,8 @@ impl<'a> Slowest<'a> {
         self.cursors.get(&(stream.info.id, name.to_owned())).is_some()
     }
 
-    /// Whether a consumer group subscribes to the stream's topic, but has not committed an offset
-    /// for this stream yet.
+    /// Whether a consumer group with members reads the stream's topic, but has not committed an
+    /// offset for this stream yet.
     fn awaits_group(&self, stream: &Stream) -> bool {
         let groups = self.groups.get_or_init(|| self.groups_by_topic()).get(topic_of(self.streams, stream));
         groups.is_some_and(|groups| groups.iter().any(|group| !self.has_cursor(stream, group)))

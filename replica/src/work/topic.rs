@@ -342,8 +342,9 @@ fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<It
     queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
 }
 
-/// The partitions that a take request tries, in order. The flag marks a partition with records due
-/// for redelivery; these may be leased even when the queue is full.
+/// The partitions that a take request tries, in order. The flag marks a partition with unfinished
+/// records to give out, because they are due or the request is a retry; these may be leased even
+/// when the queue is full.
 fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
     if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
         return vec![(busy, true)];

@@ -110,7 +110,8 @@ struct Member {
     /// The stream offset up to which the keys of uncompacted appends have been read into the key
     /// map.
     horizon: u64,
-    /// Whether this stream's keys are all read, so that `horizon` no longer moves.
+    /// Whether the pass has reached an append of this stream that is too new to compact, so that
+    /// `horizon` no longer moves.
     is_mapped: bool,
 }
 
