@@ -546,8 +546,8 @@ struct RawRetention {
 }
 
 impl RawRetention {
-    /// Validates the section. Only `retention.share` can be invalid here, so the message omits the
-    /// key.
+    /// Validates the `[retention]` section of the configuration. Every error is about
+    /// `retention.share`; the caller adds that setting's name to the message.
     fn checked(self) -> Result<Retention, String> {
         let mut retention =
             Retention { bytes: self.bytes.map(|it| it.0), age: self.age.map(|it| it.0), ..Retention::default() };

@@ -109,7 +109,7 @@ pub const CLOSE_PROTOCOL: u32 = 3;
 /// Close code: the certificate is valid, but does not belong to a client of this cluster.
 pub const CLOSE_UNAUTHENTICATED: u32 = 4;
 
-/// The type of a stream, sent as its first byte.
+/// The purpose of a QUIC stream, sent as the stream's first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StreamKind {
@@ -439,8 +439,9 @@ pub struct TokenInfo {
 /// Wire number of the last variant of [`Request`].
 const NEWEST_REQUEST: u8 = 42;
 
-/// Whether `bytes` start with a request number that only later versions know. Such a request is
-/// answered with a failure, whereas malformed bytes close the connection.
+/// Whether the encoded request in `bytes` has a request type that only newer protocol versions
+/// know. The node answers such a request with an error; for a malformed request, it closes the
+/// connection.
 #[must_use]
 pub fn is_newer_request(bytes: &[u8]) -> bool {
     // bincode encodes variant numbers up to 250 in one byte. `Request` will never have that many

@@ -23,9 +23,10 @@ pub enum Verdict {
     Lost,
 }
 
-/// The result of an election. `vote` returns each node's answer, `None` if it has not answered.
+/// Tallies an election. The callback `vote` tells whether a node granted its vote, or gives `None`
+/// if the node has not answered yet.
 ///
-/// `None` for a membership without voters, in which no election can be won or lost.
+/// This function returns `None` only if `membership` has no voters.
 #[must_use]
 pub fn verdict(membership: &Membership, vote: impl Fn(NodeId) -> Option<bool>) -> Option<Verdict> {
     let won = reached(membership, |node| vote(node) == Some(true))?;

@@ -38,7 +38,7 @@ pub(crate) enum Link {
     /// The entry's predecessor was in a deleted segment, so the link between them cannot be
     /// checked. This is valid only if a later reset record discards the entry.
     Unanchored,
-    /// The entry does not follow from any entry of this log.
+    /// The scanned entry is not a valid successor of any entry recovered so far.
     None,
 }
 

@@ -132,7 +132,7 @@ impl LogBase {
 /// A point between two log entries at which the log could be trimmed, for retention by size or age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Waypoint {
-    /// Index of the last entry before this possible trim position.
+    /// Index of the last log entry that would be removed by trimming the log at this waypoint.
     pub index: u64,
     /// Log offset of the first client record after this possible trim position.
     pub next_offset: u64,

@@ -49,7 +49,7 @@ pub(crate) struct Replace {
     /// Go back to the first one
     #[arg(long)]
     cancel: bool,
-    /// Retire it although it is in use, which locks those users out
+    /// Retire the first authority even if it is in use, locking out those who still use it
     #[arg(long, requires = "retire", conflicts_with_all = ["renew", "switch", "cancel"])]
     force: bool,
     /// The directory that `graven init` or `graven dev` made

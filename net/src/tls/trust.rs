@@ -116,11 +116,11 @@ impl TlsIdentity {
         tracing::info!(%address, "{protocol} client refused: {why}{more}");
     }
 
-    /// Resolves when this node's or client's own certificate is replaced by a certificate from a
-    /// different authority.
+    /// Resolves when the local TLS certificate is replaced by one from a different certificate
+    /// authority (CA).
     ///
-    /// The HTTP and Kafka ports then close their connections. That exposes clients with an outdated
-    /// `ca.crt` while the CA rotation can still be cancelled.
+    /// The HTTP and Kafka servers then close their connections. Clients with an outdated `ca.crt`
+    /// fail to reconnect, and so are noticed while the CA rotation can still be cancelled.
     pub fn authority_changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.watch();
         let issuer = issuer_of(changes.borrow().certificate());

@@ -210,9 +210,10 @@ impl Target {
     }
 }
 
-/// Derives an idempotency key for each part of an append to a topic. The key depends on the part's
-/// index, not on its partition. A retry after the topic has grown divides the records differently,
-/// so the retry is refused as a reused key instead of being stored twice.
+/// Derives the idempotency key for one part of an append that is split across a topic's partitions.
+/// The key depends on the part's `position` among the parts, not on its partition. If partitions
+/// are added before a retry, the retry therefore has the same keys with different content, and is
+/// refused instead of being stored twice.
 fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
     let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
     let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));

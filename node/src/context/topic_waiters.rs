@@ -23,7 +23,8 @@ pub(crate) struct TopicWaiters(Mutex<HashMap<CursorKey, Arc<tokio::sync::Mutex<L
 pub(crate) struct Line {
     /// A subscription to the state of each partition of the topic, in partition order.
     pub(crate) followed: Vec<Following>,
-    /// How many more waiting workers may proceed without a new search for available records.
+    /// How many more waiting workers may try to take records before the topic's partitions are
+    /// checked again. Each check admits at most one worker per available record.
     pub(crate) passes: usize,
 }
 

@@ -42,10 +42,11 @@ pub struct JoinFiles {
 }
 
 impl JoiningNode {
-    /// Creates the node's directory, `DIR/NAME`.
+    /// Creates the joining node's directory inside the cluster directory, named after the node.
     ///
     /// # Errors
-    /// [`InitError`]; no existing file was changed, but an id may have been skipped.
+    /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
+    /// attempt may be used up.
     pub fn create(&self) -> Result<JoinFiles, InitError> {
         let home = self.dir.join(&self.node.name);
         if !is_free(&home).map_err(InitError::io("look at", &home))? {

@@ -84,9 +84,9 @@ impl ArchiveTask {
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let (streams, readable) = (&tables.streams, ctx.log.readable());
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
-        // Log entries for keys, locks and cursors also take space that archiving can free. But they
-        // trigger archiving only on a full disk, because archiving limits how far back a backup can
-        // be restored.
+        // Archiving can also free the log space taken by updates to keys, locks and cursors. That
+        // space alone triggers archiving only when the disk is full, because archiving limits how
+        // far back in time a backup can be restored.
         let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
         let (frees_space, packs) = (until.is_some() && is_worth_a_survey(), ctx.feature_level() >= PACKED_LEVEL);

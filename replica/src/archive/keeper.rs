@@ -30,7 +30,8 @@ const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.r
 const RESERVE_SEGMENTS: u64 = 8;
 /// Maximum number of archive files that the keeper fetches from other nodes in one round.
 const FETCHES_MAX: usize = 4;
-/// Number of archive files sampled in one search for dead records.
+/// Maximum number of archive files checked in one search for reclaimable space, such as the records
+/// of trimmed or dropped streams.
 const SURVEYED_MAX: usize = 8;
 
 /// The keeper's access to other nodes, and its disk rate limiter. If the rate limiter grants 0

@@ -107,8 +107,8 @@ impl ArchiveFile {
         (0..bytes).step_by(size as usize).map(move |from| from..bytes.min(from + size))
     }
 
-    /// The byte range and the CRC-32 of a packed file's footer (root), which follows the file's
-    /// chunks.
+    /// The byte range and the CRC-32 of the footer at the end of this archive file. `None` for the
+    /// older file format 1, which has no such footer.
     #[must_use]
     pub fn root(&self) -> Option<(Range<u64>, u32)> {
         self.packed.map(|packed| (self.bytes.saturating_sub(packed.root_bytes)..self.bytes, packed.root_crc))

@@ -393,7 +393,8 @@ mod tests {
 
     const SEGMENT: u64 = 64 << 20;
 
-    /// A table of `each` sessions that append continuously, with several appends in each log entry.
+    /// Builds a table of busy sessions; `each` is the number of sessions. All sessions append
+    /// repeatedly, and several appends share one log entry.
     fn busy(each: u64) -> Sessions {
         let mut sessions = Sessions::default();
         (1..=each).for_each(|id| sessions.open(id));

@@ -183,7 +183,9 @@ pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Res
     Ok(())
 }
 
-/// Like [`let_go_step`], but returns a deleted segment, as [`Wal::release_step_open`] does.
+/// Takes one step in deleting the trimmed log, like [`let_go_step`]. If the step deletes a segment
+/// that no reader maps, returns the still open file, so that the caller can free its disk space
+/// gradually (see [`Wal::release_step_open`]).
 ///
 /// # Errors
 /// A file could not be deleted.

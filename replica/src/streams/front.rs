@@ -125,9 +125,10 @@ impl Front {
         }
     }
 
-    /// The log position (offset plus one) from which the log must be kept for this stream, if any.
-    /// A stream pins the log if it has its own retention, or if the leader has yet to count the
-    /// bytes that a client's trim removed.
+    /// The point from which this stream keeps the log from being trimmed, as a log offset plus one.
+    /// `None` if the stream needs no part of the log. A stream needs the log if it has its own
+    /// retention setting, or if a client trimmed the stream and the leader has not yet counted the
+    /// removed bytes.
     pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
         (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)

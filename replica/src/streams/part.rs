@@ -185,7 +185,8 @@ impl EntryPart {
         self.append_of(offset).place
     }
 
-    /// The stream offset after the append at the log position `place`.
+    /// The stream offset just after the last record of one append. `place` identifies the append:
+    /// it is the log offset of the append's first record, plus one.
     fn end_of(&self, place: u64) -> u64 {
         let later = self.listed().iter().find(|append| append.place > place);
         later.map_or(self.end, |append| append.number)

@@ -263,9 +263,9 @@ mod tests {
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
             STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];
-        // The list `largest` has one item more than `Tables::all`. It omits the trims, which are
-        // stored in the checkpoint's header. It adds the sessions and the idempotency keys, which
-        // are not tables.
+        // `largest` must have a size budget for every table in `Tables::all` except the trim table,
+        // which is stored in the checkpoint's header (-1). It also has budgets for the sessions and
+        // the idempotency keys, which are not tables (+2).
         assert_eq!(largest.len(), Tables::default().all().len() + 1, "a new table needs a budget");
         let sum: usize = largest.iter().sum();
         assert!(sum <= graven_snapshot::STATE_BYTES_MAX, "{sum} bytes");

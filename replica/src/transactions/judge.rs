@@ -116,8 +116,8 @@ impl Replica {
         {
             return Ok((None, answer));
         }
-        // Disk space is reserved for copying staged batches into their streams. Only a transaction
-        // that makes such a copy may use that space.
+        // A Kafka transaction's batches are first staged in the log, and copied into their streams
+        // on commit. Disk space is reserved for the copies; only a copying transaction may use it.
         let is_copy = transaction.extension.as_ref().is_some_and(|extension| extension.copies_staged());
         let promised = if is_copy { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;

@@ -40,7 +40,7 @@ pub(crate) enum Item {
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// The log entry just before the first segment of this group.
+    /// The log entry just before the first of the segments that are replaced together (`targets`).
     pub(crate) start: LogBase,
     /// The entry just before the first entry of the whole log; stored in the new footers.
     pub(crate) log_base: LogBase,

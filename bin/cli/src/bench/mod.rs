@@ -62,7 +62,7 @@ impl Bench {
     }
 }
 
-/// The size and number of the records that a benchmark appends, and how long.
+/// Benchmark options: the size of each record, and the number of records in each append call.
 #[derive(Debug, Clone, Args)]
 struct Calls {
     /// Bytes in a record

@@ -77,8 +77,8 @@ pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> R
 /// The members of Kafka's groups that a caller may see, by the name of the group.
 struct Members {
     groups: BTreeMap<String, Vec<Consumers>>,
-    /// Whether the caller has restricted rights, and therefore sees only the group members that are
-    /// its own clients.
+    /// Whether `groups` lists only the Kafka consumers that use the caller's own credentials. True
+    /// if the caller has restricted access rights.
     are_own: bool,
 }
 

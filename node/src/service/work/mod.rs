@@ -173,7 +173,8 @@ async fn skip(
     }
     let error = format!("skipped by {}", caller.name);
     let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
-    // Best effort: on failure, the leader's background task moves the skipped records later.
+    // Move the skipped records to the dead-letter stream. Best effort: if the move fails, the
+    // leader's background task retries it later.
     Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
 }
 

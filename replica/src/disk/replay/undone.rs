@@ -4,7 +4,8 @@ use super::ReplayedState;
 use crate::append::sessions::{FENCE_LEVEL, encode_fence};
 use crate::tokens::table::TokenCommand;
 
-/// The irreversible changes made after a restore point, which a restore to that point would undo.
+/// The changes that restoring the log to an earlier state would undo, although they were meant to
+/// be permanent: revoked access tokens, a raised fencing token, trims and dropped streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Undone {
