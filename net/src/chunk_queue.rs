@@ -87,8 +87,8 @@ impl ChunkQueue {
         while !piece.is_empty() {
             let room = self.tail.capacity() - self.tail.len();
             if room == 0 {
-                // Each new buffer for small chunks is twice as large as the previous one, and at
-                // least as large as the chunk to copy.
+                // Each new buffer for small chunks is twice as large as the previous one, up to
+                // `COPY_BUFFER_BYTES`, and at least as large as the chunk to copy.
                 let next = (self.tail.len() * 2).clamp(piece.len(), COPY_BUFFER_BYTES);
                 self.flush();
                 self.tail = BytesMut::with_capacity(next);

@@ -188,7 +188,7 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
         }
     }
     // A backup from an earlier version has no CA certificates, so the client's own `ca` file is
-    // tried instead.
+    // always tried too.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
     let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());

@@ -146,8 +146,10 @@ impl PeerLinks {
         *lock(&self.dialled)
     }
 
-    /// Stores an alternative address for the peer, unless the currently stored alternative is from
-    /// a more reliable source. `in_membership` is the address that the membership lists.
+    /// Stores an alternative address for the peer. A stored address is kept if it is the same
+    /// address from a source that is at least as reliable, if an operator's address takes
+    /// precedence, or if the new address is only a guess. `in_membership` is the address that the
+    /// membership lists.
     pub(super) fn set_other_address(&self, in_membership: &str, address: OtherAddress) {
         let mut known = lock(&self.other_address);
         let is_kept = |known: &OtherAddress| {

@@ -46,8 +46,9 @@ impl Origin {
         Origin::new(fingerprint.map_or(Credential::None, Credential::Certificate), address)
     }
 
-    /// Runs `request` with `origin` as its task-local origin. From feature level 8, requests
-    /// forwarded to the leader also carry the origin.
+    /// Runs `request` with `origin` as its task-local origin. Requests that it forwards to the
+    /// leader always carry that origin, and a leader understands an origin only from feature level
+    /// 8.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

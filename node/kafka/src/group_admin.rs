@@ -108,7 +108,7 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Deletes a consumer group. If other callers have a group with the same name, a restricted caller
+/// Deletes a consumer group. If other teams have a group with the same name, a restricted caller
 /// deletes only its own offsets.
 async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
     let (caller, (topics, may_see_all)) = (&session.service.caller, partitions_of(session, name).await?);

@@ -267,7 +267,7 @@ impl Admitted {
 
     /// Finds the partition that a worker's report refers to. The report names `offsets` and the
     /// lease id `hold`. If that lease has no records left, returns a partition that has redelivered
-    /// one of these offsets, if any. The read is linearizable.
+    /// one of these offsets after a failure, if any. The read is linearizable.
     pub fn stream_of_hold<'a>(
         &'a self,
         cursor: &'a CursorName,
