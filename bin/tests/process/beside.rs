@@ -195,7 +195,7 @@ fn body(dev: &Dev, bytes: u64) -> PathBuf {
 
 fn put(dev: &Dev, body: &Path) -> Child {
     let mut command = dev.command(&["snapshot", "put", "big", "--offset", "1"]);
-    command.arg(body).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts")
+    command.arg(body).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("starts")
 }
 
 /// The files of a node whose names end so.
