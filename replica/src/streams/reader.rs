@@ -514,6 +514,9 @@ mod tests {
         create(&mut node, "fork", Some(StreamSource { id: 1, offset: 3, bytes: 0, place: 1 }));
 
         let reader = RecordReader::without_archive(node.wal.reader());
+        let source = node.replica.streams().named("source").expect("created");
+        let (last, _) = StreamCursor::open(&reader, source, 0, StreamStart::Offset(2)).expect("readable");
+        assert_eq!(last.next_place(), Some(3), "a new fork links to the append at its fork point");
         let fork = node.replica.streams().named("fork").expect("created");
         for first in 0..3 {
             let (mut cursor, _) = StreamCursor::open(&reader, fork, first, StreamStart::Beginning).expect("readable");
