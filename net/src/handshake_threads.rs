@@ -24,14 +24,15 @@ use crate::runtime::EndpointRuntime;
 type Task = BoxFuture<'static, ()>;
 
 tokio::task_local! {
-    /// Set during [`HandshakeThreads::accept`]. Receives the task that quinn spawns.
+    /// Set only while [`HandshakeThreads::accept`] runs. Captures the connection task that quinn
+    /// spawns during that call.
     static SPAWNED: Cell<Option<Task>>;
 }
 
 /// The threads for the handshakes of one listener. They end when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct HandshakeThreads {
-    /// `None` only during the drop.
+    /// The runtime of the handshake threads. `None` only while this struct is being dropped.
     threads: Option<Runtime>,
     /// The runtime that serves established connections.
     listener: Handle,
@@ -50,7 +51,7 @@ impl HandshakeThreads {
         Ok(HandshakeThreads { threads: Some(threads), listener, endpoint })
     }
 
-    /// Runs `handshake` on these threads. Dropping the returned future cancels it.
+    /// Runs `handshake` on the handshake threads. Dropping the returned future cancels it.
     pub(crate) async fn run<T: Send + 'static>(&self, handshake: BoxFuture<'static, Option<T>>) -> Option<T> {
         let mut task = JoinSet::new();
         task.spawn_on(handshake, self.threads.as_ref()?.handle());
@@ -83,15 +84,16 @@ impl HandshakeThreads {
 
 impl Drop for HandshakeThreads {
     fn drop(&mut self) {
-        // A plain drop would block, which tokio forbids in a task.
+        // Dropping the runtime normally would block, which tokio forbids inside a task.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
         }
     }
 }
 
-/// A connection's task during its handshake. On drop it moves to the listener's runtime, also after
-/// a failure: the task still has to close the connection.
+/// quinn's task for a connection, while it is polled on a handshake thread. On drop, the task moves
+/// to the listener's runtime. It moves even after a failed handshake, because it still has to close
+/// the connection.
 struct BorrowedTask<'a> {
     task: Option<Task>,
     threads: &'a HandshakeThreads,
@@ -99,7 +101,8 @@ struct BorrowedTask<'a> {
 
 impl BorrowedTask<'_> {
     fn poll(&mut self, context: &mut Context<'_>) {
-        // Taken out meanwhile, so that a task that has panicked is not polled again.
+        // The task is moved out of `self.task` while it is polled, so that it is not polled again
+        // after a panic.
         if let Some(mut task) = self.task.take()
             && task.as_mut().poll(context).is_pending()
         {
@@ -117,7 +120,8 @@ impl Drop for BorrowedTask<'_> {
     }
 }
 
-/// Keeps a task that quinn spawns during [`HandshakeThreads::accept`]. Returns any other task.
+/// Captures a task that quinn spawns during [`HandshakeThreads::accept`]. Any other task is handed
+/// back to the caller.
 pub(crate) fn intercept(task: Task) -> Option<Task> {
     if !is_in_handshake() {
         return Some(task);
@@ -126,7 +130,8 @@ pub(crate) fn intercept(task: Task) -> Option<Task> {
     None
 }
 
-/// The timer for a connection in [`HandshakeThreads::accept`]; `None` for any other connection.
+/// Creates a timer that can move between runtimes, if called from within
+/// [`HandshakeThreads::accept`]. Returns `None` otherwise.
 pub(crate) fn movable_timer(at: Instant) -> Option<Pin<Box<dyn AsyncTimer>>> {
     is_in_handshake().then(|| Box::pin(MovableTimer { sleep: Box::pin(sleep_until(at.into())), has_moved: false }) as _)
 }
@@ -135,8 +140,8 @@ fn is_in_handshake() -> bool {
     SPAWNED.try_with(|_| ()).is_ok()
 }
 
-/// A timer that follows its task to the listener's runtime. tokio's own stay with the runtime that
-/// has created them.
+/// A timer that moves with its task to the listener's runtime. A plain tokio timer would stay bound
+/// to the runtime that created it.
 #[derive(Debug)]
 struct MovableTimer {
     sleep: Pin<Box<Sleep>>,
@@ -157,5 +162,6 @@ impl AsyncTimer for MovableTimer {
     }
 }
 
-/// Handshakes begin a millisecond apart over QUIC, and so over TCP. One thread for each keeps up.
+/// Maximum number of handshake threads: one for QUIC and one for TCP. Each transport starts at most
+/// one handshake per millisecond, which one thread can handle.
 const THREADS_MAX: usize = 2;

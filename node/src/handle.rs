@@ -1,8 +1,8 @@
-//! All that the HTTP and Kafka ports may use of a node.
+//! The interface between a node and its HTTP and Kafka ports.
 //!
-//! A port holds a [`NodeHandle`]. It reads the node's published state there, and turns an
-//! authenticated caller into an [`Admitted`], which makes requests with that caller's rights. No
-//! method exposes the replica or the queues between the node's threads.
+//! A port holds a [`NodeHandle`]. Through the handle, the port reads the node's published state,
+//! and turns an authenticated caller into an [`Admitted`], which makes requests with that caller's
+//! rights. No method exposes the replica or the queues between the node's threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,15 +50,17 @@ pub use crate::context::uploads::UploadSummary;
 use crate::health;
 pub use crate::health::open_files;
 
-/// One port's access to a running node.
+/// The handle through which the HTTP or Kafka port accesses a running node.
 ///
 /// Methods return boxed futures, so that they are compiled once and not again in each port.
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
-    /// The port's append streams to the leader, whose tasks run on the port's threads.
+    /// The network streams on which this HTTP or Kafka port forwards appends to the leader. Their
+    /// tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
-    /// For staged batches, which do not pass the listener.
+    /// Checks each caller's disk quota for the batches of Kafka transactions. These batches bypass
+    /// the quota check in the client listener.
     pub(crate) disk_shares: Arc<DiskShares>,
 }
 
@@ -67,12 +69,12 @@ impl NodeHandle {
         NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), disk_shares: Arc::default() }
     }
 
-    /// Lets an authenticated caller make requests.
+    /// Returns the object through which an authenticated caller makes requests.
     pub fn admit(&self, caller: Caller) -> Admitted {
         Admitted { node: self.clone(), caller }
     }
 
-    /// Access to the records of streams, for a reader with cursors of its own.
+    /// Access to the records of streams, for a reader that keeps its own read positions.
     pub fn stream_reads(&self) -> StreamReads {
         StreamReads::new(&self.context)
     }
@@ -87,7 +89,7 @@ impl NodeHandle {
         self.context.identity
     }
 
-    /// The node's certificate, which follows renewals.
+    /// The node's TLS identity, which picks up renewed certificates.
     pub fn tls(&self) -> &TlsIdentity {
         &self.context.tls
     }
@@ -107,12 +109,13 @@ impl NodeHandle {
         &self.context.leader
     }
 
-    /// Why this node has no leader, if it knows more than that too few nodes answer.
+    /// The specific reason why this node has no leader; `None` if the node knows only that too few
+    /// members answer.
     pub fn exclusion(&self) -> Option<String> {
         self.context.exclusion()
     }
 
-    /// The message of a node that knows no leader, with the likeliest cause.
+    /// The error message for requests while no leader is known. It names the likeliest cause.
     pub fn no_leader(&self) -> String {
         self.context.no_leader()
     }
@@ -122,7 +125,8 @@ impl NodeHandle {
         &self.context.members
     }
 
-    /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
+    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
+    /// name its original caller.
     pub fn audits(&self) -> bool {
         self.context.audits()
     }
@@ -132,7 +136,8 @@ impl NodeHandle {
         self.context.log_health.borrow().state
     }
 
-    /// How long the oldest unsynced write has been waiting; 0 if there is none.
+    /// How long the oldest unsynced log write has been waiting, in milliseconds; 0 if all writes
+    /// are synced.
     pub fn stalled_ms(&self) -> u64 {
         let view = *self.context.view.borrow();
         stalled_ms(&view, self.uptime())
@@ -184,20 +189,22 @@ impl NodeHandle {
         Box::pin(async move { subscriptions::start_offset(&self.context, &Start::Time(time_ms), false).await })
     }
 
-    /// Reads the whole log. The port must have checked its caller with [`Admitted::read_log`].
+    /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights
+    /// with [`Admitted::read_log`].
     pub fn log_feed(&self, from: u64, until: Option<u64>) -> NodeFeed {
         NodeFeed::new(&self.context, from, until)
     }
 
-    /// The kept bytes and the retention of the streams with these ids; `None` for one that is gone.
+    /// The retained size in bytes and the retention of each stream in `ids`; `None` for a dropped
+    /// stream.
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
         Box::pin(ask::look(&self.context, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
         }))
     }
 
-    /// Kafka's idempotent producers in the streams with these ids, by stream. The port must have
-    /// checked its caller's rights.
+    /// Kafka's idempotent producers in the streams with these ids, by stream. This method checks no
+    /// rights, so the Kafka port must check the caller's rights first.
     pub fn kafka_producers(
         &self,
         ids: BTreeSet<u64>,
@@ -213,8 +220,9 @@ impl NodeHandle {
         }))
     }
 
-    /// Where a fork of the stream `id` begins: `further.0` records after `offset` if `further.1`,
-    /// otherwise that many bytes.
+    /// Computes the position at which a new fork branches off stream `id`. The position is
+    /// `further.0` records after `offset` if `further.1` is true, and otherwise `further.0` bytes
+    /// after `offset`.
     pub fn fork_point(
         &self,
         id: u64,
@@ -224,17 +232,18 @@ impl NodeHandle {
         Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
     }
 
-    /// The condition of an append that needs the lock with this fencing token.
+    /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds
+    /// only while the lock is held.
     pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(locks::under_lock(&self.context, fence))
     }
 
-    /// Fails if this node no longer has all changes of keys after the revision `after`.
+    /// Fails if this node has already discarded some key changes made after revision `after`.
     pub fn check_remembered(&self, after: u64) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(keys::check_remembered(&self.context, after))
     }
 
-    /// A page of the cursors with the largest lag, as this node knows them.
+    /// Returns one page of the cursors with the largest lag, from this node's local state.
     pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
         Box::pin(work::info::lagging(&self.context, None))
     }
@@ -253,7 +262,7 @@ impl NodeHandle {
     }
 }
 
-/// A stream's kept bytes, and its retention.
+/// A stream's retained size in bytes, and its retention.
 type Kept = (u64, StreamRetention);
 
 /// The result of [`NodeHandle::files`].

@@ -1,28 +1,29 @@
-//! The audit log: who made the changes that cannot be undone.
+//! The audit log, which records who made each irreversible change.
 
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
 
-/// The lowest feature level at which a cluster has an audit log and gives receipts.
+/// The lowest feature level at which a cluster has an audit log and issues signed receipts for
+/// appends.
 pub const AUDIT_LEVEL: u32 = 8;
 
-/// One change. Part of the formats of log and checkpoint.
+/// One entry of the audit log. Its encoding is part of the log and checkpoint formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEvent {
     /// When the leader began the change, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The log entry that holds this event. The change itself is in an earlier one.
+    /// Index of the log entry that holds this event. The audited change is in an earlier entry.
     pub index: u64,
     /// The kind of change: `trim`, `drop`, `retention`, `token`, `revoke`, `fence`, `members` or
     /// `authority`.
     pub what: String,
     /// What was changed, such as `stream orders before 5`.
     pub target: String,
-    /// The caller's name; `automatic` for retention.
+    /// The name of the client that made the change; `automatic` for a deletion by retention.
     pub by: String,
-    /// `certificate`, `token` or `none`.
+    /// How the caller authenticated: `certificate`, `token` or `none`.
     pub credential: String,
     /// The SHA-256 of the certificate or token, in hexadecimal.
     pub fingerprint: Option<String>,
@@ -32,30 +33,32 @@ pub struct AuditEvent {
     pub removed: Option<Removed>,
 }
 
-/// The records before an offset, of the log or of one stream.
+/// A range of deleted records: all records before an offset, in the log or in one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
     /// The CRC-32 of the stream's name; `None` for the log.
     pub stream: Option<u32>,
-    /// The first offset that is left.
+    /// The offset of the first record that was kept.
     pub before: u64,
 }
 
 impl Removed {
-    /// The records of `stream`, or else of the log, before the offset `before`.
+    /// The range of all records before the offset `before`. It refers to `stream`, or to the whole
+    /// log if `stream` is `None`.
     #[must_use]
     pub fn new(stream: Option<&str>, before: u64) -> Removed {
         Removed { stream: stream.map(|name| crc32fast::hash(name.as_bytes())), before }
     }
 
-    /// Whether these include the record at `offset` of `stream`, or else of the log.
+    /// Whether the deleted range includes the record at `offset` in `stream`. A `stream` of `None`
+    /// means the whole log.
     #[must_use]
     pub fn covers(self, stream: Option<&str>, offset: u64) -> bool {
         self.stream == Removed::new(stream, 0).stream && offset < self.before
     }
 }
 
-/// Reads the next thousand events after the one with this index, oldest first. Linearizable.
+/// Reads up to 1,000 audit events after the event with this log index, oldest first. Linearizable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadAudit(pub u64);
 
@@ -66,7 +69,8 @@ impl Operation for ReadAudit {
     type Reply = Vec<AuditEvent>;
 }
 
-/// Adds an event. Only nodes may send it, for a change that they made while they led.
+/// Appends an event to the audit log. Only nodes may send this operation, to record a change that
+/// they made as leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordEvent(pub AuditEvent);
 

@@ -1,4 +1,5 @@
-//! [`Failure`]: the error type of every request, from the node to the user's terminal.
+//! [`Failure`]: the error type of every request. Nodes, the client library and the command line all
+//! use it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +16,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// The kind of a failure. `--json` prints its name, on which scripts rely.
+/// The kind of a failure. `--json` prints the variant's name, and scripts rely on that name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -215,14 +216,16 @@ impl Failure {
         self
     }
 
-    /// Names the line of a transaction, counted from 1, that has caused this failure.
+    /// Records which line (change or condition) of a transaction caused this failure. Lines count
+    /// from 1.
     #[must_use]
     pub fn at_line(mut self, line: u32) -> Failure {
         self.message = format!("line {line}: {}", self.message);
         self.with("line", u64::from(line))
     }
 
-    /// Undoes [`Failure::at_line`], for a caller that has not written the lines itself.
+    /// Removes the line number that [`Failure::at_line`] added. Used when the library, not the
+    /// user, built the transaction.
     #[must_use]
     pub fn without_line(mut self) -> Failure {
         if let Some(line) = self.number("line") {
@@ -232,7 +235,7 @@ impl Failure {
         self
     }
 
-    /// Adds the detail `offsets`, as numbers between commas.
+    /// Adds the detail `offsets`, as a comma-separated list.
     #[must_use]
     pub fn with_offsets(self, offsets: &[u64]) -> Failure {
         self.with("offsets", offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(","))

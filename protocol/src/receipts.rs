@@ -8,30 +8,30 @@ use super::audit::AuditEvent;
 use super::operation::{Operation, Semantics};
 use crate::access::Role;
 
-/// Maximum number of records of an append with a receipt, which has a digest of each.
+/// Maximum number of records that one receipt covers. A receipt has a digest of each record.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;
 
-/// A node's statement that a majority has synced an append. Its JSON has these fields; bytes are in
-/// hexadecimal.
+/// A node's signed statement that a majority has synced an append. The JSON form has the same
+/// fields, with bytes in hexadecimal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Receipt {
     pub cluster_id: String,
-    /// `None` for records outside of streams.
+    /// The name of the records' stream; `None` for records that belong to no stream.
     pub stream: Option<String>,
-    /// The offset of the first record in its stream, or else in the log.
+    /// The offset of the first record: within its stream if it has one, otherwise within the log.
     pub offset: u64,
     pub log_offset: u64,
-    /// The log entry that holds the records.
+    /// The index of the log entry that holds the records.
     pub index: u64,
     pub term: u64,
     /// The records' timestamp, in milliseconds since 1970.
     pub time: u64,
-    /// The running hash of the log up to and including that entry.
+    /// The running hash of the log up to and including the entry `index`.
     pub chain: String,
     /// The SHA-256 of each record's payload.
     pub records: Vec<String>,
-    /// The nodes that had synced the entry when the receipt was signed.
+    /// The nodes that had synced the records' log entry when the receipt was signed.
     pub synced: Vec<String>,
     pub signer: String,
     /// The signer's certificate in DER.
@@ -58,7 +58,8 @@ impl Receipt {
         text + "signer " + signer + "\n"
     }
 
-    /// Whether no field has a line break, with which two receipts could have the same signed text.
+    /// Whether all fields are free of line breaks. A line break could give two different receipts
+    /// the same signed text.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let texts = [&self.cluster_id, &self.chain, &self.signer].into_iter().chain(&self.stream);
@@ -66,7 +67,8 @@ impl Receipt {
     }
 }
 
-/// Asks the leader for the receipt of `count` records of one append, from `offset` on.
+/// Asks the leader for a signed receipt for `count` records, starting at `offset`. The records must
+/// belong to one append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct IssueReceipt {
@@ -82,7 +84,8 @@ impl Operation for IssueReceipt {
     type Reply = Receipt;
 }
 
-/// Asks a node what it has in the place of a receipt's records. It does not check the signature.
+/// Asks a node to compare a receipt with the node's log. The node does not check the receipt's
+/// signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindEvidence(pub Receipt);
 
@@ -93,12 +96,12 @@ impl Operation for FindEvidence {
     type Reply = Evidence;
 }
 
-/// What a node or a backup says about a receipt.
+/// The result of checking a receipt against a node or a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Evidence {
     pub finding: Finding,
-    /// The certificates in DER of the authorities that the cluster has had, as far as it knows
+    /// The cluster's current and former CA certificates in DER, as far as the node or backup knows
     /// them.
     pub authorities: Vec<Vec<u8>>,
 }
@@ -106,18 +109,20 @@ pub struct Evidence {
 /// The result of comparing a receipt with a copy of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Finding {
-    /// The copy has the records.
+    /// The log contains the receipt's records.
     Confirmed,
-    /// The copy ends with this entry, before the records, and could still get them.
+    /// The log ends at this index, before the receipt's records. This copy of the log may simply be
+    /// lagging.
     EndsBefore(u64),
-    /// The records were trimmed or dropped; by this event, if the audit log still has it.
+    /// The records were trimmed or dropped. The value is the audit event of the deletion, if the
+    /// audit log still has it.
     Removed(Option<AuditEvent>),
-    /// The copy has something else in their place, as this sentence says.
+    /// The log has other data where the receipt's records should be. The text describes the
+    /// mismatch.
     Contradicted(String),
 }
 
-/// Makes the leader store the certificates of its authorities in the log, so that backups have
-/// them.
+/// Makes the leader store its CA certificates in the log, so that backups include them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreAuthorities;
 

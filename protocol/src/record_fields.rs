@@ -1,7 +1,7 @@
-//! The key, the headers and the null flag of a record, whichever port wrote it.
+//! The key, headers and null flag of a record, whichever API (native, HTTP or Kafka) wrote it.
 //!
-//! A record stores them in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a JSON
-//! object instead, which has them in the form of `graven read --format json`.
+//! A record stores these fields in its metadata, as a [`RecordMeta`]. A dead letter's metadata is a
+//! JSON object instead, which holds these fields in the format of `graven read --format json`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 use crate::record_meta::{Header, RecordMeta, put_bytes, put_varint, take_header, take_varint};
 use crate::work::WorkRecord;
 
-/// What a record has besides its payload. The default has nothing.
+/// A record's key, headers and null flag. The default has no key and no headers, and is not null.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct RecordFields<'a> {
@@ -26,7 +26,7 @@ pub struct RecordFields<'a> {
 }
 
 impl<'a> RecordFields<'a> {
-    /// Decodes a record's metadata. Metadata of any other format has no fields.
+    /// Decodes a record's metadata. Metadata in an unknown format yields no key and no headers.
     #[must_use]
     pub fn of(meta: &'a [u8]) -> RecordFields<'a> {
         let Some(RecordMeta { is_null, key, mut encoded_headers, .. }) = RecordMeta::decode(meta) else {
@@ -62,13 +62,13 @@ impl<'a> RecordFields<'a> {
         Some(RecordFields { key: key.map(Cow::Owned), headers, is_null: null })
     }
 
-    /// Whether the record is only a payload, which needs no metadata.
+    /// Whether the record has no key, no headers and no null flag, and so needs no metadata.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.key.is_none() && self.headers.count == 0 && !self.is_null
     }
 
-    /// The metadata that stores these fields, with the producer's timestamp.
+    /// Encodes these fields and the producer's timestamp as record metadata.
     #[must_use]
     pub fn encode(&self, timestamp_ms: i64) -> Vec<u8> {
         let (mut meta, key) = (Vec::new(), self.key.as_deref());
@@ -78,12 +78,14 @@ impl<'a> RecordFields<'a> {
     }
 }
 
-/// The first bytes of a dead letter's metadata, whose first fields are in alphabetical order.
+/// The prefix that identifies a dead letter's JSON metadata, in which `attempts` is always the
+/// first key.
 const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
 
 /// A record's headers, in their order. A name may occur several times.
 ///
-/// They stay encoded, because a record may have millions. Their JSON is a list of pairs.
+/// The headers are kept in encoded form, because a record may have millions of them. In JSON they
+/// are a list of pairs.
 #[derive(Debug, Clone, Default, Eq)]
 pub struct Headers<'a> {
     count: usize,
@@ -91,7 +93,7 @@ pub struct Headers<'a> {
 }
 
 impl Headers<'_> {
-    /// Adds a header; `None` is a null value.
+    /// Adds a header. A `value` of `None` is a null value.
     pub fn push(&mut self, name: &[u8], value: Option<&[u8]>) {
         put_bytes(Some(name), self.encoded.to_mut());
         put_bytes(value, self.encoded.to_mut());
@@ -104,13 +106,13 @@ impl Headers<'_> {
         self.count == 0
     }
 
-    /// Names and values, borrowed.
+    /// Iterates over the headers' names and values, without copying.
     pub fn iter(&self) -> impl Iterator<Item = Header<'_>> {
         let mut rest = &self.encoded[..];
         std::iter::from_fn(move || take_header(&mut rest))
     }
 
-    /// Names and values, copied.
+    /// Iterates over copies of the headers' names and values.
     pub fn copied(&self) -> impl ExactSizeIterator<Item = (Bytes, Option<Bytes>)> + use<> {
         let (encoded, mut at) = (Bytes::copy_from_slice(&self.encoded), 0);
         (0..self.count).map(move |_| {
@@ -129,7 +131,8 @@ impl Headers<'_> {
 }
 
 impl PartialEq for Headers<'_> {
-    // A Kafka client may have encoded a length with more bytes than necessary.
+    // Compares the decoded headers: a Kafka client may have encoded a length with more bytes than
+    // necessary.
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -157,7 +160,7 @@ impl<'de> Deserialize<'de> for Headers<'_> {
     }
 }
 
-/// Bytes whose JSON is a string or `{"base64":..}`.
+/// Bytes that are written in JSON as a string or as `{"base64":..}`.
 #[derive(Debug)]
 pub struct JsonBytes(pub Vec<u8>);
 

@@ -6,11 +6,12 @@ use crate::{ErrorCode, Failure};
 
 /// The lowest feature level at which a record's metadata may exceed [`MAX_META_BYTES`].
 pub const LARGE_META_LEVEL: u32 = 9;
-/// The lowest version of the client protocol whose clients read such records.
+/// The lowest client protocol version that can read records with more metadata than
+/// [`MAX_META_BYTES`].
 pub const LARGE_META_VERSION: u16 = 2;
 
-/// The size of a record that `max_record_bytes` limits: its payload, plus its metadata if that
-/// exceeds [`MAX_META_BYTES`]. A stream's head does not count as metadata.
+/// The size of a record as the limit `max_record_bytes` counts it: the payload, plus the metadata
+/// if the metadata exceeds [`MAX_META_BYTES`]. The `StreamHead` prefix is not counted as metadata.
 #[inline]
 #[must_use]
 pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
@@ -20,7 +21,7 @@ pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
 /// Checks that a cluster at this feature level accepts metadata above [`MAX_META_BYTES`].
 ///
 /// # Errors
-/// `too_large`, as from earlier versions, so that no client retries.
+/// `too_large`, the same error that earlier versions return, so that no client retries.
 pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
     if feature_level >= LARGE_META_LEVEL {
         return Ok(());
@@ -32,8 +33,8 @@ pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
     Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_META_BYTES as u64))
 }
 
-/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The record's
-/// payload is its value.
+/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The value, in
+/// Kafka's terms, is the record's payload.
 ///
 /// Encoded: [`RecordMeta::MAGIC`], a byte that is 1 for a null value, the timestamp (`i64`,
 /// little-endian), then the key and the headers as in a record of Kafka's format 2.
@@ -45,15 +46,16 @@ pub struct RecordMeta<'a> {
     pub is_null: bool,
     /// `None` for a null key.
     pub key: Option<&'a [u8]>,
-    /// The number of headers and the headers, in Kafka's encoding; see [`RecordMeta::headers`].
+    /// The header count followed by the headers, in Kafka's encoding; see [`RecordMeta::headers`].
     pub encoded_headers: &'a [u8],
 }
 
-/// The name of a record's header, and its value unless that is null.
+/// A record header: its name and its value. A null value is `None`.
 pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 impl<'a> RecordMeta<'a> {
-    /// The first bytes of the encoding. No text begins with them.
+    /// The magic bytes that start the encoding. They are not valid UTF-8, so no text begins with
+    /// them.
     pub const MAGIC: [u8; 4] = *b"\x89KF1";
 
     /// Appends the encoding to `out`.
@@ -83,7 +85,7 @@ impl<'a> RecordMeta<'a> {
     }
 }
 
-/// Whether `bytes` are a number of headers and exactly that many headers.
+/// Whether `bytes` are a header count followed by exactly that many headers.
 #[must_use]
 pub fn are_headers(mut bytes: &[u8]) -> bool {
     let Some(count @ 0..) = take_varint(&mut bytes) else { return false };
@@ -119,14 +121,15 @@ pub fn take_varint(from: &mut &[u8]) -> Option<i64> {
     None
 }
 
-/// Appends the length of `bytes` as a varint, -1 for `None`, and the bytes.
+/// Appends the length of `bytes` as a varint, then the bytes. `None` is written as the length -1.
 #[inline]
 pub fn put_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     put_varint(bytes.map_or(-1, |bytes| bytes.len() as i64), out);
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 
-/// Removes what [`put_bytes`] wrote from the start of `from`; `None` if it is malformed.
+/// Consumes a length-prefixed byte string, as [`put_bytes`] writes it, from the start of `from`;
+/// `None` if it is malformed.
 #[inline]
 pub fn take_bytes<'a>(from: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match take_varint(from)? {

@@ -7,24 +7,27 @@ use super::topics::split_partition;
 /// The lowest feature level at which a node serves subscriptions to sets of streams.
 pub const STREAM_SETS_LEVEL: u32 = 9;
 
-/// The streams of a subscription. Streams that are created later join it.
+/// The set of streams that a subscription reads. Matching streams that are created later are added
+/// to the set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamSet {
     /// All partitions of a topic.
     Topic {
-        /// The name of partition 0.
+        /// The topic's name, which is also the stream name of partition 0.
         name: String,
-        /// The id of partition 0, which distinguishes the topic from earlier ones with its name.
+        /// The stream id of partition 0. It distinguishes the topic from deleted topics of the same
+        /// name.
         id: u64,
-        /// The first wanted offset of each partition. Further partitions are read from 0.
+        /// The start offset for each partition. Partitions beyond the end of this list are read
+        /// from 0.
         offsets: Vec<u64>,
     },
-    /// The streams whose names begin with this text, as far as the caller may read them. A fork has
-    /// only its own records.
+    /// All streams whose names have this prefix and that the caller may read. For a forked stream,
+    /// the records inherited from its source stream are left out.
     Prefix(String),
 }
 
-/// The number of the partition of `topic` that has the stream name `name`.
+/// The partition number of the stream `name` within `topic`.
 #[must_use]
 pub fn partition_of(topic: &str, name: &str) -> u32 {
     if name == topic { 0 } else { split_partition(name).1 }

@@ -1,8 +1,8 @@
-//! A cursor name in all partitions of a topic, and the work queue that these cursors form.
+//! Topic cursors, which consist of one cursor in each partition, and the work queues built on them.
 //!
 //! In these operations, [`CursorName::stream`] names the topic. A stream without partitions is a
-//! topic with one. Workers report with [`FinishWork`](super::work::FinishWork) to the partition's
-//! stream.
+//! topic with one partition. A worker reports its results with a
+//! [`FinishWork`](super::work::FinishWork) that names the partition's stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ impl Operation for CountPartitions {
     type Reply = u32;
 }
 
-/// The name of the stream of a partition of `topic`, which has `partitions` of them.
+/// The stream name of `partition` in `topic`. Fails if `partition` is not below `partitions`.
 ///
 /// # Errors
 /// `not_found` if there is no such partition, even if an unrelated stream has the name.
@@ -36,13 +36,15 @@ pub fn checked_partition(topic: &str, partition: u32, partitions: u32) -> Result
     Err(Failure::refused(ErrorCode::NotFound, message))
 }
 
-/// Creates a cursor in the partitions that lack it: at `start` if no partition has it, otherwise at
-/// offset 0. The reply has its offset in each partition, and whether no partition had it.
+/// Creates a cursor in each partition of a topic that lacks it. If no partition has the cursor yet,
+/// it starts at `start`. Otherwise the added cursors start at offset 0. The reply has the cursor's
+/// offset in each partition, and whether no partition had the cursor before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CreateTopicCursor {
     pub cursor: CursorName,
-    /// An offset is one of the log, and the last records are those of all partitions together.
+    /// Where a new cursor starts. `Offset` is a log offset, and `Last` counts records across all
+    /// partitions.
     pub start: StreamStart,
 }
 
@@ -53,19 +55,19 @@ impl Operation for CreateTopicCursor {
     type Reply = (Vec<Option<u64>>, bool);
 }
 
-/// An operator's change of a cursor in all partitions at once. The reply has its offset in each
-/// partition that has it.
+/// An administrative change to a topic's cursor, applied in all partitions at once. The reply has
+/// the cursor's offset for each partition in which the cursor exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManageTopicCursor(pub CursorName, pub TopicManagement);
 
 /// What [`ManageTopicCursor`] does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicManagement {
-    /// Moves or creates the cursor; the position is as in [`CreateTopicCursor::start`].
+    /// Moves or creates the cursor. The position is interpreted like [`CreateTopicCursor::start`].
     Set(StreamStart),
-    /// Deletes the cursor. The reply has its last offsets.
+    /// Deletes the cursor. The reply has the offsets that the cursor had in the partitions.
     Drop,
-    /// Ends the delay of all records that wait for redelivery.
+    /// Redelivers at once all records that are waiting for their retry delay.
     Retry,
 }
 
@@ -76,12 +78,14 @@ impl Operation for ManageTopicCursor {
     type Reply = Vec<Option<u64>>;
 }
 
-/// Describes one cursor of a topic. The reply is `None` if no partition has it.
+/// Describes one cursor of a topic. The reply is `None` if no partition has the cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DescribeTopicCursor {
-    /// This cursor, with its unfinished records.
+    /// The cursor with this name, including the records that workers have taken and not
+    /// acknowledged.
     Named(CursorName),
-    /// The first cursor whose name sorts after this one, without unfinished records.
+    /// Describes the next cursor in name order after the given name. The reply omits the records
+    /// that workers have taken and not acknowledged.
     After(CursorName),
 }
 
@@ -92,25 +96,26 @@ impl Operation for DescribeTopicCursor {
     type Reply = Option<TopicCursorInfo>;
 }
 
-/// The state of a cursor in all partitions of a topic. The fields sum up those of
-/// [`CursorInfo`](super::work::CursorInfo).
+/// The state of a cursor in all partitions of a topic. The fields aggregate the per-partition
+/// values of [`CursorInfo`](super::work::CursorInfo).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TopicCursorInfo {
     pub name: String,
     pub topic: String,
-    /// The number of unacknowledged records, including all of the partitions without the cursor.
+    /// The number of unacknowledged records. In a partition without the cursor, all records count.
     pub lag: u64,
-    /// The age of the oldest of them.
+    /// The age of the oldest unacknowledged record.
     pub lag_ms: u64,
-    /// How long the cursor has not moved in any partition.
+    /// Time since the cursor last moved in any partition.
     pub still_ms: u64,
     pub workers: u64,
     pub failed: u64,
     pub full: bool,
     /// All partitions, in order.
     pub partitions: Vec<PartitionCursor>,
-    /// Up to 4,096 records, each with its partition. Empty in lists.
+    /// Up to 4,096 records that workers have taken and not acknowledged, each with its partition.
+    /// Empty when cursors are listed rather than described singly.
     pub unfinished: Vec<(u32, Unfinished)>,
 }
 
@@ -126,8 +131,9 @@ pub struct PartitionCursor {
     pub failed: u64,
 }
 
-/// Takes records of one partition; the partitions take turns. Fails with `not_found` unless some
-/// partition has the cursor, and creates it at offset 0 in the others.
+/// Takes records for a worker from one partition of a topic, chosen round-robin. Fails with
+/// `not_found` if no partition has the cursor. If only some partitions lack the cursor, it is
+/// created there at offset 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeFromTopic(pub TakeWork);
 
@@ -138,14 +144,15 @@ impl Operation for TakeFromTopic {
     type Reply = TakenFromTopic;
 }
 
-/// Takes records from an ordered queue: a partition gives out a record only when all earlier ones
-/// are finished. The first take decides whether a cursor is ordered. A take of the other kind fails
-/// with `conflict`, whose detail `ordered` is 1 if the cursor is ordered, and else 0.
+/// Takes records from an ordered work queue, in which a partition delivers a record only after all
+/// earlier records are finished. The first request for records fixes whether a cursor is ordered. A
+/// later request of the other kind fails with `conflict`, and the detail `ordered` (1 or 0) gives
+/// the cursor's mode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakeOrdered {
-    /// From one stream, like [`TakeWork`].
+    /// Takes records from one stream, like [`TakeWork`].
     Stream(TakeWork),
-    /// From all partitions, like [`TakeFromTopic`].
+    /// Takes records from any partition of a topic, like [`TakeFromTopic`].
     Topic(TakeWork),
 }
 
@@ -159,10 +166,12 @@ impl Operation for TakeOrdered {
 /// The reply to [`TakeFromTopic`] and [`TakeOrdered`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenFromTopic {
-    /// The partition of the records; 0 if there are none.
+    /// The partition from which the records were taken; 0 if no records were taken.
     pub partition: u32,
-    /// The records. The queue is drained when all partitions are.
+    /// The records taken. `is_drained` is set only if every partition is closed and all its records
+    /// are acknowledged.
     pub taken: Taken,
-    /// Whether no new records are given out until some are finished.
+    /// Whether the work queue has too many unfinished records. It then delivers no new records
+    /// until some are finished.
     pub is_full: bool,
 }

@@ -1,4 +1,5 @@
-//! Transactions: appends to streams, changes of keys and cursors, and conditions, all or nothing.
+//! Transactions: atomic combinations of appends to streams, changes of keys and cursors, and
+//! conditions.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +13,19 @@ use crate::record_meta::{put_bytes, take_bytes};
 use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
-/// The lowest feature level at which all nodes read entries with a command section.
+/// The lowest feature level at which all nodes can read the log entries of transactions, which have
+/// a command section.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
-/// The lowest version of the client protocol whose backups may contain such entries.
+/// The lowest client protocol version whose backups may contain the log entries of transactions.
 pub const TRANSACTIONS_VERSION: u16 = 3;
-/// The same for the entries of Kafka's transactions.
+/// The lowest client protocol version whose backups may contain the log entries of Kafka
+/// transactions.
 pub const STAGED_VERSION: u16 = 4;
-/// The first bytes of an entry that changes Kafka's transactional ids.
+/// The first bytes of a log entry that changes the state of Kafka's transactional ids.
 pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
 /// Maximum size of an encoded transaction.
 pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
-/// Maximum number of streams, keys and cursors that one transaction names.
+/// Maximum number of streams, keys and cursors that one transaction may refer to.
 pub const TRANSACTION_NAMES_MAX: usize = 1024;
 
 /// The operation that commits a transaction.
@@ -30,58 +33,64 @@ pub const TRANSACTION_NAMES_MAX: usize = 1024;
 pub struct Transact {
     /// How the leader recognises a retry.
     pub retry: Retry,
-    /// The lines, each with the number that a failure reports for it. A transaction without lines
-    /// only uses up its sequence number, so that no delayed attempt can take effect.
+    /// The transaction's changes and conditions, each with a line number for error messages. An
+    /// empty list cancels an earlier attempt: the empty transaction consumes the session's sequence
+    /// number, so that the delayed attempt can no longer take effect.
     pub lines: Vec<(u32, Line)>,
 }
 
 impl Operation for Transact {
     const NAME: &'static str = "transactions.commit";
     const ROLE: Role = Role::Append;
-    // Unless it has `Retry::Never`.
+    // Idempotent, except for a transaction with `Retry::Never`.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = TransactReply;
 }
 
-/// What all attempts of a transaction have in common.
+/// How the leader recognises a retry of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Retry {
-    /// Nothing: each attempt is a transaction of its own.
+    /// No deduplication: each attempt is a separate transaction.
     Never,
-    /// A session's next number. A refused transaction does not use it up.
+    /// Retries are detected by session id and sequence number. A refused transaction does not
+    /// consume its sequence number.
     Session { session: u64, sequence: u64 },
-    /// The caller's idempotency key, and a digest of the request.
+    /// Retries are detected by the caller's idempotency key, together with a digest of the request.
     Key { key: Vec<u8>, digest: u64 },
 }
 
-/// One change or condition. Conditions refer to the state before the transaction.
+/// One change or condition in a transaction. Conditions refer to the state before the transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Line {
-    /// Appends any records to a stream, which must exist and, with `expected`, end at that offset.
+    /// Appends `records`, if any, to an existing stream. If `expected` is set, the stream must end
+    /// at that offset.
     Stream { name: String, records: PackedRecords, expected: Option<u64> },
     /// Changes a key.
     Key(Change),
-    /// Requires a revision of a key; 0 if it must not exist.
+    /// Requires that the key has this revision. A revision of 0 requires that the key does not
+    /// exist.
     Revision { key: String, revision: u64 },
-    /// Moves a cursor forward to `offset`; with `expected`, only from that offset.
+    /// Moves a cursor forward to `offset`. If `expected` is set, the cursor must be at `expected`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
-    /// Acknowledges records, each of which must be unfinished under the hold.
+    /// Acknowledges records of a work queue. Each record must still be unacknowledged, and be held
+    /// under the delivery id `hold` that the worker got with it.
     Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
     /// Requires that the lock with this fencing token is held.
     Lock(u64),
     /// Schedules at least one record for a stream or topic, which must exist. A transaction has at
-    /// most one such line.
+    /// most one `Schedule`.
     Schedule { name: String, placement: Placement, due: Due, records: PackedRecords },
 }
 
-/// Records in one buffer: the metadata and the payload of each, after their lengths as varints.
+/// Records packed into one buffer. Each record is stored as its metadata and its payload, with
+/// their lengths as varints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackedRecords(Vec<u8>);
 
 impl PackedRecords {
-    /// The records of an append.
+    /// Packs the records of one append.
     #[must_use]
     pub fn of(group: &Group) -> PackedRecords {
         let mut records = PackedRecords::default();
@@ -97,7 +106,7 @@ impl PackedRecords {
         PackedRecords(bytes)
     }
 
-    /// The buffer, as scheduled records are stored.
+    /// The encoded records. Scheduled records are stored in this form.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -115,7 +124,8 @@ impl PackedRecords {
         self.0.len()
     }
 
-    /// The metadata and the payload of each record; `None` as the last item if one is malformed.
+    /// Iterates over the metadata and the payload of each record. A malformed record yields `None`
+    /// and ends the iteration.
     pub fn iter(&self) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
@@ -136,9 +146,10 @@ impl PackedRecords {
 pub enum TransactReply {
     /// This attempt has committed the transaction.
     Committed(Committed),
-    /// An earlier attempt has committed it.
+    /// An earlier attempt has committed the transaction.
     Repeated(Committed),
-    /// A transaction without lines has used up the sequence number.
+    /// The transaction was cancelled: an empty transaction with the same sequence number was
+    /// committed instead.
     Cancelled,
 }
 
@@ -150,8 +161,8 @@ pub struct Committed {
     pub streams: BTreeMap<String, Appended>,
     /// The revision of the last change of a key; 0 if no key has changed.
     pub revision: u64,
-    /// Whether an earlier attempt has committed the transaction, and its entry is trimmed. The
-    /// other fields are then empty.
+    /// Set if this is a retry of a committed transaction whose log entry has since been trimmed.
+    /// The other fields are then empty.
     pub repeated: bool,
 }
 

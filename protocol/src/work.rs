@@ -11,20 +11,21 @@ use crate::access::Role;
 pub const WORK_LEVEL: u32 = 7;
 /// The lowest feature level at which queues can be [ordered](super::topic_work::TakeOrdered).
 pub const ORDERED_LEVEL: u32 = 10;
-/// Maximum number of records in one take, and of offsets in one request.
+/// Maximum number of records that a worker can take with one request, and of offsets in one
+/// request.
 pub const TAKE_MAX: usize = 1000;
-/// Errors and the names of workers are cut to this many bytes.
+/// Error messages and worker names are truncated to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
 
-/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that is too long,
-/// the end of `STREAM` is replaced by `~` and a hash of it.
+/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that name is too
+/// long, the end of `STREAM` is replaced by `~` and a hash.
 #[must_use]
 pub fn dead_letter_stream(stream: &str) -> String {
     let name = format!("{stream}/failed");
     if name.len() <= STREAM_NAME_BYTES_MAX {
         return name;
     }
-    // FNV-1a.
+    // The hash function is FNV-1a.
     let hash = stream
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
@@ -33,7 +34,7 @@ pub fn dead_letter_stream(stream: &str) -> String {
     format!("{}{end}", &stream[..kept])
 }
 
-/// Identifies a cursor: its stream's name, and its own.
+/// Identifies a cursor by its stream's name and its own name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CursorName {
@@ -41,14 +42,16 @@ pub struct CursorName {
     pub name: String,
 }
 
-/// Creates a cursor or moves it forward. The reply is its offset, and whether it is new.
+/// Creates a cursor or moves it forward. The reply has the cursor's offset, and whether this
+/// request created the cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum MoveCursor {
-    /// Creates the cursor at `start`, unless it exists.
+    /// Creates the cursor at `start`, unless the cursor already exists.
     Create { cursor: CursorName, start: StreamStart },
-    /// Moves the cursor forward to `offset`, or creates it there. With `expected`, fails with
-    /// `conflict` unless the cursor is at that offset or at `offset` already.
+    /// Moves the cursor forward to `offset`, or creates the cursor there. If `expected` is set, the
+    /// cursor must be at `expected` or already at `offset`; otherwise the request fails with
+    /// `conflict`.
     Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
 }
 
@@ -59,20 +62,22 @@ impl Operation for MoveCursor {
     type Reply = (u64, bool);
 }
 
-/// An operator's change of a cursor. The reply is the cursor's offset.
+/// An administrative change to a cursor. The reply is the cursor's offset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManageCursor(pub CursorName, pub Management);
 
 /// What [`ManageCursor`] does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Management {
-    /// Moves the cursor anywhere, or creates it. Workers lose the records that they hold.
+    /// Moves the cursor forward or back, or creates it. Workers lose the records that they have
+    /// taken.
     Set(StreamStart),
-    /// Deletes the cursor. The reply is its last offset.
+    /// Deletes the cursor. The reply is the offset that the cursor had.
     Drop,
-    /// Moves the records with these offsets to the dead letters, whoever holds them.
+    /// Moves the records with these offsets to the dead-letter stream, even if a worker holds them.
     Skip(Vec<u64>),
-    /// Ends the delay before the redelivery of these records; of all if there are no offsets.
+    /// Redelivers these records at once, skipping their retry delay. An empty list means all
+    /// records that wait for a retry.
     Retry(Vec<u64>),
 }
 
@@ -87,11 +92,13 @@ impl Operation for ManageCursor {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DescribeCursors {
-    /// One cursor with its unfinished records; an empty page if it does not exist.
+    /// Describes one cursor, including the records that workers have taken and not acknowledged.
+    /// The reply is empty if the cursor does not exist.
     One(CursorName),
-    /// The cursors of one stream or of all, sorted by stream and name, starting behind `after`.
+    /// Lists the cursors of one stream or of all streams, sorted by stream name and cursor name,
+    /// starting after `after`.
     List { stream: Option<String>, after: Option<CursorName> },
-    /// The 256 cursors whose lag is most records, the largest first.
+    /// The 256 cursors with the largest lag in records, in descending order.
     Lagging,
 }
 
@@ -108,21 +115,23 @@ impl Operation for DescribeCursors {
 pub struct CursorInfo {
     pub name: String,
     pub stream: String,
-    /// The first record that is not acknowledged.
+    /// The offset of the first record that is not acknowledged.
     pub offset: u64,
     /// The number of records that are not acknowledged.
     pub lag: u64,
-    /// The age of the record at `offset`; 0 without lag.
+    /// The age of the oldest unacknowledged record; 0 if all records are acknowledged.
     pub lag_ms: u64,
-    /// How long `offset` has not changed.
+    /// Time since `offset` last changed.
     pub still_ms: u64,
-    /// The number of workers that hold records.
+    /// The number of workers that have taken records and not yet finished them.
     pub workers: u64,
-    /// The number of records that were moved to the dead letters.
+    /// The number of records that were moved to the dead-letter stream.
     pub failed: u64,
-    /// Whether no new records are given out: too many are unfinished, or the budget is used up.
+    /// Whether the work queue has stopped delivering new records. That happens when too many
+    /// records are unfinished, or when the memory budget for work queues is used up.
     pub full: bool,
-    /// Empty in lists.
+    /// The records that workers have taken and not acknowledged. Empty when cursors are listed
+    /// rather than described singly.
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -131,35 +140,38 @@ pub struct CursorInfo {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Unfinished {
     pub offset: u64,
-    /// `held` by a worker, `waiting` for redelivery, or `failed` and about to become a dead letter.
+    /// The record's state: `held` by a worker, `waiting` for redelivery, or `failed` and about to
+    /// move to the dead-letter stream.
     pub state: String,
-    /// The number of the current or next attempt, from 1.
+    /// The number of the current or next delivery attempt, from 1.
     pub attempt: u32,
-    /// The last worker: its client's name, and the name that it gave itself.
+    /// The worker that last took the record: the client's name, and the name that the worker chose
+    /// for itself.
     pub holder: String,
-    /// When that worker took the record, in milliseconds since 1970.
+    /// When the last worker took the record, in milliseconds since 1970.
     pub since: u64,
-    /// When the lease ends, or when the record is given out again.
+    /// When the worker's lease ends, or when a waiting record is redelivered.
     pub until: u64,
-    /// Why the last attempt failed; empty if none did.
+    /// Why the last attempt to process the record failed; empty if no attempt has failed.
     pub error: String,
 }
 
-/// A worker's terms for the records that it takes.
+/// The parameters with which a worker takes records: batch size, lease and retry policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// The most records to take, up to [`TAKE_MAX`].
     pub max: u32,
     /// How long the records are reserved for the worker: from a second to an hour.
     pub lease_ms: u64,
-    /// After this many failures a record becomes a dead letter.
+    /// After this many failed attempts, a record moves to the dead-letter stream.
     pub attempts: u32,
-    /// The delay after the first failure. It doubles with each further one, up to an hour.
+    /// The redelivery delay after a record's first failure. The delay doubles with each further
+    /// failure, up to an hour.
     pub retry_ms: u64,
-    /// A name that is new at each start of the worker.
+    /// The worker's name, which must be different each time the worker starts.
     pub worker: String,
-    /// Numbers the worker's takes. Repeating a number other than 0 returns the same records with a
-    /// new lease.
+    /// The worker's sequence number for this request. A retry with the same non-zero number gets
+    /// the same records again, with a new lease.
     pub take: u64,
 }
 
@@ -182,7 +194,8 @@ pub struct TakeWork {
 impl Operation for TakeWork {
     const NAME: &'static str = "work.take";
     const ROLE: Role = Role::Append;
-    // Without a number in `Terms::take`, the records of a lost reply wait for their lease to end.
+    // If `Terms::take` is 0 and the reply is lost, the taken records are redelivered only after
+    // their lease expires.
     const SEMANTICS: Semantics = Semantics::Idempotent;
     type Reply = Taken;
 }
@@ -190,9 +203,10 @@ impl Operation for TakeWork {
 /// The reply to [`TakeWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
-    /// Identifies this take in [`FinishWork`]. Later takes get higher numbers.
+    /// The id of this delivery of records, which the worker passes in [`FinishWork`]. Later
+    /// deliveries get higher ids.
     pub hold: u64,
-    /// In ascending order; empty if nothing is available.
+    /// The records taken, in offset order; empty if none is available.
     pub records: Vec<WorkRecord>,
     /// Whether the stream is closed and all of its records are acknowledged.
     pub is_drained: bool,
@@ -202,26 +216,28 @@ pub struct Taken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct WorkRecord {
-    /// The offset in its stream.
+    /// The record's offset in its stream.
     pub offset: u64,
-    /// When it was appended, in milliseconds since 1970.
+    /// When the record was appended, in milliseconds since 1970.
     pub timestamp: u64,
-    /// One more than the number of its failures.
+    /// The delivery attempt, from 1: the record's number of failures plus one.
     pub attempt: u32,
     pub meta: Vec<u8>,
     pub payload: Vec<u8>,
 }
 
 impl WorkRecord {
-    /// `OFFSET-TIMESTAMP`: the same at each redelivery, and different for any other record that a
-    /// stream of this name ever has. Store it with the result to handle a record exactly once.
+    /// A unique id of the form `OFFSET-TIMESTAMP`. It is stable across redeliveries, and is not
+    /// reused if the stream is recreated. To process each record exactly once, store this id
+    /// together with the result of processing.
     #[must_use]
     pub fn id(&self) -> String {
         format!("{}-{}", self.offset, self.timestamp)
     }
 }
 
-/// Reports on records that a worker took with the number `hold`. No offsets stand for all of them.
+/// Reports a worker's result for records that it has taken. `hold` is the id of the delivery in
+/// which it got them. An empty list of offsets means all records of that delivery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FinishWork {
@@ -234,13 +250,13 @@ pub struct FinishWork {
 /// What a worker reports about records. Part of the log's format: new variants go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// They are handled.
+    /// The records were processed.
     Ack,
-    /// The worker needs a new lease of this many milliseconds.
+    /// Extends the worker's lease on the records: the new lease lasts this many milliseconds.
     Extend(u64),
-    /// They could not be handled, for this reason.
+    /// Processing the records failed, for this reason.
     Fail(String),
-    /// They are to be given out again after this many milliseconds, and no attempt counts.
+    /// Redeliver the records after this many milliseconds, without counting a failed attempt.
     Release(u64),
 }
 
@@ -254,9 +270,10 @@ impl Operation for FinishWork {
 /// The reply to [`FinishWork`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finished {
-    /// The offsets that the worker still holds.
+    /// The offsets of the records that the worker still holds.
     pub held: Vec<u64>,
-    /// The requested offsets that another take has by now, that are dead letters, or whose
-    /// acknowledgement would pass an unfinished record of an ordered queue. They are unchanged.
+    /// The offsets of the records for which the worker's report was ignored. Such a record was
+    /// redelivered, was moved to the dead-letter stream, or follows an unfinished record in an
+    /// ordered queue.
     pub foreign: Vec<u64>,
 }

@@ -12,13 +12,13 @@ use super::out::Out;
 /// The acknowledged records of one batch, or of the whole input so far.
 pub(crate) struct Acknowledged {
     destination: Destination,
-    /// By partition. The log and a stream have only partition 0.
+    /// The acknowledged offsets by partition. The log and a plain stream count as partition 0.
     ranges: BTreeMap<u32, Range>,
     pub(crate) records: u64,
     term: Option<u64>,
 }
 
-/// Where the records go, as far as it changes the report.
+/// The kind of destination, which decides the format of the report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Destination {
     LogOrStream,
@@ -59,8 +59,8 @@ impl Acknowledged {
         self.term = Some(ack.term);
     }
 
-    /// Prints the offsets as `FIRST..LAST`, for a topic in a line for each partition, or as JSON.
-    /// The text form prints nothing if no record was acknowledged.
+    /// Prints the acknowledged offsets as `FIRST..LAST`, or as JSON. For a topic, the text form has
+    /// one line per partition. The text form prints nothing if no record was acknowledged.
     pub(crate) fn print(&self, out: &mut Out, json: bool) -> CliResult {
         if json { out.json(&self.report()) } else { self.lines().try_for_each(|line| out.line(&line)) }
     }

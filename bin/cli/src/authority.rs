@@ -1,7 +1,9 @@
-//! `graven certs authority`: replaces the cluster's certificate authority while the cluster works.
+//! `graven certs authority`: replaces the cluster's certificate authority while the cluster keeps
+//! running.
 //!
-//! The stages and their files are in [`Replacement`]. What a member trusts and presents is tested
-//! by handshakes, which also works with nodes of earlier versions.
+//! The stages and their files are in [`Replacement`]. Test handshakes show which CA each member
+//! trusts and which certificate the member presents. This method also works with nodes of earlier
+//! versions.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -23,7 +25,7 @@ use super::context::{self, quoted};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, out};
 
-/// Nodes load changed files within this time.
+/// Nodes reload changed certificate files within this time.
 const RELOAD_WAIT: Duration = Duration::from_secs(6);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -47,7 +49,7 @@ pub(crate) struct Replace {
     /// Go back to the first one
     #[arg(long)]
     cancel: bool,
-    /// Retire it although it is in use, which locks those users out
+    /// Retire the first authority even if it is in use, locking out those who still use it
     #[arg(long, requires = "retire", conflicts_with_all = ["renew", "switch", "cancel"])]
     force: bool,
     /// The directory that `graven init` or `graven dev` made
@@ -55,7 +57,7 @@ pub(crate) struct Replace {
     dir: PathBuf,
 }
 
-/// The members with which a handshake has failed.
+/// The members with which a test TLS handshake has failed.
 #[derive(Debug, Default)]
 struct Probed {
     refused: Vec<String>,
@@ -197,8 +199,8 @@ impl Replace {
         Ok(users)
     }
 
-    /// Moves the second authority's files into the place of the first one's. The first one's
-    /// certificate stays in `retired.crt`, for receipts.
+    /// Replaces the old CA's files with the new CA's. The old certificate is kept in `retired.crt`,
+    /// to verify old receipts.
     fn finish_retiring(&self, global: &Global, members: &[String], tokens: &[String]) -> CliResult {
         let (ca, second) = (self.ca(), self.second());
         let moved = || -> io::Result<()> {
@@ -238,7 +240,8 @@ impl Replace {
             written(&switched, fs::remove_file(&switched).and_then(|()| sync(&self.second())))?;
             self.reissue_own()?;
         }
-        // Without the second authority, a node with its certificate could not be reached.
+        // A node that already has a certificate from the new CA would become unreachable once that
+        // CA is removed.
         let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let is_of_second =
             |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
@@ -270,14 +273,14 @@ impl Replace {
         report(global, json!({"stage": "cancelled"}), "only the first authority is left", &next)
     }
 
-    /// Connects with `--client`, or else with the directory's own client file.
+    /// Connects with `--client`, or else with the client file in the cluster's directory.
     async fn connect(&self, global: &Global) -> CliResult<Client> {
         let client = global.client.clone().or_else(|| Some(self.dir.join("client.toml")));
         context::connect(&Global { client, ..global.clone() }).await
     }
 
-    /// Connects to each member with a certificate of `signer`, trusting the authorities in
-    /// `trusted`.
+    /// Connects to each member with a client certificate issued by `signer`, trusting the
+    /// authorities in `trusted`.
     async fn probe(&self, members: &[MemberEntry], signer: &Authority, trusted: &str) -> CliResult<Probed> {
         let dir = self.fresh_dir("probe")?;
         let [ca, certificate, key] = [AUTHORITY_CERTIFICATE, "client.crt", "client.key"].map(|file| dir.join(file));
@@ -314,7 +317,8 @@ impl Replace {
         Ok(probed)
     }
 
-    /// Writes the trusted authorities into the directory's `ca.crt`, and returns that file's name.
+    /// Writes the trusted authorities into the cluster directory's `ca.crt`, and returns that
+    /// file's name.
     fn publish(&self) -> CliResult<String> {
         let (file, authority) =
             (self.dir.join(AUTHORITY_CERTIFICATE), Authority::load(self.ca()).map_err(Failure::usage)?);
@@ -322,7 +326,8 @@ impl Replace {
         Ok(quoted(&file))
     }
 
-    /// Replaces the directory's own admin certificate by one of the authority that signs now.
+    /// Reissues the cluster directory's admin certificate from the CA that currently signs new
+    /// certificates.
     fn reissue_own(&self) -> CliResult {
         let (certificate, key) = (self.dir.join("client.crt"), self.dir.join("client.key"));
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
@@ -338,8 +343,7 @@ impl Replace {
         written(&file, replace_file(&file, b"", 0o600))
     }
 
-    /// Removes the second authority's directory in one step, so that a crash cannot leave a part of
-    /// it.
+    /// Removes the new CA's directory atomically, so that a crash cannot leave it partly removed.
     fn remove_second(&self) -> CliResult {
         let doomed = self.fresh_dir("second.old")?;
         written(
@@ -350,8 +354,8 @@ impl Replace {
         )
     }
 
-    /// An empty private directory in that of the authority. It replaces what an interrupted run
-    /// left.
+    /// Creates an empty, private subdirectory in the CA's directory, replacing leftovers of an
+    /// interrupted run.
     fn fresh_dir(&self, name: &str) -> CliResult<PathBuf> {
         let dir = self.ca().join(name);
         let _ = fs::remove_dir_all(&dir);

@@ -88,7 +88,8 @@ impl Verify {
     async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
         let (client, mut evidence) = (context::connect(global).await?, Vec::new());
         if let Some(node) = self.node.as_ref().filter(|node| !client.nodes().contains(node)) {
-            // The node may have joined after the client's file was written.
+            // The requested node may have joined the cluster after the client file was written, so
+            // look for it in the current status.
             if client.status().await.nodes.iter().all(|known| known.name != *node) {
                 return Err(context::unknown_node(node, &client.nodes()));
             }
@@ -186,7 +187,8 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
             archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
     }
-    // A backup of an earlier version has no authorities; the client's file may have the right one.
+    // A backup from an earlier version has no CA certificates, so the client's own `ca` file is
+    // always tried too.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
     let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());

@@ -1,7 +1,7 @@
 //! Latency of appends at a fixed rate, with and without concurrent snapshots of gigabytes that are
 //! written, uploaded, or sent to a follower.
 //!
-//! With GRAVEN_LONG=1 the tests print the figures of `docs/performance.md`, medians of alternating
+//! With GRAVEN_LONG=1 the tests print their figures, medians of alternating
 //! slices. Otherwise they only check that appends continue and memory stays bounded. Run one test
 //! at a time on an idle machine.
 
@@ -195,7 +195,7 @@ fn body(dev: &Dev, bytes: u64) -> PathBuf {
 
 fn put(dev: &Dev, body: &Path) -> Child {
     let mut command = dev.command(&["snapshot", "put", "big", "--offset", "1"]);
-    command.arg(body).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts")
+    command.arg(body).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("starts")
 }
 
 /// The files of a node whose names end so.

@@ -41,6 +41,7 @@ mod minio;
 mod names;
 mod packages;
 mod page;
+mod readme;
 mod recover;
 mod restore;
 mod retention;

@@ -1,4 +1,5 @@
-//! Keys and headers: of records to append, and of records that were read.
+//! Record keys and headers: setting them on records to append, and reading them from received
+//! records.
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -9,7 +10,8 @@ use graven_protocol::streams::StreamHeadRef;
 
 use super::Record;
 
-/// A record to append, with a key or headers. Accepted wherever a payload is.
+/// A record to append, with a key or headers. Every method that accepts a plain payload also
+/// accepts a `NewRecord`.
 ///
 /// ```no_run
 /// # use graven_net::client::{Client, NewRecord};
@@ -70,7 +72,7 @@ impl<T: AsRef<[u8]>> AsRecord for T {
 }
 
 impl AsRecord for NewRecord {
-    /// Kafka's consumers see the time of this call as the producer's timestamp.
+    /// The time of this call becomes the record's producer timestamp, which Kafka consumers see.
     fn as_record(&self) -> (Cow<'_, [u8]>, &[u8]) {
         let now_ms = || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
         let meta = if self.fields.is_empty() { Vec::new() } else { self.fields.encode(now_ms()) };
@@ -84,7 +86,8 @@ impl AsRecord for &NewRecord {
     }
 }
 
-/// A record that an embedded node proposes: owned bytes, or a [`NewRecord`].
+/// A record that an application appends through a node that it embeds: owned bytes, or a
+/// [`NewRecord`].
 pub trait IntoRecord {
     /// The record's metadata and its payload.
     fn into_record(self) -> (Bytes, Bytes);
@@ -121,7 +124,8 @@ impl Record {
     }
 
     fn fields(&self) -> RecordFields<'_> {
-        // An embedded state machine gets the first record of an append to a stream with its head.
+        // Skips the named stream's header. Embedded state machines read records with that header
+        // still in the metadata of an append's first record.
         let head_bytes = StreamHeadRef::decode(&self.meta).map_or(0, |head| head.len);
         RecordFields::of(&self.meta[head_bytes..])
     }

@@ -12,7 +12,7 @@ use super::connection_pool::ConnectionPool;
 use super::dial::{Link, exchange};
 use crate::wire;
 
-/// A refused request is not sent again with less time left than this.
+/// A refused request is retried only if at least this much time remains until the deadline.
 const LAST_ATTEMPT: Duration = Duration::from_millis(50);
 
 /// A node's answer to a request that is not idempotent.
@@ -24,17 +24,17 @@ pub(super) enum Reply<T> {
 }
 
 impl<T> Reply<T> {
-    /// The reply for a request that was never sent, because no stream could be opened. Safe to
-    /// retry.
+    /// The reply for a request that was never sent, because no QUIC stream could be opened. The
+    /// request can be retried safely.
     pub(super) fn not_sent(link: &Link, cause: &str) -> Reply<T> {
         Reply::Failed(Failure::refused(ErrorCode::Unavailable, link.lost(cause)))
     }
 }
 
 impl ConnectionPool {
-    /// Sends a request to the leader at most once: unlike [`ConnectionPool::ask_leader`], it does
-    /// not retry after a lost answer. For requests whose repetition could undo another client's
-    /// change.
+    /// Sends a request to the leader at most once. Unlike [`ConnectionPool::ask_leader`], this does
+    /// not retry after a lost answer. Use it for requests that could undo another client's change
+    /// if repeated.
     pub(super) fn ask_leader_once<'a>(
         self: &'a Arc<Self>,
         request: &'a Request,
@@ -63,7 +63,7 @@ impl ConnectionPool {
     }
 }
 
-/// Runs `exchange` on a link to the leader, and retries only if the request certainly had no
+/// Runs `exchange` on a connection to the leader, and retries only if the request certainly had no
 /// effect. `exchange` returns `Err` if the connection is lost.
 ///
 /// # Errors
@@ -106,7 +106,8 @@ where
         if Instant::now() < deadline {
             pool.pause().await;
         }
-        // An attempt that the deadline cuts off would hide the leader's reason behind a timeout.
+        // Skips a retry that would run into the deadline: its timeout error would replace the
+        // leader's more useful refusal.
         let margin = if refused.is_some() { LAST_ATTEMPT } else { Duration::ZERO };
         if Instant::now() + margin >= deadline {
             return Err(refused.unwrap_or_else(|| pool.timed_out(false)));

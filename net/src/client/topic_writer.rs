@@ -18,9 +18,9 @@ use crate::task;
 
 /// Appends to a topic. Made by [`Client::topic_writer`].
 ///
-/// A record with a key goes to the partition that Kafka's Java client would pick. The records
-/// without a key of one call share a partition, and the next call uses the next one. If the topic
-/// is dropped and created again, get a new writer.
+/// A record with a key goes to the partition that Kafka's Java client would pick. Within one call,
+/// all records without a key go to the same partition, which rotates from call to call. If the
+/// topic is dropped and created again, get a new writer.
 #[derive(Debug, Clone)]
 pub struct TopicWriter {
     pub(super) client: Client,
@@ -28,18 +28,19 @@ pub struct TopicWriter {
     known: Arc<AsyncMutex<Known>>,
 }
 
-/// The topic as it was last looked up.
+/// The topic's partitions, cached from the last request to the cluster.
 #[derive(Debug)]
 struct Known {
-    /// The id of partition 0, and when it was asked for.
+    /// The stream id of partition 0, and the time at which the topic's partitions were last
+    /// fetched.
     lookup: Option<(u64, Instant)>,
     partitions: Vec<NamedStream>,
-    /// Selects the partition of the next records without a key.
+    /// Round-robin counter that picks the partition for records without a key.
     turn: u32,
 }
 
-/// A call that begins this long after partitions were added uses them. It bounds the lookups of a
-/// busy writer to ten a second.
+/// How long the list of partitions is cached. New partitions are used after at most this delay, and
+/// a busy writer fetches the list at most ten times a second.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
 
 impl Client {
@@ -64,8 +65,9 @@ impl Client {
 }
 
 impl TopicWriter {
-    /// Appends `records`, atomically for each partition. Returns the partitions in ascending order,
-    /// each with its acknowledgement. Concurrent calls may be stored in any order.
+    /// Appends `records` to the topic. The records that go to the same partition are appended
+    /// atomically. Returns each affected partition with its acknowledgement, in ascending order.
+    /// Concurrent calls may be stored in any order.
     ///
     /// # Errors
     /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome
@@ -97,9 +99,9 @@ impl TopicWriter {
         }
     }
 
-    /// Divides `batch` among the partitions without appending it. Returns, in ascending order, each
-    /// partition that gets records: its number, its stream and those records.
-    /// [`AppendSender::send_to`](super::AppendSender::send_to) pipelines them in order.
+    /// Divides `batch` among the partitions without appending it. For each partition that gets
+    /// records, returns the partition's number, stream and batch, in ascending order. Pass the
+    /// batches to [`AppendSender::send_to`](super::AppendSender::send_to) to pipeline them.
     ///
     /// # Errors
     /// As [`NamedStream::append`], always *refused*.
@@ -122,7 +124,7 @@ impl TopicWriter {
         Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
     }
 
-    /// The stream of one partition. Creates the topic only for partition 0.
+    /// The stream of one partition. A missing topic is created only if `number` is 0.
     ///
     /// # Errors
     /// `not_found`; otherwise as [`TopicWriter::split`].
@@ -133,7 +135,7 @@ impl TopicWriter {
         Ok(stream.ok_or_else(|| missing_partition(&self.name, number, known.partitions.len()))?)
     }
 
-    /// Looks up partitions that were added, unless that was done a moment ago.
+    /// Refreshes the cached list of partitions, unless it is still fresh.
     async fn refresh(&self, known: &mut Known, creates: bool) -> Result<(), Failure> {
         if known.lookup.is_some_and(|(_, asked)| asked.elapsed() < LOOKUP_AGE_MAX) {
             return Ok(());
@@ -142,7 +144,8 @@ impl TopicWriter {
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
         if found.is_none() && known.lookup.is_none() && creates {
-            // Reported as refused, even if the topic may have been created: no records were sent.
+            // The append is reported as refused: no records were sent, even though the topic may
+            // have been created.
             let created = self.client.stream(&self.name).create(StreamAttributes::default()).await;
             created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
             found = self.client.inner.run(&find).await?;

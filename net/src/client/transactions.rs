@@ -1,8 +1,8 @@
 //! Transactions, and the sessions that make their retries safe.
 //!
-//! A session has at most one transaction in flight, and a refusal does not use up its number. So a
-//! session is used again only if no attempt can still arrive: that one would take the number of the
-//! next transaction.
+//! A session has at most one transaction in flight, and a refused transaction does not consume its
+//! sequence number. So a session is reused only if no delayed attempt can still arrive, because
+//! such an attempt would take the next transaction's sequence number.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -19,27 +19,30 @@ use tokio::sync::Semaphore;
 use super::{Batch, Client, Held, Inner, IntoBatch, RequestError, unexpected};
 use crate::lock::lock;
 
-/// Maximum number of transactions that a client has in flight, and so of their sessions: half of
-/// the requests that a node runs for one client.
+/// Maximum number of transactions that a client has in flight, each in its own session. It is half
+/// of a node's limit on concurrent requests per client.
 const IN_FLIGHT_MAX: usize = 32;
 
 /// Appends, changes and conditions that [`Client::transact`] commits together. Conditions refer to
-/// the state before the transaction. Each call adds a line, which errors count from 1.
+/// the state before the transaction. Each builder call adds a *line*; errors refer to lines by
+/// number, from 1.
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Transaction {
     lines: Vec<(u32, Line)>,
-    /// Why a line could not be added.
+    /// The error caused by adding an invalid change or condition. It is returned when the caller
+    /// tries to commit the transaction.
     invalid: Option<Failure>,
 }
 
 impl Transaction {
-    /// A transaction without lines. It needs at least one.
+    /// An empty transaction. Add at least one change or condition before committing it.
     pub fn new() -> Transaction {
         Transaction::default()
     }
 
-    /// A transaction of numbered lines. Public only for the `graven` command.
+    /// Builds a transaction from changes and conditions, each with a line number for error
+    /// messages. Public only for the `graven` command.
     #[doc(hidden)]
     pub fn of_lines(lines: Vec<(u32, Line)>) -> Transaction {
         Transaction { lines, invalid: None }
@@ -57,7 +60,7 @@ impl Transaction {
     }
 
     /// Schedules records for a stream, which must exist, as [`NamedStream::schedule`] does. A
-    /// transaction has at most one such line.
+    /// transaction may call this at most once.
     ///
     /// [`NamedStream::schedule`]: super::NamedStream::schedule
     pub fn schedule(self, stream: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
@@ -78,7 +81,8 @@ impl Transaction {
         fence.map(Line::Lock).into_iter().fold(self, Transaction::with)
     }
 
-    /// The records of the next line.
+    /// Encodes the records of `batch` for the append or schedule that is being added to the
+    /// transaction.
     fn pack(&mut self, batch: Batch) -> PackedRecords {
         match batch.check(usize::MAX) {
             Ok(mut batch) => return PackedRecords::of(&batch.seal(GroupHeaderSpec::default())),
@@ -98,18 +102,19 @@ impl Transaction {
         self.with(Line::Stream { name, records, expected: Some(next_offset) })
     }
 
-    /// Puts or deletes a key. A transaction names each key at most once.
+    /// Puts or deletes a key. Each key may appear at most once in a transaction.
     pub fn change(self, change: Change) -> Transaction {
         self.with(Line::Key(change))
     }
 
-    /// Requires that a key which is not changed has this revision; 0 if it must not exist.
+    /// Requires that `key` has this revision. A revision of 0 requires that the key does not exist.
+    /// The transaction must not also change `key`.
     pub fn expect_key(self, key: &str, revision: u64) -> Transaction {
         self.with(Line::Revision { key: key.to_owned(), revision })
     }
 
-    /// Moves a cursor of a stream past the records `read`. It must be at their start; a missing
-    /// cursor counts as being at 0.
+    /// Advances a stream's cursor from `read.start` to `read.end`. The cursor must be at
+    /// `read.start`; a missing cursor counts as being at 0.
     pub fn advance(self, stream: &str, cursor: &str, read: Range<u64>) -> Transaction {
         let cursor = CursorName { stream: stream.to_owned(), name: cursor.to_owned() };
         self.with(Line::Advance { cursor, offset: read.end, expected: Some(read.start) })
@@ -131,9 +136,10 @@ impl Transaction {
 }
 
 impl Client {
-    /// Commits a transaction with one sync: all of it or nothing, and once, also through leader
-    /// changes. Needs the role append, and for each line the rights of the single request. At most
-    /// 2 MiB, and 1,024 streams, keys and cursors together.
+    /// Commits a transaction atomically and exactly once, also across leader changes, with a single
+    /// sync. Needs the role append. Each change or condition also needs the same rights as the
+    /// equivalent standalone request. A transaction has at most 2 MiB, and names at most 1,024
+    /// streams, keys and cursors in total.
     ///
     /// ```no_run
     /// # use graven_net::client::{Change, Client, Transaction};
@@ -193,14 +199,16 @@ impl Inner {
             }
             match self.pool.ask_leader(&Request::OpenSession).await {
                 Ok(Response::SessionOpened { session }) => self.transact_in((session, 1), &mut request).await,
-                // Reported as refused, even if the session may have been opened.
+                // The transaction is reported as refused: it was not sent, even though the session
+                // may have been opened.
                 Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
                 Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
             }
         })
     }
 
-    /// Sends a transaction as the next one of a session, and keeps the session if that is safe.
+    /// Sends a transaction with the session's next sequence number. The session is kept for reuse
+    /// only if no delayed attempt of this transaction can still reach the leader.
     async fn transact_in(&self, (session, sequence): (u64, u64), request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
         let keep = |next| lock(&self.transactions.idle).push((session, next));
@@ -219,8 +227,9 @@ impl Inner {
                 keep(sequence);
                 Err(failure)
             }
-            // The last attempt was refused, but an earlier one may still arrive and find its
-            // conditions met. Using up the number decides the outcome.
+            // The outcome is unknown: a delayed earlier attempt may still commit. Sending an empty
+            // transaction with the same sequence number settles the outcome: either the earlier
+            // attempt has committed, or it never can.
             (Outcome::Unknown, _) => {
                 match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
                     Ok(TransactReply::Repeated(committed)) => Ok(committed),

@@ -16,24 +16,29 @@ use super::{RequestError, Start, StreamCursor, Transaction};
 use crate::task;
 use crate::task::{JoinHandle, boxed};
 
-/// Settings of a [`Work`].
+/// Settings of a work-queue worker ([`Work`]).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct WorkOptions {
-    /// Where the cursor is created if it does not exist. The default is the beginning.
+    /// Where the cursor starts if it has to be created. The default is the beginning.
     pub start: Start,
-    /// The most records in a task, up to 1,000. The default is 1.
+    /// Maximum number of records that the worker takes at once, up to 1,000. The default is 1.
     pub batch: u32,
-    /// How long the records of a dead worker stay reserved: 1 s to 1 h. The default is a minute.
+    /// How long records stay reserved for a worker that has died, before they are redelivered: 1 s
+    /// to 1 h. The default is a minute.
     pub lease: Duration,
-    /// After this many failures a record moves to `STREAM/failed`. The default is 12.
+    /// After this many failed attempts, a record moves to the dead-letter stream `STREAM/failed`.
+    /// The default is 12.
     pub attempts: u32,
-    /// The delay after a record's first failure. It doubles each time. The default is a second.
+    /// The redelivery delay after a record's first failure. The delay doubles with each further
+    /// failure. The default is a second.
     pub retry: Duration,
-    /// Shown to operators as part of the holder of a record; at most 100 bytes.
+    /// The worker's name, at most 100 bytes. Operators see the name next to the records that the
+    /// worker holds.
     pub name: String,
-    /// Whether a partition gives out a record only when all earlier ones are finished. The first
-    /// take decides this for the cursor. Needs feature level 10. The default is `false`.
+    /// Whether a partition delivers a record only after all earlier records are finished. The first
+    /// worker that takes records fixes this setting for the cursor. Needs feature level 10. The
+    /// default is `false`.
     pub ordered: bool,
 }
 
@@ -77,7 +82,7 @@ pub struct Work {
     is_full: bool,
 }
 
-/// What the stream's name in a worker's cursor stands for.
+/// Whether a worker's cursor refers to a single stream or to a whole topic.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Source {
     Stream,
@@ -100,20 +105,21 @@ impl Work {
         Work { cursor, source, terms, is_ordered: options.ordered, is_full: false }
     }
 
-    /// Whether the last take from a topic found that its queue gives out no new records until some
-    /// are finished. For a single stream, see [`StreamCursor::info`].
+    /// Whether the topic's work queue was full when this worker last asked for records. A full
+    /// queue delivers no new records until some are finished. For a single stream, see
+    /// [`StreamCursor::info`].
     #[must_use]
     pub fn is_topic_full(&self) -> bool {
         self.is_full
     }
 
     /// Waits for the next task. Returns `None` when the stream is closed and all its records are
-    /// acknowledged. After `unavailable` or `timeout` it can be called again; `not_found` means
-    /// that the cursor or the stream was dropped, and `conflict` with the detail `ordered` that
-    /// [`WorkOptions::ordered`] does not match the cursor.
+    /// acknowledged. After `unavailable` or `timeout`, this method can be called again. `not_found`
+    /// means that the cursor or the stream was deleted. `conflict` with the detail `ordered` means
+    /// that [`WorkOptions::ordered`] does not match the cursor.
     ///
     /// # Cancel safety
-    /// The next call returns the records that a cancelled one has taken.
+    /// If a call is cancelled after it has taken records, the next call returns them.
     pub async fn next(&mut self) -> Option<Result<Task, RequestError>> {
         loop {
             match self.take(true).await {
@@ -124,16 +130,16 @@ impl Work {
         }
     }
 
-    /// Returns a task if records are available now, or within a second if `waits`. Also returns
-    /// whether the stream is closed and all its records are acknowledged.
+    /// Returns a task if records are available. If `waits` is set, waits up to a second for
+    /// records. Also returns whether the stream is closed and all its records are acknowledged.
     ///
     /// # Errors
     /// As [`Work::next`].
     pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
         let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
         let mut reply = self.ask(waits).await?;
-        // This worker counts the lease from its request. If the request has waited for much of that
-        // time, repeating it renews the lease.
+        // The worker measures the lease from when it sent the request. If a slow reply has used up
+        // much of the lease, the request is repeated, which renews the lease.
         if !reply.taken.records.is_empty() && asked.elapsed() > lease / 4 {
             asked = Instant::now();
             reply = self.ask(false).await?;
@@ -187,14 +193,16 @@ impl Hold {
         })
     }
 
-    /// Renews the lease, which began no earlier than `renewed`, after each third of it. Drops
-    /// `_tell` when no record is left, or when a tenth of the lease is.
+    /// Renews the lease on the taken records after each third of its duration, counting from
+    /// `renewed`. Stops when the worker holds no more records, or only a tenth of the lease
+    /// remains. Stopping drops `_tell`, which signals that the lease is lost.
     async fn extend(self, mut renewed: Instant, lease: Duration, _tell: watch::Sender<()>) {
         let mut next = renewed + lease / 3;
         loop {
             let attempt = async {
                 sleep_until(next).await;
-                // An attempt at a dead leader must leave time for another one.
+                // Each renewal attempt has a short timeout, so that there is time for a retry if
+                // the leader is dead.
                 let asked = Instant::now();
                 (asked, timeout_at(asked + lease / 3, self.report(Report::Extend(milliseconds(lease)))).await)
             };
@@ -210,8 +218,8 @@ impl Hold {
     }
 }
 
-/// Records that a worker holds. The lease is extended in the background, and dropping the task
-/// releases them. Dereferences to the first record.
+/// Records that a worker has taken from a work queue. Their lease is extended in the background.
+/// Dropping the `Task` returns the records to the queue. Dereferences to the first record.
 #[derive(Debug)]
 pub struct Task {
     records: Vec<WorkRecord>,
@@ -231,7 +239,7 @@ impl std::ops::Deref for Task {
 }
 
 impl Task {
-    /// At least one record, in ascending order of offsets.
+    /// The task's records in ascending offset order. There is at least one.
     #[must_use]
     pub fn records(&self) -> &[WorkRecord] {
         &self.records
@@ -244,27 +252,28 @@ impl Task {
         self.partition
     }
 
-    /// Resolves when the lease cannot be extended. Another worker may get the records soon, so work
-    /// on them should stop.
+    /// Resolves when the lease on the task's records cannot be extended. Another worker may get the
+    /// records soon, so this worker should stop processing them.
     pub async fn lost(&self) {
         let _ = self.lost.clone().changed().await;
     }
 
-    /// Acknowledges the records, so that they are not given out again.
+    /// Acknowledges the records, so that they are not redelivered.
     ///
     /// # Errors
-    /// `conflict` if another worker has some of them by now; the others are acknowledged.
-    /// Otherwise as [`Work::next`].
+    /// `conflict` if another worker has since taken some of the records; the others are
+    /// acknowledged. Otherwise as [`Work::next`].
     pub async fn ack(self) -> Result<(), RequestError> {
         self.finish(Report::Ack).await
     }
 
-    /// Commits `transaction` and acknowledges the records in one entry, so that the result of each
-    /// record is stored exactly once. After a refusal the task can still be failed or released.
+    /// Commits `transaction` and acknowledges the records in one log entry, so that the result of
+    /// each record is stored exactly once. If the transaction is refused, the caller can still call
+    /// `fail` or `release` on the task.
     ///
     /// # Errors
     /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
-    /// has them by now. Otherwise as [`Client::transact`](super::Client::transact).
+    /// has since taken them. Otherwise as [`Client::transact`](super::Client::transact).
     pub async fn ack_with(&self, transaction: Transaction) -> Result<Committed, RequestError> {
         let Hold { cursor: StreamCursor { inner, name }, number, offsets } = &self.hold;
         let ack = Line::Ack { cursor: name.clone(), hold: *number, offsets: offsets.clone() };
@@ -274,7 +283,7 @@ impl Task {
         Ok(committed)
     }
 
-    /// Reports a failed attempt. The records are given out again after a delay, one at a time.
+    /// Reports a failed attempt. The records are redelivered after a delay, one at a time.
     ///
     /// # Errors
     /// As [`Task::ack`].
@@ -303,7 +312,8 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.extender.abort();
-        // Without a runtime, or if the release fails, the lease runs out.
+        // Returning the records to the queue is best effort. If there is no tokio runtime, or the
+        // request fails, the records are redelivered when their lease expires.
         if let (false, Ok(runtime)) = (*self.is_reported.get_mut(), tokio::runtime::Handle::try_current()) {
             let hold = self.hold.clone();
             runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));

@@ -1,7 +1,7 @@
-//! From where and with which credential a request came, for the audit log.
+//! The address and credential of a request's sender, for the audit log.
 //!
-//! The origin belongs to the task that serves the request, not to its [`Caller`](super::Caller):
-//! programs that embed a node build and match that struct.
+//! The origin is stored in a task-local variable, not in [`Caller`](super::Caller). Programs that
+//! embed a node construct and destructure `Caller`, so a new field would break them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ tokio::task_local! {
     static ORIGIN: Option<Origin>;
 }
 
-/// The origin of a request.
+/// The network address and the credential of a request's sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Origin {
@@ -23,30 +23,32 @@ pub struct Origin {
 /// How a caller has authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
-    /// Not at all, on a port without TLS.
+    /// Unauthenticated, on a port without TLS.
     None,
-    /// With the certificate that has this SHA-256.
+    /// A client certificate, identified by its SHA-256.
     Certificate([u8; 32]),
-    /// With the token that has this SHA-256.
+    /// An access token, identified by its SHA-256.
     Token([u8; 32]),
 }
 
 impl Origin {
-    /// A caller at `address` with this credential.
+    /// The origin of a caller that connected from `address` with this credential.
     #[must_use]
     pub fn new(credential: Credential, address: SocketAddr) -> Origin {
         Origin { credential, address: (address.ip().to_canonical(), address.port()) }
     }
 
-    /// A caller at `address` with this certificate in DER, if any.
+    /// The origin of a caller at `address`. `certificate` is the caller's certificate in DER, if it
+    /// presented one.
     #[must_use]
     pub fn of_certificate(certificate: Option<&[u8]>, address: SocketAddr) -> Origin {
         let fingerprint = certificate.and_then(|der| digest(&SHA256, der).as_ref().try_into().ok());
         Origin::new(fingerprint.map_or(Credential::None, Credential::Certificate), address)
     }
 
-    /// Runs `request` with this origin. Requests that it forwards to the leader carry the origin,
-    /// which needs feature level 8.
+    /// Runs `request` with `origin` as its task-local origin. Requests that it forwards to the
+    /// leader always carry that origin, and a leader understands an origin only from feature level
+    /// 8.
     pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
         ORIGIN.scope(origin, request)
     }

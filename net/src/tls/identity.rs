@@ -17,7 +17,8 @@ use x509_parser::prelude::FromDer;
 
 use super::{Scope, UnixTime};
 
-/// The holder of a certificate, as the cluster's authority signed it.
+/// The holder of a certificate, as named in the certificate that the cluster's authority has
+/// signed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Identity {
@@ -90,7 +91,7 @@ impl Identity {
         Self::with_scope(der).map(|(identity, _)| identity)
     }
 
-    /// [`Identity::of_certificate`], and the restriction of a client.
+    /// Like [`Identity::of_certificate`], but also returns a restricted client's scope.
     pub(super) fn with_scope(der: &CertificateDer<'_>) -> Result<(Self, Option<Scope>), IdentityError> {
         let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der)
             .map_err(|cause| IdentityError::Certificate(cause.to_string()))?;
@@ -186,7 +187,8 @@ pub fn check_name(name: &str) -> Result<(), IdentityError> {
     Err(IdentityError::Name(name.chars().take(NAME_BYTES_MAX).collect()))
 }
 
-/// The host name in a node's certificate. It does not depend on the node's address.
+/// The synthetic host name in a node's certificate. It is derived from the node's name, not from
+/// its address.
 #[must_use]
 pub fn server_name(node_name: &str) -> String {
     format!("{node_name}{NODE_DOMAIN}")
@@ -196,8 +198,8 @@ pub fn server_name(node_name: &str) -> String {
 /// resolves it.
 const NODE_DOMAIN: &str = ".node.graven.internal";
 
-/// The name of the authority that signed a certificate, as rustls has it in a trust anchor: without
-/// the header of its DER sequence.
+/// The issuer name of a certificate, in the form that rustls uses in trust anchors: without the
+/// header of its DER sequence.
 #[cfg(feature = "peer")]
 pub(super) fn issuer_of(der: &[u8]) -> Option<Vec<u8>> {
     use x509_parser::asn1_rs::{Any, FromDer as _};

@@ -1,8 +1,8 @@
-//! Open connections and the authorities that they rest on.
+//! Tracks which certificate authority each open connection depends on.
 //!
-//! A handshake verifies a certificate once. Its connection must still end when the certificate
-//! expires, or when its authority leaves the `ca` file. While an authority is being replaced,
-//! operators also need to know who still uses the first one.
+//! A handshake verifies a certificate once. But the connection must also end later when the
+//! certificate expires, or when its authority is removed from the `ca` file. During a CA rotation,
+//! operators also need to know who still uses the old authority.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,11 +17,12 @@ use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
 use crate::rate_limit::LogLimiter;
 
-/// Maximum number of clients, and of addresses, that a node remembers.
+/// Maximum number of clients, and of addresses, for which a node tracks the CA that they use.
 const USERS_MAX: usize = 4096;
-/// For how long a disconnected client counts as a user of its authority: a day, for nightly jobs.
+/// How long a node remembers which CA a disconnected client used. A day, so that nightly jobs are
+/// included.
 const USE_SECONDS: i64 = 86_400;
-/// For how long an address counts after it has refused this node's certificate.
+/// How long a node remembers that a caller at some address refused the node's certificate.
 const REFUSAL_SECONDS: i64 = 3600;
 
 /// The verified certificate of an open connection.
@@ -30,32 +31,35 @@ pub struct Trusted {
     changes: watch::Receiver<Arc<Credentials>>,
     leaf: CertificateDer<'static>,
     issuer: Vec<u8>,
-    /// The client's name; `None` for a node.
+    /// The name of the client that presented the certificate; `None` if a node presented it.
     client: Option<String>,
 }
 
 /// Why a connection's certificate is no longer accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lapse {
-    /// It was valid until this time.
+    /// The certificate expired at this time.
     Expired(UnixTime),
-    /// Its authority was removed from the `ca` file.
+    /// The certificate's authority was removed from the `ca` file.
     Distrusted,
 }
 
-/// Who has connected lately.
+/// The clients and addresses that have connected recently.
 #[derive(Debug, Default)]
 pub(super) struct Users {
-    /// By a client's name and the name of its authority: its open connections, and its last use.
+    /// The number of open connections and the time of the last use, keyed by client name and CA
+    /// name.
     clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
-    /// When a caller at each address last refused this node's certificate.
+    /// For each IP address, the last time at which a caller from that address refused this node's
+    /// certificate.
     refusals: BTreeMap<IpAddr, UnixTime>,
-    /// Limits the log's lines about failed handshakes.
+    /// Rate limit for log lines about failed handshakes.
     lines: LogLimiter,
 }
 
 impl TlsIdentity {
-    /// Begins to watch the certificate that the other side of a connection has presented.
+    /// Starts tracking the certificate that the other side of a connection has presented, so that
+    /// the connection can be closed once the certificate is no longer valid.
     #[must_use]
     pub fn trust(&self, leaf: CertificateDer<'static>) -> Trusted {
         let issuer = issuer_of(&leaf).unwrap_or_default();
@@ -75,14 +79,15 @@ impl TlsIdentity {
         Trusted { tls: self.clone(), changes: self.watch(), leaf, issuer, client }
     }
 
-    /// [`TlsIdentity::trust`] for a QUIC connection; `None` if it has no certificate.
+    /// [`TlsIdentity::trust`] for a QUIC connection; `None` if the other side presented no
+    /// certificate.
     pub(crate) fn trust_peer(&self, connection: &quinn::Connection) -> Option<Trusted> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
         Some(self.trust(chain.into_iter().next()?))
     }
 
-    /// Notes that a caller at `address` has broken off a handshake. That counts as a use of the
-    /// first authority if this side's certificate is from the second.
+    /// Records that a caller at `address` aborted a handshake. If this node's certificate is from
+    /// the new CA, the caller is assumed to trust only the old CA.
     pub fn note_refusal(&self, address: IpAddr) {
         let current = self.current();
         if current.first_of_two().is_some_and(|first| Some(first) != issuer_of(current.certificate()).as_deref()) {
@@ -94,8 +99,8 @@ impl TlsIdentity {
         }
     }
 
-    /// Logs why TLS has ended the handshake of a caller of the port for `protocol`. A connection
-    /// that was merely closed, as by a health check, is not logged.
+    /// Logs why a caller's TLS handshake failed on the port for `protocol`. A connection that was
+    /// merely closed, as by a health check, is not logged.
     pub fn log_failed_handshake(&self, protocol: &str, address: SocketAddr, cause: &std::io::Error) {
         let why = match cause.get_ref().and_then(|cause| cause.downcast_ref()) {
             None => return,
@@ -111,10 +116,11 @@ impl TlsIdentity {
         tracing::info!(%address, "{protocol} client refused: {why}{more}");
     }
 
-    /// Resolves when this side's certificate is replaced by one of another authority.
+    /// Resolves when the local TLS certificate is replaced by one from a different certificate
+    /// authority (CA).
     ///
-    /// The ports for HTTP and Kafka then close their connections. Their clients may have read
-    /// `ca.crt` only at their start, which must show now, while the replacement can be cancelled.
+    /// The HTTP and Kafka servers then close their connections. Clients with an outdated `ca.crt`
+    /// fail to reconnect, and so are noticed while the CA rotation can still be cancelled.
     pub fn authority_changed(&self) -> impl Future<Output = ()> + use<> {
         let mut changes = self.watch();
         let issuer = issuer_of(changes.borrow().certificate());
@@ -125,7 +131,7 @@ impl TlsIdentity {
         }
     }
 
-    /// While two authorities are trusted: a phrase for each client that still depends on the first.
+    /// Describes each client that still depends on the old CA during a CA rotation.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {
         let (current, now) = (self.current(), UnixTime::now());
@@ -148,12 +154,14 @@ impl Trusted {
         &self.leaf
     }
 
-    /// Resolves when the connection must be closed.
+    /// Resolves when the certificate expires or its authority is no longer trusted. The connection
+    /// must then be closed.
     pub async fn lapsed(&self) -> Lapse {
         let not_after = dates(&self.leaf).map_or(UnixTime(0), |dates| dates.not_after);
         let mut changes = self.changes.clone();
         let distrusted = async {
-            // The files may have changed between the handshake and the call of `trust`.
+            // Checks the authority once before waiting for changes, because the CA file may have
+            // been reloaded between the handshake and the call of `trust`.
             let mut is_trusted = self.tls.current().has_authority(&self.issuer);
             while is_trusted && changes.changed().await.is_ok() {
                 is_trusted = self.tls.current().vouches_for(&self.leaf);
@@ -166,7 +174,7 @@ impl Trusted {
     }
 }
 
-/// [`Trusted::lapsed`], which never resolves without a certificate.
+/// Like [`Trusted::lapsed`], but never resolves if `trusted` is `None`.
 pub async fn lapsed(trusted: Option<&Trusted>) -> Lapse {
     match trusted {
         Some(trusted) => trusted.lapsed().await,
@@ -186,7 +194,7 @@ impl Drop for Trusted {
         let (clients, key) = (&mut lock(self.tls.users()).clients, (name, std::mem::take(&mut self.issuer)));
         let Some((open, last)) = clients.get_mut(&key) else { return };
         (*open, *last) = (*open - 1, UnixTime::now());
-        // A client that has moved to the other authority no longer uses this one.
+        // A client that has switched to another CA is no longer listed under its previous CA.
         let mut of_name = clients.range((key.0.clone(), Vec::new())..).take_while(|((name, _), _)| *name == key.0);
         if clients[&key].0 == 0 && of_name.any(|(_, (open, _))| *open > 0) {
             clients.remove(&key);
@@ -194,7 +202,7 @@ impl Drop for Trusted {
     }
 }
 
-/// Continues a sentence whose subject is the certificate.
+/// Formats the rest of a sentence that begins with "the certificate".
 impl fmt::Display for Lapse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

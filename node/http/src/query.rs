@@ -20,7 +20,8 @@ impl Query {
         parse_pairs(parts.uri.query().unwrap_or_default()).map(Query)
     }
 
-    /// Like [`Query::of`], but returns the parameter `name` apart, as bytes that need not be UTF-8.
+    /// Like [`Query::of`], but returns the parameter `name` separately, as bytes that need not be
+    /// UTF-8.
     pub(crate) fn with_bytes(parts: &Parts, name: &str) -> Result<(Query, Option<Vec<u8>>), HttpError> {
         let mut pairs: Vec<&str> = parts.uri.query().unwrap_or_default().split('&').collect();
         let found = pairs.iter().position(|pair| pair.split('=').next() == Some(name)).map(|at| pairs.remove(at));
@@ -59,7 +60,8 @@ impl Query {
         Some(self.0.remove(at).1)
     }
 
-    /// Removes a parameter and parses its value. The error of `parse` becomes part of the message.
+    /// Removes a parameter and parses its value. An error from `parse` becomes part of the HTTP
+    /// error message.
     pub(crate) fn parsed<T>(
         &mut self,
         name: &str,
@@ -73,12 +75,13 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
-    /// Removes `preview`. Without it, nothing is shortened.
+    /// Removes and parses the parameter `preview`. If the parameter is missing, records and values
+    /// are not shortened.
     pub(crate) fn preview(&mut self) -> Result<Preview, HttpError> {
         Ok(self.size("preview")?.map_or(Preview::WHOLE, Preview))
     }
 
-    /// Removes `prefix`, `after` and `count`.
+    /// Removes and parses the parameters `prefix`, `after` and `count`.
     pub(crate) fn selection(&mut self) -> Result<Selection, HttpError> {
         let (prefix, after) = (self.take("prefix").unwrap_or_default(), self.take("after").unwrap_or_default());
         Ok(Selection { prefix, after, count: self.size("count")?.unwrap_or(usize::MAX) })
@@ -88,8 +91,8 @@ impl Query {
         Ok(self.number(name)?.map(|number| usize::try_from(number).unwrap_or(usize::MAX)))
     }
 
-    /// Refuses the request if any parameter was not consumed. Silently ignoring one would let the
-    /// client believe that it took effect.
+    /// Refuses the request if any parameter was not consumed. If a parameter were silently ignored,
+    /// the client would believe that the parameter took effect.
     pub(crate) fn finish(self) -> Result<(), HttpError> {
         match self.0.first() {
             None => Ok(()),

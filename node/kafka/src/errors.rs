@@ -1,13 +1,14 @@
-//! Kafka's error codes, and which of them stand for the service's failures.
+//! Kafka's error codes, and the mapping of the service's failures to them.
 //!
-//! Clients decide by the code alone whether they retry, look for another broker or give up.
+//! Clients use only the error code to decide whether they retry, look for another broker or give
+//! up.
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
 use graven_replica::staged::Refusal;
 
 use super::wire::Writer;
 
-/// An error code of Kafka's protocol, under its name there.
+/// An error code of Kafka's protocol. The variants have Kafka's names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
 pub(crate) enum Code {
@@ -77,7 +78,7 @@ pub(crate) enum Code {
     UnsupportedEndpointType = 115,
 }
 
-/// An error code, with a sentence for the responses that can carry one.
+/// An error code, with a message for the responses that have a message field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error {
     pub(crate) code: Code,
@@ -97,7 +98,8 @@ impl From<Error> for Code {
 }
 
 impl Error {
-    /// The error of a read. Java's consumer retries these codes, except for a lack of rights.
+    /// Maps a failed read to a Kafka error. Java's consumer retries on all resulting error codes,
+    /// except for authorization errors.
     pub(crate) fn of_read(failure: Failure) -> Error {
         let code = match failure.code {
             ErrorCode::NotFound => Code::UnknownTopicOrPartition,
@@ -109,8 +111,8 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// The error of an append. `replica/src/topics/producers.rs` lists the refusals of
-    /// batches.
+    /// Maps a failed append to a Kafka error. `replica/src/topics/producers.rs` lists the reasons
+    /// for which a batch is refused.
     pub(crate) fn of_append(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
@@ -127,7 +129,7 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// The error of a request that creates, changes or deletes a topic.
+    /// Maps the failure of a request that creates, changes or deletes a topic to a Kafka error.
     pub(crate) fn of_admin(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
@@ -143,7 +145,7 @@ impl Error {
 }
 
 impl Code {
-    /// The error of a request that the state of its transactional id rules out.
+    /// The error code for a request that is invalid in the current state of its transactional id.
     pub(crate) fn of_refusal(failure: &Failure) -> Option<Code> {
         Some(match Refusal::of(failure)? {
             Refusal::Fenced => Code::ProducerFenced,
@@ -155,7 +157,8 @@ impl Code {
         })
     }
 
-    /// The error of a request about a transaction. Clients retry the last two codes.
+    /// The error code for a failed transaction request. Clients retry `COORDINATOR_NOT_AVAILABLE`
+    /// and `NOT_COORDINATOR`.
     pub(crate) fn of_transaction(failure: &Failure) -> Code {
         Code::of_refusal(failure).unwrap_or(match failure.code {
             ErrorCode::Forbidden => Code::TransactionalIdAuthorizationFailed,
@@ -164,7 +167,7 @@ impl Code {
         })
     }
 
-    /// The error of a request about a group.
+    /// Maps the failure of a consumer group request to a Kafka error code.
     pub(crate) fn of_group(failure: &Failure) -> Code {
         match failure.code {
             ErrorCode::Forbidden => Code::GroupAuthorizationFailed,

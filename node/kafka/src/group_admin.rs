@@ -13,10 +13,12 @@ use super::teams::is_visible;
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::Group;
 
-/// The type of every group, as opposed to those of Kafka's newer group protocols.
+/// The group type that is reported for every consumer group. graven does not implement Kafka's
+/// newer group protocols.
 const CLASSIC: &str = "classic";
 
-/// Clients ask every broker, so all but the leader list no group.
+/// Answers `ListGroups`. Clients merge the lists of all brokers, so only the leader lists any
+/// groups.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (states, types) = (read_filter(from, 4)?, read_filter(from, 5)?);
     let list = async {
@@ -41,7 +43,8 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
     Ok(())
 }
 
-/// Reads a list of names that exists from `version` on. As in Kafka, their case does not matter.
+/// Decodes a list of names. The field exists only in API version `version` and later. As in Kafka,
+/// the names are case-insensitive.
 fn read_filter(from: &mut Reader<'_>, version: i16) -> Decoded<HashSet<String>> {
     let names = from.since(version, |from| from.values(Reader::string))?.unwrap_or_default();
     Ok(names.into_iter().map(|name| name.trim().to_ascii_lowercase()).collect())
@@ -53,7 +56,7 @@ fn passes(filter: &HashSet<String>, name: &str) -> bool {
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut names = from.values(Reader::string)?;
-    // A name that is repeated must not repeat a large group in the response.
+    // Deduplicate the names, so that a request cannot repeat a large group in the response.
     let mut seen = HashSet::new();
     names.retain(|name| seen.insert(*name));
     let mut stored = Vec::new();
@@ -79,9 +82,11 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// Writes the groups of one or more teams as one, in the state of the first.
+/// Encodes the same-named groups of one or more teams as a single consumer group. The reported
+/// state is that of the first group.
 fn write_groups(to: &mut Writer, groups: &[&Group]) {
-    // During a rebalance, protocol, metadata and assignments are outdated.
+    // The group's protocol name for a `DescribeGroups` response. It is empty during a rebalance,
+    // because the protocol, metadata and assignments are then outdated.
     fn protocol(group: &Group) -> &str {
         if group.is_stable() { &group.protocol } else { "" }
     }
@@ -103,7 +108,8 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Deletes a group. If other teams use its name, a restricted caller deletes only its own offsets.
+/// Deletes a consumer group. If other teams have a group with the same name, a restricted caller
+/// deletes only its own offsets.
 async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
     let (caller, (topics, may_see_all)) = (&session.service.caller, partitions_of(session, name).await?);
     let rivals = session.with_teams(name, |teams, _| {

@@ -8,9 +8,9 @@
 //! | `Storing` | the generation is on its way into the log | it is committed |
 //! | `Stable` | members have their assignments | one joins, leaves or falls silent |
 //!
-//! Members get their assignments only after these are in the log, so the next Raft leader continues
-//! the generation. The answers to a leaving member and to a restarted one also wait for the log.
-//! Times are milliseconds of a monotonic clock.
+//! Members get their assignments only after the assignments are in the log, so the next Raft leader
+//! continues the generation. The answers to a leaving member and to a restarted static member also
+//! wait for the log. Times are milliseconds of a monotonic clock.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,41 +20,46 @@ use tokio::sync::oneshot;
 use super::errors::Code;
 use super::wire::Reader;
 
-/// How long the first rebalance of a group waits for further members; as in Kafka.
+/// How long the first rebalance of a group waits for further members. Kafka uses the same delay.
 const FIRST_DELAY_MS: u64 = 3000;
-/// The silence of a member that this Raft leader has never heard is stored in steps of this size.
+/// The time for which a group member has been silent is stored in the log in steps of this size.
+/// This applies until the current Raft leader has heard from the member.
 const SILENCE_STEP_MS: u64 = 2000;
-/// A new Raft leader waits at least this long for a member, whose stored silence may be outdated.
+/// A new Raft leader waits at least this long for a member's heartbeat, because the member's stored
+/// time of silence may be outdated.
 const RESUMED_MS_MIN: u64 = 4000;
-/// Maximum number of members, including those that have an id and have not joined with it yet.
+/// Maximum number of members in a consumer group. This includes clients that were given a member id
+/// and have not joined with it yet.
 const MEMBERS_MAX: usize = 1024;
-/// Memory that is charged for a member or a group besides its strings and bytes.
+/// Fixed memory overhead that is charged for each member and each group, in addition to the size of
+/// its strings and byte fields.
 const OVERHEAD_BYTES: usize = 256;
-/// Time after which a group is written again that the disk or the table had no room for.
+/// Delay before writing a group to the log again, after the write was refused because the disk or
+/// the replicated table of groups was full.
 const WRITE_AGAIN_MS: u64 = 5000;
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 const CONSUMER: &str = "consumer";
 
-/// The answer to a request, which may come after other requests.
+/// The receiver of a response that may have to wait for other members' requests.
 pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
 type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 
-/// A group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
+/// A consumer group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Group {
-    /// The caller that the first member authenticated as, and whether it is restricted to some
-    /// names.
+    /// The group's owner: the caller name of the first member, and whether that caller has
+    /// restricted rights.
     pub(crate) owner: (String, bool),
     generation: i32,
     pub(crate) protocol_type: String,
-    /// The protocol of this generation; for consumers, the name of an assignor. Empty during a
-    /// rebalance, so that a new Raft leader continues it.
+    /// The protocol of this generation; for consumers, the name of an assignor. It is empty during
+    /// a rebalance, and an empty value tells a new Raft leader to continue the rebalance.
     pub(crate) protocol: String,
     /// The members; the first is the group's leader.
     pub(crate) members: Vec<Member>,
     #[serde(skip)]
     state: State,
-    /// Ids that were given to clients who have yet to join with them, and when each expires.
+    /// Member ids that were handed out but not yet used to join, each with its expiry time.
     #[serde(skip)]
     promised: HashMap<String, u64>,
     #[serde(skip)]
@@ -64,37 +69,42 @@ pub(crate) struct Group {
 /// Progress of writing a group to the log.
 #[derive(Debug, Default)]
 struct Writes {
-    /// Counts the changes that must be stored.
+    /// A counter of the group's changes that must be written to the log.
     revision: u64,
-    /// The latest revision whose write has ended: either stored, or refused for lack of space.
+    /// The latest group revision whose write to the log has finished. The revision was either
+    /// stored, or refused for lack of space.
     ended: u64,
-    /// When to write again after a refusal.
+    /// When to retry writing the group to the log, after a write was refused.
     retry_at: Option<u64>,
-    /// Requests, each with the revision that it waits for.
+    /// Requests that wait until the group is written to the log, each with the group revision that
+    /// it waits for.
     waiting: Vec<(u64, Waiter<()>)>,
 }
 
-/// How a write of a group has ended.
+/// The result of writing a consumer group to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Written {
     Stored,
-    /// The disk or the table is full. That must not stop the consumers, so waiting requests are
-    /// answered. The group rebalances if the leader changes before a later write succeeds.
+    /// The write was refused because the disk or the replicated table of groups is full. Waiting
+    /// requests are answered anyway, so that the consumers keep running. The group rebalances if
+    /// the Raft leader changes before a later write succeeds.
     Refused,
 }
 
-/// How much of a group is stored.
+/// How much of a consumer group's state is written to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
     Whole,
-    /// Without the members' metadata, which they send again in the next rebalance.
+    /// Stores the members and their assignments, but not their metadata. Members send their
+    /// metadata again in the next rebalance.
     Assignments,
-    /// Also without assignments, so the next Raft leader rebalances.
+    /// Stores only the members, without metadata and assignments. The next Raft leader then starts
+    /// a rebalance.
     Members,
 }
 
-/// The number of bytes that a request may add to a group. Members have more room than newcomers, so
-/// that a full group refuses only newcomers.
+/// The number of bytes that a request may add to a group. Existing members get a higher limit, so
+/// that a full group refuses only new members.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Room {
     pub(crate) newcomer: usize,
@@ -105,7 +115,7 @@ pub(crate) struct Room {
 enum State {
     #[default]
     Empty,
-    /// `not_before` is 0 unless the group was empty.
+    /// The rebalance does not complete before `not_before`, which is 0 unless the group was empty.
     Joining {
         not_before: u64,
         deadline: u64,
@@ -122,18 +132,19 @@ enum State {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub(crate) id: String,
-    /// Set for a static member, which keeps its assignment across a restart.
+    /// The group instance id. Only a static member has one; such a member keeps its assignment
+    /// across a restart.
     pub(crate) instance: Option<String>,
     pub(crate) client_id: String,
     pub(crate) host: String,
     pub(crate) session_ms: u64,
     pub(crate) rebalance_ms: u64,
-    /// The protocols that the member supports, best first, each with its metadata.
+    /// The protocols that the member supports, in order of preference, each with its metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) assignment: Vec<u8>,
-    /// For how long the Raft leaders since its last request have not heard it, rounded down.
-    /// Without this, a dead member would stay for as long as leaders change more often than
-    /// sessions end.
+    /// How long the member has been silent since its last request, summed over all Raft leaders and
+    /// rounded down. Without this sum, frequent leader changes would keep a dead member from ever
+    /// timing out.
     pub(crate) silent_ms: u64,
     #[serde(skip)]
     pub(crate) session: MemberSession,
@@ -143,7 +154,7 @@ pub(crate) struct Member {
 pub(crate) struct MemberSession {
     heard: u64,
     /// How long the member was silent under earlier Raft leaders; `None` once this leader has heard
-    /// from it.
+    /// from the member.
     silent_before: Option<u64>,
     /// Whether the member is waiting for its first generation.
     is_new: bool,
@@ -151,7 +162,7 @@ pub(crate) struct MemberSession {
     syncing: Waiter<Vec<u8>>,
 }
 
-/// How a request names its member.
+/// The fields with which a request identifies its group member.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) generation: i32,
@@ -166,24 +177,27 @@ pub(crate) struct Joined {
     pub(crate) protocol: String,
     pub(crate) leader: String,
     pub(crate) member: String,
-    /// For the leader: id, instance and metadata of all members.
+    /// The id, instance id and metadata of every member. This list is filled only in the response
+    /// to the group's leader.
     pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
-    /// For a restarted static leader, which must not assign anew: the id of its earlier process.
+    /// The previous member id of a static group leader that has restarted. If this is set, the
+    /// leader must skip computing the assignment.
     pub(crate) predecessor: Option<String>,
 }
 
-/// A new member id. Ids tell their order: by the Raft term, then by the time within it.
+/// Creates a member id. Ids can be ordered by age: they contain the Raft term and the time of
+/// creation.
 pub(crate) fn member_id(prefix: &str, term: u64, now: u64) -> String {
     format!("{prefix}-{term:08x}{now:012x}.{:032x}", rand::random::<u128>())
 }
 
-/// The part of a [`member_id`] that orders it; `None` for the ids of earlier versions.
+/// The term and time in a [`member_id`]; `None` for ids that earlier versions issued.
 fn issued_at(id: &str) -> Option<&str> {
     let (start, _) = id.rsplit_once('.').filter(|(_, random)| random.len() == 32)?;
     Some(start.rsplit_once('-')?.1)
 }
 
-/// The topics in a member's metadata; `None` if it is not a consumer's subscription.
+/// The topics in a member's metadata; `None` if the metadata is not a consumer's subscription.
 pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Option<Vec<&'a str>> {
     let mut from = Reader::new(metadata);
     let _version = from.i16().ok().filter(|_| protocol_type == CONSUMER)?;
@@ -191,7 +205,7 @@ pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Optio
 }
 
 impl Member {
-    /// The metadata for the member's best protocol.
+    /// The metadata for the member's preferred protocol.
     pub(crate) fn first_metadata(&self) -> &[u8] {
         self.protocols.first().map_or(&[], |(_, metadata)| metadata)
     }
@@ -232,12 +246,13 @@ impl MemberSession {
 
 fn answer<T>(waiter: &mut Waiter<T>, result: Result<T, Code>) {
     if let Some(waiter) = waiter.take() {
-        // The client may have disconnected.
+        // The send fails if the client has disconnected, which is harmless.
         let _ = waiter.send(result);
     }
 }
 
-/// Registers a waiting request. An earlier one of the same member is told to start over.
+/// Registers a waiting request. If the member already has a waiting request, the older request is
+/// told to rejoin.
 fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
     answer(waiter, Err(Code::RebalanceInProgress));
     let (sender, receiver) = oneshot::channel();
@@ -246,8 +261,8 @@ fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
 }
 
 impl Group {
-    /// The copy that goes into the log. New members are left out: one that loses its connection may
-    /// come back under another id.
+    /// The copy of the group that is written to the log. It omits new members, because a new member
+    /// that loses its connection may rejoin under another id.
     pub(crate) fn to_stored(&self, detail: Detail) -> Group {
         let has_assignments = matches!(self.state, State::Storing { .. } | State::Stable) && detail != Detail::Members;
         let established = self.members.iter().filter(|member| !member.session.is_new);
@@ -261,8 +276,8 @@ impl Group {
         }
     }
 
-    /// Continues a stored group. The time without a leader does not count for its members'
-    /// sessions.
+    /// Restores a group from the log. Time without a Raft leader does not count towards session
+    /// timeouts.
     pub(crate) fn resume(mut self, now: u64) -> Group {
         for Member { session, silent_ms, session_ms, .. } in &mut self.members {
             let silent = session_ms.saturating_sub(RESUMED_MS_MIN).min(*silent_ms);
@@ -275,7 +290,7 @@ impl Group {
         self
     }
 
-    /// Reserves the id of `member`, which will join with it.
+    /// Reserves the id of `member`, so that the client can join the group with that id later.
     pub(crate) fn promise(&mut self, member: Member, room: Room, now: u64) -> Result<(), Code> {
         self.check_newcomer(member.bytes(), room)?;
         self.promised.insert(member.id, now + member.session_ms);
@@ -305,7 +320,7 @@ impl Group {
         }
         match at.map(|at| &self.members[at]) {
             None => self.check_newcomer(member.bytes() + protocol_type.len(), room)?,
-            // The member keeps its assignment, and replaces the rest.
+            // A rejoining member keeps its assignment; only its other fields are replaced.
             Some(before) if member.bytes() + before.assignment.len() > before.bytes() + room.member => {
                 return Err(Code::GroupMaxSizeReached);
             }
@@ -326,7 +341,7 @@ impl Group {
         Ok(joined)
     }
 
-    /// Replaces the member at `at` by the same one, or by a new process of a static one.
+    /// Handles a rejoin of the member at index `at`, which may be a restarted static member.
     fn rejoin(&mut self, at: usize, member: Member, now: u64) {
         let mut before = std::mem::replace(&mut self.members[at], member);
         let member = &mut self.members[at];
@@ -337,10 +352,12 @@ impl Group {
         self.writes.revision += u64::from(is_restart);
         let member = &self.members[at];
         let needs_no_rebalance = match self.state {
-            // A leader watches the topics of all members, whose subscriptions may not be stored.
+            // Start a rebalance, because the group's leader needs all members' subscriptions, and
+            // those may not have been stored in the log.
             State::Stable if is_restart && at == 0 && self.lacks_subscriptions() => false,
             State::Stable if is_restart => self.elect_protocol().is_some_and(|elected| elected == self.protocol),
-            // A leader joins again when it wants new assignments, for example for new partitions.
+            // The group's leader rejoins when it wants new assignments, for example for new
+            // partitions.
             State::Stable => at > 0 && before.protocols == member.protocols,
             State::Syncing { .. } | State::Storing { .. } => !is_restart && before.protocols == member.protocols,
             State::Empty | State::Joining { .. } => false,
@@ -371,7 +388,8 @@ impl Group {
         }
     }
 
-    /// Handles `SyncGroup`. Only the leader's `assignments`, by member id, count.
+    /// Handles `SyncGroup`. `assignments` holds an assignment for each member id, and is ignored
+    /// unless the request comes from the group's leader.
     pub(crate) fn sync(
         &mut self,
         claim: Claim<'_>,
@@ -414,7 +432,8 @@ impl Group {
         if matches!(self.state, State::Joining { .. }) { Err(Code::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Checks that offsets may be committed: by a member, or by anyone while there is none.
+    /// Checks whether the sender may commit offsets. Members of the group may commit, and anyone
+    /// may commit while the group is empty.
     pub(crate) fn check_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         if claim.generation < 0 && self.members.is_empty() {
             return Ok(());
@@ -427,8 +446,8 @@ impl Group {
         }
     }
 
-    /// Like [`Group::check_commit`], for offsets in a transaction. Its producer may name no member,
-    /// and Java's would end at `REBALANCE_IN_PROGRESS`.
+    /// Like [`Group::check_commit`], for offsets in a transaction. The producer need not name a
+    /// member, and never gets `REBALANCE_IN_PROGRESS`, which is fatal for Java's producer.
     pub(crate) fn check_transactional_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         let is_anonymous = claim.generation < 0 && (claim.member.is_empty() || self.members.is_empty());
         if is_anonymous { Ok(()) } else { self.hear(claim, now) }
@@ -444,7 +463,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes a member. An operator names a static member by its instance alone.
+    /// Removes a member. An operator may identify a static member by its instance id alone.
     pub(crate) fn leave(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         if self.promised.remove(claim.member).is_some() {
             return Ok(());
@@ -459,7 +478,7 @@ impl Group {
         Ok(())
     }
 
-    /// Removes silent members, and completes a rebalance that is due.
+    /// Removes members whose session has timed out, and completes a rebalance that is due.
     pub(crate) fn tick(&mut self, now: u64) {
         self.promised.retain(|_, expires| *expires > now);
         if self.writes.retry_at.take_if(|at| now >= *at).is_some() {
@@ -477,7 +496,8 @@ impl Group {
         self.members.retain(|member| {
             let session = &member.session;
             let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + member.session_ms;
-            // A static member stays until its session ends, unless its subscription was not stored.
+            // A static member that misses the rebalance stays in the group until its session times
+            // out. The exception is a consumer whose subscription was not stored.
             let may_be_late =
                 is_joining && member.instance.is_some() && !(is_consumer && member.first_metadata().is_empty());
             session.joining.is_some() || session.syncing.is_some() || (is_alive && (!is_late || may_be_late))
@@ -488,7 +508,7 @@ impl Group {
         self.maybe_begin_generation(now);
     }
 
-    /// Ends `Joining` if all members have joined, or if the time is over for the absent ones.
+    /// Ends the state `Joining` once all members have joined, or the rebalance timeout has expired.
     fn maybe_begin_generation(&mut self, now: u64) {
         let State::Joining { not_before, deadline } = self.state else { return };
         let has_joined = |member: &Member| member.session.joining.is_some();
@@ -505,8 +525,8 @@ impl Group {
         }
     }
 
-    /// Rebalances, and stores the removal at once, so that the next Raft leader does not wait for
-    /// the member.
+    /// Starts a rebalance after a member was removed. The removal is written to the log
+    /// immediately, so that the next Raft leader does not wait for that member.
     fn note_removal(&mut self, now: u64) {
         self.writes.revision += 1;
         self.rebalance(now);
@@ -555,7 +575,8 @@ impl Group {
         }
     }
 
-    /// Each member votes for its first protocol that all support. The leader's order breaks ties.
+    /// Chooses the group's protocol. Each member votes for its most preferred protocol among those
+    /// that all members support. The group leader's order of preference breaks ties.
     fn elect_protocol(&self) -> Option<String> {
         let names = self.members.first()?.protocols.iter().map(|(name, _)| name);
         let common: Vec<&String> =
@@ -568,17 +589,17 @@ impl Group {
         common.into_iter().rev().max_by_key(|name| votes.iter().filter(|vote| *vote == name).count()).cloned()
     }
 
-    /// Whether the group has changed since its last write.
+    /// Whether the group has changed since it was last written to the log.
     pub(crate) fn is_dirty(&self) -> bool {
         self.writes.ended < self.writes.revision
     }
 
-    /// Identifies the present content for [`Group::on_written`].
+    /// The group's change counter, to pass to [`Group::on_written`].
     pub(crate) fn revision(&self) -> u64 {
         self.writes.revision
     }
 
-    /// Resolves when the changes so far are in the log.
+    /// Resolves when all changes made to the group so far have been written to the log.
     pub(crate) fn flushed(&mut self) -> Answer<()> {
         let mut waiter = None;
         let flushed = wait(&mut waiter);
@@ -590,7 +611,7 @@ impl Group {
         flushed
     }
 
-    /// Reports the end of a write of `revision`.
+    /// Handles the result of writing the group's `revision` to the log.
     pub(crate) fn on_written(&mut self, revision: u64, written: Written, now: u64) {
         self.writes.ended = revision;
         self.writes.retry_at = (written == Written::Refused).then_some(now + WRITE_AGAIN_MS);
@@ -603,7 +624,7 @@ impl Group {
         }
     }
 
-    /// The topics to which the members subscribe; `None` if that is unknown.
+    /// The topics to which the members subscribe; `None` if the subscriptions are unknown.
     pub(crate) fn subscriptions(&self) -> Option<HashSet<String>> {
         let mut distinct: Vec<&[u8]> = self.members.iter().map(Member::first_metadata).collect();
         distinct.dedup();
@@ -627,8 +648,9 @@ impl Group {
         if id == claim.member {
             Ok(at)
         } else if issued_at(claim.member) > issued_at(id) {
-            // The log has missed a restart, because it was full or was restored. The later process
-            // must join again, whereas fencing would end it.
+            // The log has no record of this static member's restart, because the log was full or
+            // was restored from a backup. Make the restarted client rejoin, because a fencing error
+            // would terminate that client.
             Err(Code::UnknownMemberId)
         } else {
             Err(Code::FencedInstanceId)
@@ -649,7 +671,7 @@ impl Group {
         self.state == State::Stable
     }
 
-    /// The state under Kafka's name.
+    /// Kafka's name for the group's state.
     pub(crate) fn state_name(&self) -> &'static str {
         match self.state {
             State::Empty => "Empty",

@@ -1,7 +1,8 @@
 //! `DescribeCluster`, `DescribeQuorum`, `DescribeLogDirs` and `DescribeProducers`: the requests
 //! with which consoles and exporters inspect a cluster.
 //!
-//! Every caller may see the nodes, as in `graven status`, and the topics that it may read.
+//! Every caller may see the nodes, as in `graven status`, and each caller sees the topics that it
+//! may read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::metadata::NO_OPERATIONS;
 use super::session::{METADATA_TOPIC, Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
 
-/// Cached answers. They bound the load on the nodes and the disk, however many callers ask.
+/// Cached results for the requests that inspect the cluster. The cache bounds the load on the nodes
+/// and the disk, however many callers ask.
 #[derive(Debug, Default)]
 pub(crate) struct Inspections {
     status: LastAnswer<(), Arc<ClusterStatus>>,
@@ -63,7 +65,8 @@ fn operations(session: &Session) -> i32 {
 /// Reports the Raft log as Kafka's metadata log: terms are epochs, and indexes are offsets.
 pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (topics, node) = (from.topics(|_| Ok(()))?, &session.port.node);
-    // Any other request names a missing partition, so that it cannot repeat the list of nodes.
+    // Only partition 0 of Kafka's metadata topic exists. A request for anything else gets errors,
+    // so that a request cannot make the response repeat the list of nodes.
     if topics != [(METADATA_TOPIC, vec![(0, ())])] {
         to.i16(0)
             .topics(topics, |to, ()| to.i16(Code::UnknownTopicOrPartition as i16).i32(0).i32(0).i64(0).len(0).len(0));
@@ -80,7 +83,8 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         to.code(&leader.ok_or(Code::NotLeaderOrFollower)).i32(number(leader.and_then(|it| it.id)) as i32);
         to.i32(number(leader.and_then(|it| it.term)) as i32).i64(number(leader.and_then(|it| it.commit_index)));
         for replicas in [&voters, &learners] {
-            // The times of the last fetch and of the last full copy are unknown.
+            // The last fetch time and the last caught-up time of each replica are reported as
+            // unknown.
             to.array(replicas, |to, (id, end)| to.i32(*id).i64(*end).since(1, |to| to.i64(-1).i64(-1)));
         }
         to
@@ -88,11 +92,12 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Reports one directory with all partitions. A partition's size is that of its kept records.
+/// Answers `DescribeLogDirs` with a single directory that holds all partitions. A partition's size
+/// is the total size of its retained records.
 pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let named = from.nullable_array(|from| Ok((from.string()?, from.values(Reader::i32)?)))?;
     let (Session { port, service, .. }, mut topics) = (session, Vec::new());
-    // Without a confirmation, the sizes that this node knows are still the best answer.
+    // Best effort: if this node cannot catch up, it answers with the sizes that it knows.
     let _ = session.lookup().catch_up().await;
     let sizes = |partitions: Vec<Arc<Stream>>| (0..).zip(partitions).map(|(number, it)| (number, it.kept_bytes()));
     if let Some(named) = named {
@@ -116,7 +121,7 @@ pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut 
     }
     topics.retain(|(_, partitions)| !partitions.is_empty());
     let space = if to.version >= 4 { disk_space(session).await } else { None };
-    // The paths of a host are for its operators.
+    // Restricted callers do not see the real path of the data directory.
     let path =
         if service.caller.scope.is_some() { "data".into() } else { port.node.config().data_dir.to_string_lossy() };
     to.throttle_since(0).since(3, |to| to.i16(0)).array([topics], |to, topics| {
@@ -128,7 +133,7 @@ pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// `None` if the disk does not answer in time.
+/// The disk's size and free space; `None` if the disk does not answer in time.
 async fn disk_space(session: &Session) -> Option<DiskSpace> {
     let node = session.port.node.clone();
     let ask = async {
@@ -152,22 +157,25 @@ pub(crate) async fn producers(session: &Session, from: &mut Reader<'_>, to: &mut
     let ids = topics.iter().flat_map(|(_, streams)| streams).filter_map(|(_, id)| id.ok()).collect();
     let mut all = session.port.node.kafka_producers(ids).await;
     to.throttle_since(0).topics(topics, |to, id| {
-        // A partition that is named again gets an empty list, which bounds the response.
+        // If the request lists a partition more than once, the repetitions get an empty list. This
+        // bounds the response size.
         let found = id.and_then(|id| all.as_mut().map(|all| all.remove(&id)).map_err(|_| Code::NotLeaderOrFollower));
         to.code(&found).nullable_string(None).array(found.ok().flatten().unwrap_or_default(), |to, producer| {
             to.i64(producer.id.cast_signed()).i32(producer.epoch as i32).i32(producer.last_sequence as i32);
-            // No time of the last batch, no epoch of a coordinator, and no open transaction.
+            // Write -1 (unknown) for the last batch's timestamp, the coordinator epoch, and the
+            // start offset of an open transaction.
             to.i64(-1).i32(-1).i64(-1)
         })
     });
     Ok(())
 }
 
-/// Types of endpoints.
+/// Kafka's codes for endpoint types.
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 /// How long the status of the cluster is cached.
 const FRESH: Duration = Duration::from_millis(250);
-/// How long the free space is cached, and so how often a disk that hangs can block a thread.
+/// How long the free disk space is cached. This also limits how often a hung disk can block a
+/// thread.
 const SPACE_FRESH: Duration = Duration::from_secs(5);
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ pub(crate) enum Kind {
     Long(i64),
     /// A number from 0 to 1.
     Ratio,
-    /// 1 to 9, or -1 for the default.
+    /// A gzip compression level: 1 to 9, or -1 for the default.
     GzipLevel,
     /// A list of `delete` and `compact`.
     Policies,
@@ -23,7 +23,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// `None` unless a topic has a setting of this name.
+    /// The type of the topic setting `name`; `None` if there is no such setting.
     pub(crate) fn of(name: &str) -> Option<Kind> {
         let int = |min| Kind::Int(min, i32::MAX);
         Some(match name {
@@ -58,7 +58,8 @@ impl Kind {
             | "remote.log.delete.on.disable"
             | "remote.storage.enable"
             | "unclean.leader.election.enable" => Kind::Flag,
-            // Kafka 4 has removed these three, which programs for Kafka 3 still set.
+            // Kafka 4 has removed these three settings, but programs written for Kafka 3 still set
+            // them.
             "message.downconversion.enable" => Kind::Flag,
             "message.format.version" => Kind::Text,
             "message.timestamp.difference.max.ms" => Kind::Long(0),
@@ -66,7 +67,8 @@ impl Kind {
         })
     }
 
-    /// Returns the rule that `value` breaks, if any.
+    /// Validates `value` for this type of setting. The error describes the rule that the value
+    /// breaks.
     pub(crate) fn check(self, value: &str) -> Result<(), String> {
         let is_between = |min: i64, max: i64| value.parse().is_ok_and(|number| (min..=max).contains(&number));
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -97,7 +99,7 @@ impl Kind {
         matches!(self, Kind::Policies | Kind::Replicas)
     }
 
-    /// The number of the type in `DescribeConfigs`.
+    /// The type's code in a `DescribeConfigs` response.
     pub(crate) fn code(self) -> i8 {
         match self {
             Kind::Flag => 1,

@@ -1,4 +1,5 @@
-//! Topic ids. They are derived from the stream of partition 0, so nothing is stored for them.
+//! Topic ids. Each id is derived from the stream of the topic's partition 0, so ids need no
+//! storage.
 
 use std::sync::Arc;
 
@@ -8,8 +9,9 @@ use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_topic_name};
 use super::wire::{Decoded, Reader, Writer};
 
-/// The lower half is the id of the topic's stream, which a cluster never uses again. A restore can
-/// repeat stream ids, so the upper half depends on the cluster's id and on the topic's name.
+/// A Kafka topic id. The lower half is the id of the topic's stream, which is unique within a
+/// cluster. A restore can repeat stream ids, so the upper half is a hash of the cluster id and the
+/// topic name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicId {
     origin: u64,
@@ -17,12 +19,13 @@ pub(crate) struct TopicId {
 }
 
 impl TopicId {
-    /// Stands for a missing id.
+    /// The all-zero value that means "no topic id".
     pub(crate) const NONE: TopicId = TopicId { origin: 0, stream: 0 };
 
     fn new(cluster: u128, name: &str, stream: u64) -> TopicId {
         let origin = (cluster >> 64) as u64 ^ cluster as u64 ^ u64::from(crc32c::crc32c(name.as_bytes()));
-        // The leading bits 01 avoid Kafka's reserved ids, and those whose text begins with a dash.
+        // Set the leading bits to 01. This avoids Kafka's reserved ids, and also avoids ids whose
+        // base64 form begins with a dash.
         TopicId { origin: (origin & (u64::MAX >> 2)) | (1 << 62), stream }
     }
 
@@ -39,8 +42,8 @@ impl TopicId {
     }
 }
 
-/// The error for a missing topic, and for one that the caller may not read. A different error would
-/// let a restricted caller find out which names exist.
+/// The error for an unknown topic id, and also for a topic that the caller may not read. Separate
+/// errors would reveal to a restricted caller which topics exist.
 pub(crate) fn unknown_id() -> Error {
     Code::UnknownTopicId.because("there is no topic with this id")
 }
@@ -50,7 +53,8 @@ impl Session {
         TopicId::new(self.port.node.identity().cluster, name, stream)
     }
 
-    /// Finds the topic of each id. Asks the leader only if this node lacks one of them.
+    /// Finds the topic for each id. Catches up with the leader only if this node does not know an
+    /// id.
     pub(crate) async fn topics_by_id(
         &self,
         lookup: &mut Lookup<'_>,
@@ -69,7 +73,7 @@ impl Session {
         }
     }
 
-    /// The topic of each id in this node's state, which may be outdated.
+    /// Looks up the topic for each id in this node's local state, which may be outdated.
     pub(crate) async fn cached_topics(&self, ids: &[TopicId]) -> Result<Vec<Option<Arc<Stream>>>, Error> {
         let streams = self.service.cached_streams_by_id(ids.iter().map(|id| id.stream).collect());
         let check = |(stream, id): (Option<Arc<Stream>>, &TopicId)| {
@@ -83,7 +87,7 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// Nodes of different releases must agree on the ids.
+    /// Nodes of different releases must compute the same topic ids.
     #[test]
     fn an_id_is_a_fixed_function_of_cluster_name_and_stream() {
         let id = TopicId::new((0xf0 << 120) | (1 << 32), "123456789", 7);

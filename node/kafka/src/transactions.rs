@@ -1,5 +1,5 @@
-//! The requests of transactional producers, except `Produce`. The leader answers each after its
-//! commit; the rules are in [`graven_replica::staged`].
+//! The requests of transactional producers, except `Produce`. The leader answers each request after
+//! its log entry is committed; the rules are in [`graven_replica::staged`].
 
 use std::io;
 
@@ -18,17 +18,19 @@ use super::membership::read_claim;
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
 
-/// Whether all nodes understand transactions. Until then, clients are told that there are none.
+/// Whether all nodes support transactions. Until they do, clients are told that transactions are
+/// unsupported.
 pub(crate) fn are_enabled(session: &Session) -> bool {
     session.port.node.members().borrow().feature_level >= TRANSACTIONS_LEVEL
 }
 
-/// Reads a producer id and an epoch. Negative ones match no producer.
+/// Reads a producer id and an epoch. Negative values match no producer.
 fn read_producer(from: &mut Reader<'_>) -> Decoded<ProducerEpoch> {
     Ok(ProducerEpoch { id: from.i64()?.cast_unsigned(), epoch: from.i16()?.cast_unsigned() })
 }
 
-/// Fails if no request about `id` can succeed at this node. Returns the term in which it leads.
+/// Checks that this node can serve the caller's requests about the transactional id `id`. Returns
+/// the term in which this node leads.
 fn check(session: &Session, id: &str) -> Result<u64, Code> {
     if !are_enabled(session) {
         Err(Code::UnsupportedVersion)
@@ -47,13 +49,15 @@ async fn begin(session: &Session, id: &str, producer: ProducerEpoch) -> Result<(
     begun.map(drop).map_err(|failure| Code::of_transaction(&failure))
 }
 
-/// Replaces `PRODUCER_FENCED` in a response whose version is below `since`, where it was added.
+/// Replaces the error code `PRODUCER_FENCED` with an older code if the response's API version is
+/// below `since`. `since` is the version that introduced `PRODUCER_FENCED`.
 fn fenced_since(since: i16, to: &Writer) -> impl Fn(Code) -> Code + use<> {
     let is_known = to.version >= since;
     move |code| if code == Code::ProducerFenced && !is_known { Code::InvalidProducerEpoch } else { code }
 }
 
-/// `InitProducerId`. A producer that is only idempotent gets a random id, which needs no log entry.
+/// Answers `InitProducerId`. A producer that is idempotent but not transactional gets a random id,
+/// which needs no log entry.
 pub(crate) async fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, timeout_ms, current) = (from.nullable_string()?, from.i32()?, from.since(3, read_producer)?);
     let fresh_id = rand::random::<u64>() >> 2;
@@ -86,7 +90,8 @@ async fn init_transactional(
     answer.and_then(|answer| answer.typed()).map_err(|failure| Code::of_transaction(&failure))
 }
 
-/// `AddPartitionsToTxn`. The partitions are checked, but not stored: there are no markers to write.
+/// Answers `AddPartitionsToTxn`. The partitions are validated but not stored, because graven writes
+/// no transaction markers into partitions.
 pub(crate) async fn add_partitions(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, producer, mut topics) = (from.string()?, read_producer(from)?, from.topics(|_| Ok(Ok(())))?);
     let (mut done, mut lookup) = (check(session, id).map(drop), session.lookup());
@@ -110,7 +115,7 @@ pub(crate) async fn add_partitions(session: &Session, from: &mut Reader<'_>, to:
     Ok(())
 }
 
-/// `AddOffsetsToTxn`.
+/// Answers Kafka's `AddOffsetsToTxn` request.
 pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (id, producer, group) = (from.string()?, read_producer(from)?, from.string()?);
     let done = if is_group_name(group) { begin(session, id, producer).await } else { Err(Code::InvalidGroupId) };
@@ -119,7 +124,7 @@ pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &m
     Ok(())
 }
 
-/// `TxnOffsetCommit`.
+/// Answers Kafka's `TxnOffsetCommit` request.
 pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
     let (id, group, producer) = (from.string()?, from.string()?, read_producer(from)?);
     let claim =
@@ -127,7 +132,8 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
     let topics = commits::read_offsets(from, 2)?;
     let check_member = |members: &mut super::groups::Group, now| members.check_transactional_commit(claim, now);
     let (topics, done) = commits::check_offsets(session, group, topics, &check_member).await;
-    // No `await` may come between the checks and the request, or a rebalance could overtake it.
+    // Do not `await` between the checks and submitting the request, or a rebalance could come in
+    // between.
     let (offsets, mut done) = (commits::accepted(&topics), check(session, id).and_then(|term| done.map(|()| term)));
     if let Ok(term) = done {
         session.port.end_order.admit(session.accepted, term, Api::TxnOffsetCommit, producer)?;
@@ -140,7 +146,7 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
     Ok(())
 }
 
-/// `EndTxn`.
+/// Answers Kafka's `EndTxn` request, which commits or aborts a transaction.
 pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
     let (id, producer, commits) = (from.string()?, read_producer(from)?, from.bool()?);
     let mut done = check(session, id);
@@ -158,7 +164,8 @@ pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Write
     Ok(())
 }
 
-/// `ListTransactions`. The response repeats the states of the filter that Kafka does not know.
+/// Answers `ListTransactions`. The response also reports any state names in the request's filter
+/// that Kafka does not define.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
     let (mut states, mut producers) = (from.values(Reader::string)?, from.values(Reader::i64)?);

@@ -1,4 +1,5 @@
-//! The partitions that a connection produces to, and its idempotent producer's progress in them.
+//! The partitions that a connection produces to, and the sequence numbers of the connection's
+//! idempotent producer in each partition.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,16 +18,18 @@ use super::session::{Lookup, Session, is_topic_name};
 pub(crate) struct Writers {
     /// The open partitions, by topic name and partition number.
     open: HashMap<String, HashMap<i32, Target>>,
-    /// The progress in partitions of deleted topics, which may be created again.
+    /// The idempotent producer's sequence numbers in partitions of deleted topics, kept in case a
+    /// topic is recreated.
     deleted: HashMap<(String, i32), Progress>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) partition: Partition,
-    /// The current state of partition 0, which tells whether the topic still exists.
+    /// The current state of the topic's partition 0, which tells whether the topic still exists.
     pub(crate) topic: Arc<Following>,
-    /// `None` if the port has no room to keep this target for the next request.
+    /// This partition's slot in the Kafka port's limit on open partitions. If no slot was free,
+    /// this is `None` and the partition is closed after the current request.
     pub(crate) kept: Option<Charge>,
     pub(crate) progress: Progress,
 }
@@ -37,12 +40,13 @@ impl Target {
     }
 }
 
-/// The targets of one topic, for one request.
+/// The partitions of one topic that a produce request writes to.
 #[derive(Debug)]
 pub(crate) struct Targets<'a> {
     kept: Option<&'a HashMap<i32, Target>>,
     passing: HashMap<i32, Target>,
-    /// Why the other partitions have no target, unless they do not exist.
+    /// The error for requested partitions that could not be opened; `None` if those partitions
+    /// simply do not exist.
     error: Option<Error>,
 }
 
@@ -56,7 +60,8 @@ impl Targets<'_> {
 }
 
 impl Writers {
-    /// Opens those of the partitions `numbers` that are not open yet. They share their lookups.
+    /// Returns the open partitions with the given `numbers` for a produce request. Partitions that
+    /// are not open yet are looked up in a single call.
     pub(crate) async fn targets(
         &mut self,
         (session, lookup): (&Session, &mut Lookup<'_>),
@@ -85,7 +90,8 @@ impl Writers {
         });
     }
 
-    /// Opens the `missing` partitions. Those that cannot be kept go to `passing`.
+    /// Opens the `missing` partitions. Partitions beyond the port's limit on open partitions go
+    /// into `passing`, and stay open only for this request.
     async fn open(
         &mut self,
         (Session { port, service, .. }, lookup): (&Session, &mut Lookup<'_>),
@@ -97,7 +103,7 @@ impl Writers {
         if !is_topic_name(name) {
             return Err(Code::UnknownTopicOrPartition.because("no topic can have that name or partition"));
         }
-        // This node may lag, so a partition is missing only if it is after catching up.
+        // This node may lag, so catch up and retry before reporting a partition as missing.
         for is_retry in [false, true] {
             if missing.is_empty() {
                 break;
@@ -137,7 +143,8 @@ impl Sequence {
     }
 }
 
-/// How far the connection's idempotent producer is in one partition. Shared with its appends.
+/// The sequence numbers of the connection's idempotent producer in one partition. This value is
+/// shared with the appends in flight.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress(Arc<Mutex<Sequences>>);
 
@@ -154,8 +161,9 @@ impl Progress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a batch, and returns whether its producer has no earlier one outstanding. That holds
-    /// after a stored batch, and when the producer has gone back, because clients resend in order.
+    /// Records the arrival of a batch. Returns true if the producer has no earlier batch
+    /// outstanding. That is the case if this batch directly follows the last stored batch. It is
+    /// also the case if this batch is a resend, because clients resend in order.
     pub(crate) fn receive(&self, batch: Sequence) -> bool {
         let mut sequences = self.lock();
         let has_gone_back = sequences.received.replace(batch).is_some_and(|previous| {

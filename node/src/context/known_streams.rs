@@ -1,9 +1,10 @@
-//! A cache of the streams that transactions name. It spares each a turn of the protocol thread.
+//! A cache of the streams that transactions refer to. It saves a call to the protocol thread per
+//! transaction.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The cache is emptied when it has this many names: 2 MiB, if all have the greatest length.
+/// The cache is emptied when it holds this many stream names, which limits its size to 2 MiB.
 const NAMES_MAX: usize = 4096;
 
 /// The properties of a stream that never change.
@@ -13,7 +14,8 @@ pub(crate) struct KnownStream {
     pub(crate) holds_json: bool,
 }
 
-/// Streams by name. An entry is stale if its stream was dropped, which the leader notices.
+/// A cache of streams by name. A cached entry becomes stale when its stream is dropped; the leader
+/// detects the use of a stale entry.
 #[derive(Debug, Default)]
 pub(crate) struct KnownStreams(Mutex<HashMap<String, KnownStream>>);
 

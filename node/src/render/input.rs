@@ -17,11 +17,12 @@ use crate::range::now_ms;
 /// How a piece of input, usually a line, becomes a record.
 #[derive(Debug, Clone)]
 pub enum InputFormat {
-    /// It is the payload, and every record gets these fields.
+    /// The input is the payload. Every record gets the given key and headers.
     Raw(RecordFields<'static>),
-    /// It is a payload of JSON, with the key at this pointer. Every record gets these headers.
+    /// The input is a JSON payload, with the record's key at the given pointer. Every record gets
+    /// the given headers.
     KeyFrom(JsonPointer, Headers<'static>),
-    /// It is a line of `read --format json`.
+    /// The input is a line in the format of `read --format json`.
     Json,
 }
 
@@ -29,7 +30,8 @@ pub enum InputFormat {
 pub type InputRecord<'a> = (Vec<u8>, Cow<'a, [u8]>);
 
 impl InputFormat {
-    /// Converts one piece of input. `None` for a line that reports trimmed records.
+    /// Converts one piece of input, usually a line, to a record. Returns `None` for a line of
+    /// `read` output that only reports trimmed records.
     ///
     /// # Errors
     /// What is wrong, as the end of a sentence about the line.
@@ -46,7 +48,7 @@ impl InputFormat {
     }
 }
 
-/// The metadata of a record. Without a producer's timestamp, the current time stands in for it.
+/// Encodes a record's metadata. Uses the current time if there is no producer timestamp.
 pub(super) fn encode(fields: &RecordFields<'_>, timestamp_ms: Option<i64>) -> Vec<u8> {
     match timestamp_ms {
         None if fields.is_empty() => Vec::new(),
@@ -70,7 +72,7 @@ struct Line {
     kafka: Option<Kafka>,
     trimmed: Option<IgnoredAny>,
     cut: bool,
-    // Where and how the record was read.
+    // Fields of `read` output that are ignored on input, such as the record's position.
     offset: IgnoredAny,
     id: IgnoredAny,
     timestamp: IgnoredAny,
@@ -83,7 +85,8 @@ struct Line {
     hold: IgnoredAny,
 }
 
-/// The field `kafka`. Apart from the timestamp, it only repeats other fields.
+/// The `kafka` field of a JSON input line. Except for the timestamp, its contents repeat other
+/// fields of the line.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 #[allow(dead_code, reason = "the fields that are passed over are never read")]
@@ -103,7 +106,7 @@ fn parse_line(input: &[u8]) -> Result<Option<InputRecord<'static>>, String> {
         let cause = text_file::encoding_problem(input).unwrap_or(cause);
         format!("is not a record as `graven read --format json` prints it ({cause})")
     };
-    // A struct would also be read from an array.
+    // Require an object, because serde would also deserialize a struct from an array.
     if !input.trim_ascii_start().starts_with(b"{") {
         return Err(invalid("expected an object".to_owned()));
     }
@@ -155,7 +158,8 @@ pub(super) fn decode(field: &str, encoded: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(encoded).map_err(|cause| format!("has an invalid {field:?} ({cause})"))
 }
 
-/// The parser's message without its line number, which is always 1, and without its list of fields.
+/// The JSON parser's error message, without the line number (always 1) and without the list of
+/// expected fields.
 pub(super) fn without_position(cause: &serde_json::Error) -> String {
     let text = cause.to_string();
     let end = text.find(", expected one of").or_else(|| text.rfind(" at line "));
@@ -175,8 +179,8 @@ impl JsonPointer {
         Ok(JsonPointer(text.to_owned()))
     }
 
-    /// The key in `json`: a string's content, or a number or boolean as it is written. `None` for
-    /// `null`.
+    /// Extracts the record key that this pointer selects in `json`. A string yields its content,
+    /// and a number or boolean yields its literal text. Returns `None` for `null`.
     fn key_in(&self, json: &[u8]) -> Result<Option<String>, String> {
         let not_json = |cause: serde_json::Error| {
             format!("is not JSON ({})", text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause)))

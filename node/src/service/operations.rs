@@ -19,7 +19,7 @@ use super::execute::{Change, Execute};
 use crate::context::NodeContext;
 use crate::refused::Refused;
 
-/// The handler of each client operation, by the name that identifies it on the wire.
+/// The handler of each client operation, keyed by the operation's name in the wire protocol.
 static OPERATIONS: &[Entry] = &[
     entry::<FindPartitions>(),
     entry::<archive::ArchiveNow>(),
@@ -71,10 +71,12 @@ struct Entry {
 }
 
 type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
-/// A decoded operation: its text for the audit log, and the work that yields its encoded reply.
+/// A decoded operation: its description for the audit log, and a future that yields its encoded
+/// reply.
 type Prepared = (Option<Change>, BoxFuture<'static, Result<Bytes, Refused>>);
 
-/// Only this function is compiled for each operation, so it holds nothing that they share.
+/// Builds the registry entry for the operation `O`. This generic function is compiled once per
+/// operation, so keep shared code out of it.
 const fn entry<O: Execute>() -> Entry {
     Entry {
         name: O::NAME,

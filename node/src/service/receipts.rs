@@ -31,8 +31,8 @@ fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
         .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
 }
 
-/// The verified entry with this index, or what the archive has at `log_offset`; `None` if neither
-/// is stored any more.
+/// Reads and verifies the log entry `index`. If that entry is trimmed, reads the archived frame at
+/// `log_offset` instead. Returns `None` if neither exists.
 fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
     match reader.log().frame(index) {
         Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
@@ -41,7 +41,8 @@ fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Fr
     }
 }
 
-/// Describes `count` records from `offset` on, which counts within `stream` if there is one.
+/// Computes the receipt contents for `count` records starting at `offset`. If `stream` is set,
+/// `offset` is an offset in that stream, and otherwise a log offset.
 fn describe(
     reader: &RecordReader,
     stream: Option<&Stream>,
@@ -97,7 +98,8 @@ impl Execute for IssueReceipt {
     }
 }
 
-/// The members that have synced the readable entry `index`; `None` unless this node leads.
+/// The names of the members that have synced log entry `index`, which must already be readable on
+/// this node. `None` unless this node is the leader.
 fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     let followers = replica.core().progress().filter(|follower| follower.matched.0 >= index);
     let ids: Vec<u64> = followers.map(|follower| follower.node.0).chain([replica.id().0]).collect();
@@ -105,7 +107,8 @@ fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
     Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
 }
 
-/// Adds this node's authorities to the replicated state, unless they are there.
+/// Adds the certificate authorities that this node trusts to the replicated state, skipping those
+/// that are already stored.
 async fn store_authorities(context: &NodeContext, caller: &Caller) -> Result<(), Refused> {
     let mut missing: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
     let missing = look(context, move |replica| {
@@ -130,7 +133,7 @@ impl Execute for FindEvidence {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Evidence, Refused> {
         let FindEvidence(receipt) = self;
         check_rights(caller, receipt.stream.as_deref())?;
-        // A node that cannot catch up answers with what it has.
+        // Best effort: a node that cannot catch up answers from its local state.
         let _ = look_linearizable(context, |_| ()).await;
         let name = receipt.stream.clone().unwrap_or_default();
         let state =
@@ -142,7 +145,8 @@ impl Execute for FindEvidence {
             let frame = if !(1..=last.index).contains(&index) {
                 None
             } else if may_have_gaps && log_offset < reader.front() {
-                // A segment that is not deleted yet would confirm records that no reader gets.
+                // Read only from the archive. A log segment that awaits deletion could confirm a
+                // receipt for records that are no longer readable.
                 reader.archived_frame_at(log_offset)?
             } else {
                 entry(&reader, index, log_offset)?
@@ -151,7 +155,8 @@ impl Execute for FindEvidence {
         };
         let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
         if let Some(statement) = &mut entry {
-            // The answer must not tell anything about the records of another stream.
+            // Do not reveal anything about records that belong to a different stream than the
+            // receipt names.
             statement.take_if(|statement| statement.receipt.stream != receipt.stream);
         }
         let own: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();

@@ -1,5 +1,5 @@
 //! The archive thread: runs the [keeper](graven_replica::archive::keeper) of this node's archive
-//! files, and decides how often it surveys the log and scrubs the files.
+//! files, and decides how often the keeper scans the log and verifies the archive files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,29 +29,32 @@ use crate::peers_file::Peer;
 use crate::range::now_ms;
 use crate::transfer::fetch_entries::Fetcher;
 
-/// Pause between two rounds.
+/// Pause between two rounds of archive maintenance while nothing changes.
 const IDLE: Duration = Duration::from_secs(1);
-/// Pause between two rounds for [`BUSY_FOR`] after a change, so that steps follow each other
-/// quickly.
+/// The shorter pause between rounds of archive maintenance that applies for [`BUSY_FOR`] after the
+/// archive has changed. It lets archiving steps follow each other quickly.
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
-/// Records are archived only after one to two times this long, so that readers of the whole log
-/// that lag slightly see no gaps.
+/// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
+/// delay keeps slightly lagging readers of the whole log from seeing gaps.
 const SETTLING: Duration = Duration::from_secs(3);
-/// A survey that finds nothing is followed by a pause of this many times its duration.
+/// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
+/// the scan's duration.
 const SURVEY_REST: u32 = 50;
-/// Pause between two passes of verifying all files. Readers notice damage too.
+/// Pause between two passes that verify all archive files. Between passes, readers also detect
+/// damage.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
-/// With segments up to this size, the reserve always exists. It costs little, and a disk that suits
-/// such segments can fill up between two rounds.
+/// If log segments are at most this large, the archive always keeps its reserve of disk space. The
+/// reserve is small in that case, and a disk that needs such small segments can fill up between two
+/// rounds of archive maintenance.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
-/// Minimum interval between two warnings.
+/// Minimum interval between two warnings about a problem with the archive.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
-/// A problem is logged when it has lasted this long. A node that catches up briefly asks for files
-/// that were replaced since.
+/// An archive problem is logged only after it has lasted this long, because a node that is catching
+/// up may briefly request files that were already replaced.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
 
-/// The thread's main loop; runs until `stopped` becomes true.
+/// The archive thread's main loop; runs until `stopped` becomes true.
 pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -86,8 +89,9 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
             .use_bucket(Arc::clone(objects) as _, Placement { cluster: context.identity.cluster, local_bytes });
         WAITER.set(Waiter::Archive);
     }
-    // A new node waits until its addition is committed. Earlier entries may have a front that a
-    // restore moved back, and a node deletes the log before its front.
+    // A new node waits until its addition to the cluster is committed. After a restore from a
+    // backup, older log entries may describe more of the log as archived than really is, and the
+    // node would delete those unarchived records.
     let me = context.identity.node;
     let is_added = move |replica: &Replica| {
         let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
@@ -104,22 +108,25 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
 struct ArchiveThread<'a> {
     keeper: ArchiveKeeper<RealDisk>,
     nodes: Nodes<'a>,
-    /// Number of the last step that was seen.
+    /// Serial number of the last archiving step that this thread has seen.
     serial: u64,
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
     settled: u64,
-    /// The next value of `settled`, and when the log ended there.
+    /// The log's end offset at a recent instant, and that instant. This offset becomes the next
+    /// value of `settled`.
     settling: (u64, Instant),
     next_survey: Instant,
-    /// The position in the list of the file to verify next, and when.
+    /// The index of the next archive file to verify, and when to verify it.
     next_scrub: (usize, Instant),
-    /// When to log a problem, while there is one.
+    /// When to log the next warning about the archive's current problem; `None` if there is no
+    /// problem.
     next_warning: Option<Instant>,
 }
 
 impl ArchiveThread<'_> {
-    /// Runs one round of the keeper. Returns the pause before the next; `None` if the node stops.
+    /// Runs one round of archive maintenance. Returns the pause before the next round; `None` if
+    /// the node stops.
     fn round(&mut self) -> Option<Duration> {
         let (context, began) = (self.nodes.context, Instant::now());
         if began >= self.settling.1 + SETTLING {
@@ -137,7 +144,8 @@ impl ArchiveThread<'_> {
         let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
         if !round.trims.is_empty() {
-            // Best effort: the stream's next trim, or the next pass, counts its bytes again.
+            // Submitting these size updates of streams is best effort. If the report is lost, a
+            // stream's size is recomputed at its next trim or in the next compaction pass.
             let trims = std::mem::take(&mut round.trims);
             let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
@@ -202,7 +210,8 @@ impl ArchiveThread<'_> {
 
     fn maybe_scrub(&mut self, now: Instant) {
         let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.config.wal.scrub_bytes_per_second);
-        // Catches up on the pause after the last round, so that small files take no round each.
+        // Let the rate limit count the pause since the last round as available time, so that one
+        // round can verify several small archive files.
         due = due.max(now.checked_sub(IDLE).unwrap_or(now));
         while rate > 0 && due <= now && now.elapsed() < IDLE {
             (at, due) = match self.keeper.scrub(at) {
@@ -215,7 +224,7 @@ impl ArchiveThread<'_> {
     }
 }
 
-/// The keeper's access to the other nodes, and its pace.
+/// The archive keeper's connections to the other nodes, and its I/O pacing.
 struct Nodes<'a> {
     context: &'a NodeContext,
     runtime: &'a Runtime,
@@ -226,7 +235,7 @@ struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// Runs `work` to its end; `None` if the node stops first.
+    /// Runs the future `work` to completion. Returns `None` if the node stops first.
     fn wait<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut stopped = self.stopped.clone();
         self.runtime.block_on(async {
@@ -267,7 +276,7 @@ impl Peers for Nodes<'_> {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
         let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
         let mut peers = peers_file::others(&self.context.members.borrow(), self.context.identity.node);
-        // The leader has a new file first.
+        // Ask the leader first, because the leader creates new archive files.
         let leader = self.context.view.borrow().leader;
         peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
         peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))

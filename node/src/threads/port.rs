@@ -9,11 +9,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, Runtime};
 
-/// Processors that are left to the protocol thread and the log thread.
+/// Number of processors that the default of `limits.port_threads` leaves free for the protocol
+/// thread and the log thread.
 const SERIAL_THREADS: usize = 2;
-/// More threads than this would only queue in front of the protocol thread.
+/// Upper limit for the default number of threads of the HTTP or Kafka port. Additional threads
+/// would only wait for the protocol thread.
 const DEFAULT_THREADS_MAX: usize = 8;
-/// How long a stopping port waits for its threads to drop their tasks. A disk read may take longer.
+/// How long the HTTP or Kafka port waits at shutdown for its threads to drop their tasks. The wait
+/// is limited because a disk read may block for longer.
 const STOP_MAX: Duration = Duration::from_secs(1);
 
 /// The default of `limits.port_threads` on this machine.
@@ -25,7 +28,7 @@ fn threads_for(processors: usize) -> usize {
     processors.saturating_sub(SERIAL_THREADS).clamp(1, DEFAULT_THREADS_MAX)
 }
 
-/// The threads that serve one port's connections.
+/// The threads that serve the connections of the HTTP port or the Kafka port.
 #[derive(Debug, Clone, Copy)]
 pub struct PortThreads {
     name: &'static str,
@@ -35,13 +38,13 @@ pub struct PortThreads {
 }
 
 impl PortThreads {
-    /// `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
+    /// Prepares `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
     #[must_use]
     pub fn new(name: &'static str, count: usize, nice: i32) -> PortThreads {
         PortThreads { name, count, nice }
     }
 
-    /// Runs `serve` on a new thread, which ends the spawned tasks when `serve` returns, and then
+    /// Runs `serve` on a new thread. When `serve` returns, the thread cancels the spawned tasks and
     /// drops `running`.
     ///
     /// # Errors
@@ -49,7 +52,8 @@ impl PortThreads {
     pub fn start(self, serve: BoxFuture<'static, ()>, running: Box<dyn Send>) -> io::Result<JoinHandle<()>> {
         let (tell, started) = mpsc::sync_channel(1);
         let run = move || {
-            // On Linux, `nice` affects only the calling thread and those that it starts.
+            // On Linux, `nice` affects only the calling thread and the threads that it starts
+            // afterwards.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(self.nice);
             let runtime = match self.runtime() {
@@ -58,7 +62,7 @@ impl PortThreads {
             };
             let _ = tell.send(Ok(()));
             runtime.block_on(serve);
-            // A single thread drops the tasks itself, so it waits for nothing.
+            // A single-threaded runtime drops its tasks on this thread, so it needs no timeout.
             runtime.shutdown_timeout(if self.count > 1 { STOP_MAX } else { Duration::ZERO });
             drop(running);
         };

@@ -1,6 +1,6 @@
 //! Kafka's consumer groups: the members after the last rebalance, and the metadata of each
 //! committed offset. The offsets themselves are [cursors](crate::work::table) with the group's
-//! name, so both share a table.
+//! name, so groups and cursors share one table.
 //!
 //! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
 //! [`GroupBatch`] in bincode's standard encoding.
@@ -17,20 +17,22 @@ pub(crate) const ENTRY_VERSION: u32 = 6;
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.
 pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
-/// Maximum length of the text that is committed with an offset; as in Kafka.
+/// Maximum length of the metadata string that is committed with an offset; as in Kafka.
 pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
 /// A group without members is deleted with its cursors after this long without a commit.
 const IDLE_MS_MAX: u64 = 7 * 86_400_000;
-/// In [`Committed::cursor`]: a consumer of another protocol has taken the cursor over.
+/// The value of [`Committed::cursor`] after a non-Kafka consumer has taken over the group's cursor.
 pub(crate) const CLAIMED: u64 = u64::MAX;
-/// Upper bound of the numbers and lengths of a group, or of a committed offset, in a checkpoint.
+/// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one group or
+/// one committed offset.
 const FIXED_BYTES: usize = 40;
 
 /// A consumer group. Its fields and those of [`Committed`] are part of the checkpoint format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerGroup {
     pub(crate) owner: Owner,
-    /// The kind of its last members, such as `consumer`; empty if it never had any.
+    /// The protocol type of the group's last members, such as `consumer`; empty if it never had
+    /// any.
     pub protocol_type: String,
     /// Generation, members and assignments in the coordinator's encoding; empty without members.
     pub members: Vec<u8>,
@@ -43,17 +45,19 @@ pub struct ConsumerGroup {
 /// A committed offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The client's number, which may lie outside the stream.
+    /// The offset exactly as the client committed it. It may be outside the stream's range of
+    /// offsets.
     pub offset: i64,
-    /// Where the commit put the cursor: the nearest offset within the stream. The leader fills it
-    /// in. `u64::MAX` once a consumer of another protocol has taken the cursor over.
+    /// The position to which the commit moved the cursor: the committed offset, clamped to the
+    /// stream's range. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
+    /// taken over the cursor.
     pub cursor: u64,
-    /// The text that the client committed with the offset.
+    /// The metadata string that the client committed with the offset.
     pub text: String,
 }
 
-/// A change of one group; see [`Replica::submit`](crate::Replica::submit). Part of the log's
-/// format.
+/// A change of one group; see [`Replica::submit`](crate::Replica::submit). This type is part of the
+/// log format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCommand {
     pub(crate) name: String,
@@ -66,15 +70,15 @@ pub struct GroupCommand {
 pub enum GroupChange {
     /// Stores [`ConsumerGroup::protocol_type`] and [`ConsumerGroup::members`].
     Members(String, Vec<u8>),
-    /// Sets the group's cursors in these streams, forward or back.
+    /// Commits offsets: moves the group's cursor in each listed stream, forward or back.
     Commit(Vec<(u64, Committed)>),
-    /// Drops the group's cursors in these streams.
+    /// Drops the group's cursors in the streams with these ids.
     Forget(Vec<u64>),
     /// Drops the group and its cursors.
     Delete,
 }
 
-/// The group commands in one log entry, and the time at which all nodes apply them.
+/// The group commands in one log entry, and the timestamp that all nodes use when applying them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct GroupBatch {
     pub(crate) time_ms: u64,
@@ -90,7 +94,8 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
-    /// Whether the group has committed in this stream, and nobody has claimed the cursor since.
+    /// Whether the group has committed an offset for `stream`, and no other consumer has taken over
+    /// the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
         self.offsets.get(&stream).is_some_and(|it| it.cursor != CLAIMED)
     }
@@ -100,7 +105,7 @@ impl ConsumerGroup {
         self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
     }
 
-    /// Upper bound of the size in a checkpoint of the group `name`.
+    /// Upper bound of this group's size in a checkpoint, including its `name`.
     pub(crate) fn cost(&self, name: &str) -> usize {
         let offsets: usize = self.offsets.values().map(|committed| committed.cost(name)).sum();
         FIXED_BYTES + name.len() + self.protocol_type.len() + self.members.len() + offsets
@@ -108,12 +113,13 @@ impl ConsumerGroup {
 }
 
 impl Committed {
-    /// The nearest offset within a stream that ends at `end`.
+    /// The committed offset, clamped to a stream that ends at `end`.
     pub(crate) fn cursor_within(&self, end: u64) -> u64 {
         u64::try_from(self.offset).unwrap_or(0).min(end)
     }
 
-    /// Includes the group's name, because it may be longer than that of an ordinary cursor.
+    /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than
+    /// an ordinary cursor's.
     pub(crate) fn cost(&self, group: &str) -> usize {
         FIXED_BYTES + group.len() + self.text.len()
     }
@@ -123,7 +129,7 @@ impl Committed {
 #[derive(Debug, Clone, Default)]
 pub struct ConsumerGroups {
     pub(crate) rows: BTreeMap<String, ConsumerGroup>,
-    /// Last use and name of the groups without members.
+    /// The groups without members, as (time of last use, name).
     idle: BTreeSet<(u64, String)>,
 }
 
@@ -139,7 +145,8 @@ impl ConsumerGroups {
         self.rows.iter()
     }
 
-    /// Whether a group has committed to this cursor, and no other consumer has claimed it since.
+    /// Whether a consumer group has committed an offset to this cursor, and no other consumer has
+    /// taken over the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, (stream, name): &CursorKey) -> bool {
         self.get(name).is_some_and(|group| group.is_unclaimed(*stream))
     }

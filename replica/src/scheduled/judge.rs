@@ -1,4 +1,5 @@
-//! The leader's decisions about scheduled records: admission, surveys and moves.
+//! The leader's handling of scheduled records. The leader accepts new records, finds the records
+//! that are due (a *survey*), and appends them to their target stream (a *move*).
 
 use std::sync::Arc;
 
@@ -24,27 +25,30 @@ use crate::transactions::{Extension, Step, Transaction};
 use crate::trims::retention::cluster_time;
 
 const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
-/// The end of the year 9999, beyond which a time cannot be written.
+/// The latest allowed due time: the end of the year 9999, which is the latest time that a timestamp
+/// can express.
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
-/// A delay counts from the leader's clock, unless that is further ahead of the majority's.
+/// A delay is added to the leader's clock to get the due time. For this purpose the leader's clock
+/// may be at most this far ahead of the time that a majority of the clocks has reached.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// A survey's time fence expires after this long, so that a wrong clock cannot delay records for
-/// long.
+/// Lifetime of a `Fence`, the time up to which scheduled records are being delivered. A fence
+/// expires so that a wrong clock cannot delay records for long.
 const FENCE_US: u64 = 60_000_000;
-/// Maximum number of streams that the moves of one round may append to.
+/// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
-/// A hidden stream may keep this fraction of a segment in moved parcels, whatever waits in it.
+/// A hidden stream is not compacted while its already delivered records take at most
+/// 1/`SLACK_PARTS` of a log segment.
 const SLACK_PARTS: u64 = 64;
-/// The lane of the fair queue that all moves share.
+/// The client id under which all deliveries of scheduled records enter the leader's fair queue.
 const LANE: u64 = u64::MAX;
-/// The detail of the refusal that asks for a [`CreateHidden`].
+/// The key of the error detail that tells the caller to submit a [`CreateHidden`] first.
 const NO_HIDDEN: &str = "schedule_of";
 
 /// The [step](Step::Schedule) of a transaction that schedules records.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Scheduling {
-    /// The id of the stream or topic.
+    /// The id of the stream or topic to which the records will be delivered.
     pub target: u64,
     pub placement: Placement,
     pub due: Due,
@@ -53,12 +57,13 @@ pub struct Scheduling {
     pub count: u64,
 }
 
-/// The command that creates the hidden stream of a target.
+/// The command that creates the hidden stream in which a target stream's scheduled records wait.
 #[derive(Debug, Clone, Copy)]
 pub struct CreateHidden(u64);
 
 impl CreateHidden {
-    /// The command that a transaction needs first, if that is why it was refused.
+    /// The command to submit before retrying, if `rejection` says that the hidden stream is
+    /// missing.
     #[must_use]
     pub fn asked_by(rejection: &Rejection) -> Option<CreateHidden> {
         match rejection {
@@ -83,13 +88,14 @@ impl Command for CreateHidden {
     }
 }
 
-/// The time up to which the moves of the leader's last survey may go. It is not replicated, because
-/// only that leader accepts those moves.
+/// The due time up to which scheduled records may be delivered, as set by the leader's last
+/// `Survey`. The fence is not replicated, because only the same leader accepts deliveries planned
+/// from that survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fence {
     pub(super) time_ms: u64,
     term: u64,
-    /// Distinguishes the surveys of one term.
+    /// Identifies the `Survey` that set this fence, among the surveys of one Raft term.
     token: u64,
     until: Tick,
 }
@@ -98,8 +104,8 @@ fn fence_in_force(ctx: &Context, now: Now) -> Option<Fence> {
     ctx.schedule_fence.filter(|fence| fence.term == ctx.core.term().0 && now.tick < fence.until)
 }
 
-/// Admits scheduled records. Returns the append to the hidden stream, and the command that counts
-/// it.
+/// Validates a request to schedule records. Returns the append that stores the records in the
+/// hidden stream, and the command that updates that stream's `Schedule`.
 pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Result<(Group, Vec<u8>), Rejection> {
     let (streams, &Leader { now, time_ms, .. }) = (&leader.tables.streams, leader);
     let target = streams.latest(new.target).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
@@ -131,7 +137,7 @@ pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Res
     Ok((parcel.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
-/// The earlier of two times, for which 0 means none.
+/// The earlier of two times, where 0 means none.
 fn earliest(one_ms: u64, other_ms: u64) -> u64 {
     [one_ms, other_ms].into_iter().filter(|ms| *ms > 0).min().unwrap_or(0)
 }
@@ -146,8 +152,9 @@ fn check_due(target: &Stream, due_ms: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the limit, and the share of the caller. A caller is charged for the hidden streams that
-/// it has created, or for the one that it adds to, in which `waiting` records are.
+/// Checks the limit on the number of scheduled records, and the client's quota. The client's usage
+/// is the larger of two counts: the records in hidden streams that the client created, and the
+/// `waiting` records of the target stream.
 fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
     let totals = &streams.summary.schedules;
     let used = totals.records + count as usize;
@@ -160,19 +167,22 @@ fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Re
     CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)
 }
 
-/// Whether records wait for the stream `id` or for one of its partitions, at the end of the log.
+/// Whether any scheduled records are waiting for delivery to the stream `id` or to one of its
+/// partitions. Includes uncommitted changes.
 pub(crate) fn has_waiting(streams: &Streams, id: u64) -> bool {
     let waits = |id| streams.hidden_of(id).is_some_and(|hidden| hidden.schedule().records > 0);
     streams.summary.schedules.records > 0 && (waits(id) || others(streams, id).any(|it| waits(it.info.id)))
 }
 
-/// Fails if records wait for the stream `id`, because a close would lose them.
+/// Fails if scheduled records wait for the stream `id`, because they could not be delivered to a
+/// closed stream.
 pub(crate) fn check_close(streams: &Streams, id: u64) -> Result<(), Rejection> {
     let message = "scheduled records wait for the stream; close it when they are appended, or drop it";
     if has_waiting(streams, id) { Err(Rejection::refused(ErrorCode::Conflict, message)) } else { Ok(()) }
 }
 
-/// The refusal of a trim of the log before the offset `before`, if it would remove waiting records.
+/// Returns an error if trimming the log up to the offset `before` would remove scheduled records
+/// that are not delivered yet.
 pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
     let hidden = streams.waiting().min_by_key(|hidden| hidden.mark().place)?;
     let offset = hidden.mark().place.saturating_sub(1);
@@ -186,52 +196,57 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
 /// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// The mover needs the log to be readable up to this index.
+    /// The log must be readable up to this index before deliveries are planned from this survey.
     pub index: u64,
-    /// The log's first offset, and the one after the entry `index`.
+    /// The log's first offset, and the offset after entry `index`.
     pub(super) log_first: u64,
     pub(super) log_next: u64,
-    /// The hidden streams in which records wait, those that are due soonest first.
+    /// The hidden streams with waiting records, earliest due time first.
     pub(super) hidden: Vec<Arc<Stream>>,
     pub(super) tasks: Vec<Task>,
 }
 
 impl Survey {
-    /// Whether no record waits.
+    /// Whether no scheduled record is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.hidden.is_empty()
     }
 }
 
-/// A hidden stream for which the leader wants a move.
+/// The work to do for one hidden stream: deliver its due records, or reclaim its space.
 #[derive(Debug, Clone)]
 pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
     pub(super) fence: Fence,
-    /// Whether the oldest parcels should be copied to the end, because they keep too much on disk.
+    /// Whether to compact the hidden stream. Compaction copies the oldest undelivered appends
+    /// (parcels) to the stream's end, so that the start of the stream can be trimmed.
     pub(super) compacts: bool,
 }
 
-/// One step of a hidden stream: due records for their target, and copies of the oldest parcels.
+/// One atomic change of a hidden stream. It appends the due scheduled records to their target
+/// stream, and may copy the oldest undelivered appends (parcels) to the hidden stream's end.
 #[derive(Debug)]
 pub struct Move {
     pub(super) fence: Fence,
-    /// The hidden stream as it was surveyed.
+    /// The hidden stream's state at the time of the `Survey`.
     pub(super) from: Arc<Stream>,
     pub(super) appends: Vec<Group>,
     pub(super) copies: Vec<Parcel>,
-    /// The schedule after the move, without the parcels that were admitted since the survey.
+    /// The hidden stream's `Schedule` after this move. It does not count records that were
+    /// scheduled after the `Survey`.
     pub(super) left: Schedule,
-    /// The oldest parcel that stays where it is.
+    /// The position of the oldest append (parcel) that this move neither delivers nor copies. The
+    /// hidden stream is trimmed up to this position.
     pub(super) front: Mark,
 }
 
 impl Replica {
-    /// Requests a [`Survey`]. If this node leads and has something to move, the survey sets a new
-    /// fence, and is answered when the log is committed up to its end.
+    /// Requests a [`Survey`] of the scheduled records. If this node is the leader and has records
+    /// to move, it fixes the due time up to which records are delivered (the fence). It then
+    /// answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
         let (streams, log_first) = (&self.tables.streams, self.tables.trims.visible().first_offset);
         let tasks = self.schedule_tasks(now);
@@ -271,8 +286,9 @@ impl Replica {
         tasks
     }
 
-    /// Whether copying the waiting parcels of `hidden` would free more bytes than it writes: moved
-    /// parcels after them, or a part of the log that its retention wants to trim.
+    /// Whether compacting `hidden` would free more bytes than it writes. An undelivered append
+    /// (parcel) keeps all later appends of the hidden stream on disk, even delivered ones. It also
+    /// stops retention from trimming the log.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
         let offset = hidden.mark().place.saturating_sub(1);
@@ -281,7 +297,8 @@ impl Replica {
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
 
-    /// Submits a move of the last survey. Answered when it is committed.
+    /// Submits a `Move` that was planned from the last survey. The request is answered when the
+    /// move is committed.
     pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
         let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
         let mut transaction = Transaction::new(steps.collect(), None);
@@ -290,7 +307,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// The committed records that wait for any of `streams`.
+    /// A summary of the scheduled records that wait for delivery to any of `streams`, in the
+    /// committed state.
     #[must_use]
     pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
         let hidden = streams.iter().filter_map(|it| self.tables.streams.committed_hidden_of(it.info.id));

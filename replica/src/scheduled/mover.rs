@@ -1,8 +1,9 @@
-//! The heaps of waiting parcels, and the planning of moves.
+//! Plans the delivery of scheduled records, from a min-heap of the waiting parcels of each hidden
+//! stream.
 //!
 //! The replica does no I/O, so its host passes each [`Survey`] to a [`Mover`], on a thread that may
-//! block, and submits the moves. Followers do so too, and get no moves: their heaps are then
-//! complete when they are elected. A heap changes only by what a survey shows as committed.
+//! block, and submits the moves. Followers also update their heaps, without planning moves, so that
+//! they are ready when elected. A heap reflects only committed state.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -20,29 +21,32 @@ use crate::streams::front::Mark;
 use crate::streams::reader::StreamCursor;
 use crate::streams::table::Stream;
 
-/// A move ends after the parcel that brings it to this size, so that other appends get their turn.
+/// Size limit of one delivery of scheduled records, so that other appends can interleave. The last
+/// batch of records in a delivery may exceed the limit.
 const MOVE_BYTES: u64 = 1 << 20;
-/// Size limit of all moves of one round, which are in memory together, as a multiple of one move's.
+/// Limit on the total size of all deliveries in one round, as a multiple of the limit for a single
+/// delivery. A round's deliveries are all in memory at once.
 const MOVES_PER_ROUND: u64 = 8;
-/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of a
-/// move's size limit.
+/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of the
+/// size limit of one delivery.
 const SCANS_PER_STREAM: u64 = 4;
 const SCANS_PER_ROUND: u64 = 16;
 
-/// Plans the moves of scheduled records.
+/// Plans the moves that deliver scheduled records from hidden streams to their target streams.
 #[derive(Debug)]
 pub struct Mover {
-    /// The heap of waiting parcels of each hidden stream, by stream id.
+    /// For each hidden stream, by id: a heap of its undelivered parcels (batches of scheduled
+    /// records).
     heaps: HashMap<u64, Heap>,
     move_bytes: u64,
 }
 
-/// The result of a round.
+/// The result of one round of planning deliveries.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The moves for [`Replica::move_scheduled`](crate::Replica::move_scheduled).
     pub moves: Vec<Move>,
-    /// Whether the round has left work undone, so that the next one should follow at once.
+    /// Whether the round has left work undone, so that the next round should follow at once.
     pub has_more: bool,
     /// The last read error. An error delays only the records of the affected stream.
     pub error: Option<RecordReadError>,
@@ -62,7 +66,8 @@ impl Mover {
         Mover { heaps: HashMap::new(), move_bytes }
     }
 
-    /// Brings the heaps up to `survey`, and plans its moves. Blocks on the disk.
+    /// Updates the heaps to the state in `survey`, and plans the deliveries that are due. Blocks on
+    /// the disk.
     pub fn plan(&mut self, reader: &RecordReader, survey: &Survey) -> Plan {
         let (mut plan, entries) = (Plan::default(), &mut Entries::new(reader, survey.log_first));
         let ids: HashSet<u64> = survey.hidden.iter().map(|hidden| hidden.info.id).collect();
@@ -96,14 +101,15 @@ impl Mover {
                 Err(error) => plan.error = Some(error),
             }
             budget = budget.saturating_sub(planner.bytes);
-            // The move may fail. If it does not, the next survey shows that.
+            // Put the parcels back on the heap, because the move may fail. If the move commits, the
+            // next round removes them from the heap.
             planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
         }
         plan
     }
 }
 
-/// A parcel in a heap.
+/// An undelivered parcel (a batch of scheduled records), as an element of a `Heap`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
     key: Key,
@@ -111,12 +117,13 @@ struct Waiting {
     place: u64,
 }
 
-/// The waiting parcels of one hidden stream, as far as it is read.
+/// A min-heap of the waiting parcels in the part of a hidden stream that was read so far.
 #[derive(Debug, Default)]
 struct Heap {
     waiting: BinaryHeap<Reverse<Waiting>>,
     cursor: Option<StreamCursor>,
-    /// The stream's first offset when trimmed parcels were last removed.
+    /// The hidden stream's first offset at the time when trimmed parcels were last removed from the
+    /// heap.
     first_offset: u64,
 }
 
@@ -125,8 +132,8 @@ impl Heap {
         self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.info.next_offset)
     }
 
-    /// Removes the parcels that are moved or trimmed, and adds about `most` bytes of new ones.
-    /// Returns their size.
+    /// Removes delivered and trimmed parcels from the heap, and reads about `most` bytes of new
+    /// parcels into it. Returns the bytes read.
     fn scan(&mut self, entries: &mut Entries<'_>, hidden: &Arc<Stream>, most: u64) -> Result<u64, RecordReadError> {
         let moved = hidden.schedule().moved;
         while self.waiting.peek().is_some_and(|first| first.0.key <= moved) {
@@ -157,7 +164,7 @@ impl Heap {
         Ok(bytes)
     }
 
-    /// The `count` lowest places, in ascending order.
+    /// The log positions of the `count` oldest waiting parcels, in ascending order.
     fn oldest(&self, count: usize) -> Vec<u64> {
         let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
         for Reverse(Waiting { place, .. }) in &self.waiting {
@@ -171,20 +178,20 @@ impl Heap {
     }
 }
 
-/// Plans one move.
+/// Plans one `Move`: a delivery of scheduled records from one hidden stream.
 struct Planner<'a, 'b> {
     entries: &'a mut Entries<'b>,
     task: &'a Task,
     heap: &'a mut Heap,
-    /// The parcels that were removed from the heap, which the caller puts back.
+    /// The parcels that planning has popped from the heap. The caller pushes them back afterwards.
     taken: Vec<Waiting>,
     most: u64,
-    /// The size of the move so far.
+    /// The size of the records that were added to the planned delivery so far.
     bytes: u64,
 }
 
 impl Planner<'_, '_> {
-    /// `log_next` is the offset after the surveyed log.
+    /// Plans the move. `log_next` is the log's next offset at the time of the survey.
     fn plan(&mut self, log_next: u64) -> Result<Move, RecordReadError> {
         let Task { hidden, partitions, fence, .. } = self.task;
         let (mut left, mut deliveries) = (hidden.schedule(), Deliveries::new(partitions));
@@ -199,7 +206,8 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost() + count * RECORD_HEADER_BYTES as u64;
             (left.records, left.bytes) = (left.records.saturating_sub(count), left.bytes.saturating_sub(parcel.cost()));
         }
-        // The heap decides whether anything is left, so that lost parcels are not counted forever.
+        // Use the heap, not the counters in the `Schedule`, to decide whether any records still
+        // wait. Otherwise records that the log has lost would be counted as waiting forever.
         let left = match self.heap.waiting.peek() {
             Some(next) => Schedule { records: left.records.max(1), next_due_ms: next.0.key.due_ms, ..left },
             None => Schedule { moved: left.moved, ..Schedule::default() },
@@ -211,12 +219,13 @@ impl Planner<'_, '_> {
         Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
     }
 
-    /// Plans the compaction of the hidden stream. Returns the parcels to copy to its end, and the
-    /// first parcel to keep in place.
+    /// Plans the compaction of the hidden stream. Returns the parcels to copy to the stream's end,
+    /// and the first parcel to keep in place.
     fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
         let most = if self.task.compacts { self.most } else { 0 };
         let (mut copies, mut bytes) = (Vec::new(), 0);
-        // Each parcel costs at least the overhead, so the last of these stays.
+        // Fetch enough parcels to exceed the size limit `most`, given that each takes at least
+        // `OVERHEAD_BYTES`. The last fetched parcel is therefore not copied.
         let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
@@ -228,15 +237,18 @@ impl Planner<'_, '_> {
             self.bytes += parcel.cost();
             copies.push(parcel);
         }
-        // If some were lost, the parcels after them are unknown, and the front stays.
+        // If the log has lost some parcels, the loop may have ended without finding the first
+        // parcel that must stay. In that case, copy and trim nothing.
         Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
     }
 
-    /// The parcel at `place`, and the mark of a trim up to it. `None` if the log has lost it.
+    /// Reads the parcel at the log position `place`, and returns it with the `Mark` for trimming
+    /// the hidden stream up to the parcel. `None` if the log has lost the parcel.
     fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
         let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
-        // Avoid timestamp 0, which would make stream retention look the parcel up.
+        // Avoid timestamp 0, which in a `Mark` means "not looked up yet" and would make retention
+        // read the parcel.
         let mark =
             Mark { offset: stored.offset, bytes_before: parcel.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
         Ok(Some((parcel, mark)))

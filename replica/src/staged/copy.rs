@@ -2,8 +2,8 @@
 //! their streams.
 //!
 //! The replica does no I/O, so its host takes a [`Progress`], lets a [`Copier`] read the next
-//! [`Part`], and submits that with [`Replica::copy`]. A part is conditional on the progress that it
-//! was read for, so concurrent and repeated copies store nothing twice.
+//! [`Part`], and submits the part with [`Replica::copy`]. A part is accepted only if the progress
+//! has not changed since the part was read, so concurrent and repeated copies cause no duplicates.
 
 use bytes::Bytes;
 use graven_frame::{Body, Group};
@@ -26,20 +26,23 @@ use crate::transactions::{Extension, Step, Transaction};
 
 /// A transaction up to this size is copied in one entry.
 const WHOLE_BYTES: u64 = 4 << 20;
-/// A larger transaction is copied in entries of about this size, so that other appends can
-/// interleave.
+/// A transaction that is too large for one log entry is copied in entries of about this size, so
+/// that other appends can interleave.
 const PART_BYTES: u64 = 1 << 20;
-/// Maximum number of indexes of staged entries that a copier collects at once.
+/// Maximum number of log indexes of staged entries that a `Copier` caches at a time.
 const INDEXES_MAX: usize = 65_536;
 
-/// How far an unfinished transaction is staged and copied.
+/// The state of an unfinished transaction: how many of its log entries are staged, and how many are
+/// already copied to their streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The transactional id.
     pub id: String,
-    /// Index of the entry that opened the transaction; 0 if the id has no open one.
+    /// Index of the entry that opened the transaction; 0 if the transactional id has no open
+    /// transaction.
     pub begun: u64,
-    /// Index of the last staged entry. A [`Copier`] needs it to be readable on this node.
+    /// Log index of the transaction's last staged entry. That entry must be readable on this node
+    /// before a [`Copier`] can start.
     pub last: u64,
     copied: u64,
     bytes: u64,
@@ -51,8 +54,9 @@ impl Progress {
         Progress { id: id.to_owned(), begun, last, copied, bytes }
     }
 
-    /// The progress for a client's commit. Its part is empty if the copy has begun, because the
-    /// leader will refuse it anyway.
+    /// The progress from which to read the first `Part` for a client's commit request. If copying
+    /// has already begun, returns an empty progress so that nothing is read, because the leader
+    /// will refuse the request anyway.
     #[must_use]
     pub fn for_client(self) -> Progress {
         if self.copied > 0 { Progress::of(&self.id, None) } else { self }
@@ -70,8 +74,9 @@ pub struct Part {
 }
 
 impl Part {
-    /// Whether this part completes the transaction. A large one leaves no room for the offsets of
-    /// groups, so an empty part follows it.
+    /// Whether this part completes the transaction. An oversized part never does, because its log
+    /// entry has no room for the consumer groups' offsets. An empty part then completes the
+    /// transaction.
     #[must_use]
     pub fn is_last(&self) -> bool {
         self.through == self.from.last && self.bytes <= WHOLE_BYTES
@@ -103,18 +108,19 @@ impl CopyError {
     }
 }
 
-/// Reads the staged entries of a transaction in order, in bounded memory. They are linked
-/// backwards, so it keeps the indexes of the next ones between its calls.
+/// Reads the staged entries of a transaction in order, in bounded memory. The entries are linked
+/// backwards, so the copier caches the indexes of the upcoming entries.
 #[derive(Debug)]
 pub struct Copier {
     whole_bytes: u64,
     part_bytes: u64,
     indexes_max: usize,
-    /// The transaction's last staged entry, and the last one that was read.
+    /// The indexes of the transaction's last staged entry, and of the entry that was read last.
     at: (u64, u64),
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<u64>,
-    /// The last entry of each further run of `indexes_max` entries, the first run last.
+    /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
+    /// stack holds the last log index of each run, with the earliest run on top.
     runs: Vec<u64>,
 }
 
@@ -137,7 +143,8 @@ impl Copier {
     /// # Errors
     /// [`CopyError`].
     pub fn read(&mut self, log: &LogReader, from: &Progress) -> Result<Part, CopyError> {
-        // After an error, the next call starts over.
+        // Rebuild the cached indexes unless this call continues the previous one. Taking `at`
+        // ensures that the call after an error starts over.
         if std::mem::take(&mut self.at) != (from.last, from.copied) {
             (self.next, self.runs) = (Vec::new(), vec![from.last]);
         }
@@ -150,7 +157,8 @@ impl Copier {
             if part.bytes > 0 && part.bytes + bytes > most {
                 break;
             }
-            // The copy keeps the protocol thread from faulting on a page of the log.
+            // Copy the bytes out of the mapped log, so that the protocol thread takes no page fault
+            // on them.
             let body = Body::from(Bytes::copy_from_slice(&frame.body().concat()));
             let staged = (body.crc() == frame.header().body_crc).then(|| Staged::decode(&body)).flatten();
             let staged = staged.ok_or(CopyError::Damaged(index))?;
@@ -165,8 +173,8 @@ impl Copier {
         Ok(part)
     }
 
-    /// The index of the transaction's staged entry after the one at `done`. The links are not
-    /// verified here, because that would read all records.
+    /// The index of the transaction's next staged entry after `done`. Follows the links without
+    /// verifying checksums, which would require reading all records.
     fn next_index(&mut self, log: &LogReader, done: u64) -> Result<u64, CopyError> {
         if self.next.is_empty() {
             let mut index = self.runs.pop().unwrap_or(done);
@@ -194,7 +202,8 @@ fn previous(log: &LogReader, index: u64) -> Result<u64, CopyError> {
     Ok(previous)
 }
 
-/// The damaged entry whose link has led from `last` to the wrong entry `wrong`.
+/// Finds the damaged log entry whose corrupt back link led from the staged entry `last` to the
+/// unrelated entry `wrong`.
 fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     let mut index = last;
     while index > wrong
@@ -206,7 +215,8 @@ fn damaged_link(log: &LogReader, last: u64, wrong: u64) -> u64 {
     index
 }
 
-/// Removes the producer from a batch, whose sequence number the table of ids has already counted.
+/// Removes the producer fields from a batch. The batch's sequence number was already checked when
+/// the batch was staged.
 fn without_producer(group: &Group) -> Group {
     let meta = group.first_record().borrowed_meta();
     let Some(head) = StreamHeadRef::decode(&meta) else { return group.clone() };
@@ -214,26 +224,30 @@ fn without_producer(group: &Group) -> Group {
     StreamHeadRef { producer: None, ..head }.encode(&mut changed);
     changed.extend_from_slice(&meta[head.len..]);
     let group = group.with_first_meta(&changed, group.header().fence);
-    // The group caches its CRC, so the protocol thread need not read the records for it.
+    // Compute the CRC here. The group caches it, so the protocol thread need not read the records.
     let _ = group.crc();
     group
 }
 
 impl Replica {
-    /// The progress of the transaction of `id`, at the end of the log.
+    /// The progress of the open transaction of the transactional id `id`, including uncommitted log
+    /// entries.
     #[must_use]
     pub fn progress_of(&self, id: &str) -> Progress {
         Progress::of(id, self.tables.transactional_ids.latest().get(id).and_then(Row::open))
     }
 
-    /// The progress of the decided transactions at the end of the log, if this node leads.
+    /// The progress of the transactions that are certain to commit, but whose records are not all
+    /// copied to their streams yet. Empty unless this node is the leader.
     pub fn copies(&self) -> impl Iterator<Item = Progress> {
         let unfinished = self.tables.transactional_ids.latest().unfinished().take_while(|_| self.ctx.leads());
         unfinished.filter(|(_, row, _)| row.is_copying()).map(|(id, _, open)| Progress::of(id, Some(open)))
     }
 
-    /// Submits a part of a commit. The first part needs the `client` that commits; without one, the
-    /// transaction must be decided. Answered when the part is committed.
+    /// Submits one part of a committing transaction's records, to be appended to their streams. The
+    /// first part requires `client`, the producer that requests the commit. Later parts do not,
+    /// because the first part decides the commit. The request is answered when the part is
+    /// committed.
     pub fn copy(&mut self, now: Now, request: RequestId, client: Option<(Claim, ProducerEpoch)>, part: Part) {
         if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
@@ -248,7 +262,8 @@ impl Replica {
     }
 }
 
-/// The condition of a part, and its change of the id.
+/// The precondition for copying a `Part`: the transaction's progress must still equal `from`. Also
+/// holds the resulting change to the transactional id's state.
 #[derive(Debug)]
 struct Condition {
     client: Option<(Claim, ProducerEpoch)>,

@@ -10,19 +10,21 @@ use crate::shares::Owner;
 use crate::topics::producers;
 use crate::work::table::CURSOR_BYTES;
 
-/// An epoch that no producer is given, as in Kafka. The next one gets a new producer id.
+/// The epoch at which a producer id is used up, as in Kafka. This epoch is never assigned; the
+/// producer gets a new producer id instead.
 pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
-/// Upper bound of the numbers and lengths of a row in a checkpoint.
+/// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one
+/// transactional id.
 const ROW_BYTES: usize = 192;
 /// Upper bound of the checkpoint size of one stream's entries in [`Row::sequences`] and
 /// [`Open::counts`].
 pub(super) const STREAM_BYTES: usize = 144;
 
-/// The client that has created an id.
+/// The client that has created a transactional id.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Creator {
     pub(super) owner: Owner,
-    /// The client's name, if it is restricted.
+    /// The client's name, if the client has restricted permissions.
     pub(super) restricted: Option<String>,
 }
 
@@ -30,19 +32,21 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The producer that may still ask for the current epoch.
+    /// The producer id and epoch that may still ask for the current epoch: those in the request
+    /// that started it, which may be retried, or those whose transaction has timed out.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
-    /// When the state began, by the table's clock.
+    /// When the transactional id entered its current state, measured on a clock that stops during
+    /// outages.
     pub(super) since_ms: i64,
     pub(super) state: State,
-    /// The last batches of the epoch, by the id of their stream.
+    /// The producer's last batches in this epoch, by stream id, for detecting duplicates.
     pub(super) sequences: BTreeMap<u64, producers::Row>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) enum State {
-    /// The epoch has had no transaction.
+    /// No transaction has begun in this epoch.
     #[default]
     Empty,
     Open(Box<Open>),
@@ -53,19 +57,21 @@ pub(crate) enum State {
 /// An unfinished transaction.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Open {
-    /// Index of the entry that opened it.
+    /// Index of the log entry that opened the transaction.
     pub(super) begun: u64,
-    /// Index of the first staged entry, and the log's next offset there.
+    /// The log index of the transaction's first staged entry, and the log's next record offset at
+    /// that entry.
     pub(super) first: Option<(u64, u64)>,
     /// Index of the last staged entry; 0 if there is none.
     pub(super) last: u64,
-    /// Index of the last staged entry that is copied. The commit is decided if it is above 0.
+    /// Log index of the last staged entry whose records have been copied to their streams. Once
+    /// this is above 0, the transaction is certain to commit.
     pub(super) copied: u64,
-    /// Size of the staged entries that are not copied yet.
+    /// Size of the staged entries whose records are not copied to their streams yet.
     pub(super) bytes: u64,
     /// Number of staged records, by the id of their stream.
     pub(super) counts: BTreeMap<u64, u64>,
-    /// The staged offsets, by group and then by stream id.
+    /// The staged consumer offsets, by consumer group and then by stream id.
     pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
 }
 
@@ -74,7 +80,8 @@ impl Creator {
         Creator { owner: claim.by.owner, restricted: claim.is_restricted.then(|| claim.by.name.to_string()) }
     }
 
-    /// Whether the restricted client with this name, or else an unrestricted one, may use the id.
+    /// Whether a client may use this transactional id. `restricted` is the client's name; `None`
+    /// for an unrestricted client.
     pub(super) fn admits(&self, restricted: Option<&str>) -> bool {
         restricted.is_none() || self.restricted.as_deref() == restricted
     }
@@ -89,7 +96,7 @@ impl Row {
         self.open().is_some_and(|open| open.copied > 0)
     }
 
-    /// Fails unless the client of `claim` may use the id now.
+    /// Fails unless the client of `claim` may use this transactional id now.
     pub(super) fn check_claim(&self, claim: &Claim) -> Result<(), Refusal> {
         if !self.creator.admits(claim.is_restricted.then_some(&claim.by.name)) {
             return Err(Refusal::Foreign);
@@ -97,7 +104,7 @@ impl Row {
         if self.is_copying() { Err(Refusal::Busy) } else { Ok(()) }
     }
 
-    /// Fails unless `producer` is the current one.
+    /// Fails unless `producer` matches the current producer id and epoch.
     pub(super) fn check_producer(&self, producer: ProducerEpoch) -> Result<(), Refusal> {
         if producer == self.producer && producer.epoch < EXHAUSTED_EPOCH {
             Ok(())
@@ -108,7 +115,7 @@ impl Row {
         }
     }
 
-    /// Upper bound of the size in a checkpoint of the row `id`.
+    /// Upper bound of this row's size in a checkpoint, including its `id`.
     pub(super) fn cost(&self, id: &str) -> usize {
         let own = id.len() + self.creator.restricted.as_ref().map_or(0, String::len);
         ROW_BYTES + own + self.sequences.len() * STREAM_BYTES + self.open().map_or(0, Open::offsets_cost)
@@ -116,7 +123,8 @@ impl Row {
 }
 
 impl Open {
-    /// Upper bound of the size of the staged offsets, here and among the cursors after the commit.
+    /// Upper bound of the size of the transaction's staged consumer offsets. The bound holds both
+    /// while they are staged, and after the commit moves them to the cursor table.
     pub(super) fn offsets_cost(&self) -> usize {
         self.offsets.iter().map(|(group, offsets)| offsets_cost(group, &mut offsets.values())).sum()
     }

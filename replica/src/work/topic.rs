@@ -3,12 +3,13 @@
 //! The table knows only the cursors of single streams. The leader translates a request into
 //! commands for the partitions, all in one entry. Together, the cursors behave as one queue:
 //!
-//! - The cursor exists if any partition has it. A partition that lacks it gets it at offset 0 when
-//!   a worker joins or takes, so that no record of a later partition is skipped.
+//! - The cursor exists if any partition has it. When a worker joins or takes records, the cursor is
+//!   created at offset 0 in each partition that lacks it, so that no record of a newer partition is
+//!   skipped.
 //! - A take leases records of one partition. The partitions with available records take turns.
-//! - [`UNFINISHED_MAX`], and a last attempt that [runs alone](super::queue), hold for the topic.
-//!   Beyond that limit, an [ordered](super::order) queue still gives out single records, so that a
-//!   few failed batches do not hold up all partitions.
+//! - The limit [`UNFINISHED_MAX`] and the [isolation](super::queue) of a last attempt apply to the
+//!   topic as a whole. Beyond `UNFINISHED_MAX`, an [ordered](super::order) queue still gives out
+//!   single records, so that a few failed batches do not hold up all partitions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;
 use crate::streams::table::{Stream, Streams};
 
-/// Maximum number of queues for which the leader remembers whose turn it is.
+/// Maximum number of queues for which the leader remembers which partition is served next.
 const ROTATIONS_MAX: usize = 4096;
 
 /// A request for a cursor in all partitions; see [`Replica::submit`](crate::Replica::submit). The
@@ -35,32 +36,34 @@ const ROTATIONS_MAX: usize = 4096;
 pub struct TopicCursorCommand {
     /// The id of partition 0, and the cursor's name.
     pub key: CursorKey,
-    /// The request is refused if the topic has more partitions than this: the caller's rights do
-    /// not cover further ones.
+    /// The request is refused if the topic has more partitions than this, because the client is not
+    /// authorized for any further partition.
     pub partitions_max: u32,
     /// What the request does.
     pub change: TopicChange,
 }
 
-/// A change of a topic's cursor. Lists of offsets are by partition; later partitions get 0.
+/// A change of a topic's cursor. Offset lists are indexed by partition; partitions beyond the list
+/// get 0.
 #[derive(Debug, Clone)]
 pub enum TopicChange {
-    /// Creates the cursor in the partitions that lack it. Fails if none has it.
+    /// Creates the cursor in each partition that lacks it. Fails if the cursor exists in no
+    /// partition.
     Join,
-    /// Like `Join`, but if no partition has the cursor, creates it at these offsets.
+    /// Like `Join`, but if the cursor exists in no partition, creates the cursor at these offsets.
     Create(Vec<u64>),
-    /// Moves or creates the cursor in all partitions, or in none.
+    /// Moves the cursor to these offsets in all partitions atomically, creating it where necessary.
     Set(Vec<u64>),
     /// Deletes the cursor wherever it exists.
     Drop,
     /// Ends the delay of all records that wait for redelivery.
     Retry,
-    /// Joins, and leases records of one partition.
+    /// Like `Join`, then leases records of one partition.
     Take {
-        /// The worker's terms.
+        /// The worker's name, lease duration and other parameters of the take.
         terms: Terms,
-        /// A partition and its real first offset, if an earlier take got only records that a trim
-        /// of the log had removed. That partition goes first.
+        /// Set if an earlier take request leased only records that a trim of the log had removed:
+        /// that partition's number, and its true first offset. The take tries that partition first.
         trimmed: Option<(u32, u64)>,
     },
 }
@@ -68,16 +71,17 @@ pub enum TopicChange {
 /// The result of a [`TopicChange`] other than a take.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Offsets {
-    /// The cursor's offset in each partition that has it. For a drop, the offset just before it.
+    /// The cursor's offset in each partition; `None` where the cursor does not exist. For a drop,
+    /// these are the offsets before the cursor was dropped.
     pub by_partition: Vec<Option<u64>>,
-    /// Whether no partition had the cursor before.
+    /// Whether the request created the cursor, which did not exist in any partition before.
     pub is_new: bool,
 }
 
 /// The result of [`TopicChange::Take`].
 #[derive(Debug, Clone, Default)]
 pub struct TakenFrom {
-    /// The partition whose records were leased, with its stream, and the lease.
+    /// The number and the stream of the partition whose records were leased, and the lease itself.
     pub leased: Option<(u32, Arc<Stream>, Applied)>,
     /// Whether all partitions are closed, and all of their records acknowledged.
     pub is_drained: bool,
@@ -115,7 +119,7 @@ impl TopicChange {
 }
 
 impl TopicCursorCommand {
-    /// Runs the commands for the partitions in `trial`.
+    /// Translates the request into commands for the topic's partitions, and runs them in `trial`.
     pub(super) fn run(
         &self,
         trial: &mut Trial<'_>,
@@ -148,18 +152,19 @@ impl TopicCursorCommand {
     }
 }
 
-/// The surveys that the takes of one entry share. Takes and reports leave them valid, because they
-/// give an idle partition no work.
+/// For each topic cursor, a cached list of the partitions with unacknowledged records. The take
+/// requests of one log entry share this cache. Leasing or finishing records does not invalidate it,
+/// because neither adds records to an idle partition.
 pub(super) type Surveys = HashMap<CursorKey, Survey>;
 
-/// The partitions that a take must look at.
+/// The partitions of a topic that may have records to lease.
 #[derive(Debug)]
 pub(super) struct Survey {
     /// The partitions with unacknowledged records, in ascending order.
     busy: Vec<Busy>,
     is_closed: bool,
     order: Order,
-    /// Why some partitions could not get the cursor.
+    /// The error, if the cursor could not be created in some partitions.
     incomplete: Option<Rejection>,
 }
 
@@ -168,11 +173,11 @@ struct Busy {
     number: u32,
     stream: Arc<Stream>,
     key: CursorKey,
-    /// The end of the committed records.
+    /// The stream offset after the partition's last committed record.
     readable: u64,
 }
 
-/// One request in a trial.
+/// One topic request while it runs in a `Trial`.
 struct Request<'a, 'b> {
     trial: &'a mut Trial<'b>,
     by: &'a Submitter,
@@ -224,8 +229,9 @@ impl Request<'_, '_> {
         Ok(Offsets { by_partition, is_new })
     }
 
-    /// Creates the cursors that `offsets` lacks. Also claims those of a consumer group, which would
-    /// otherwise expire with it while their partitions are idle.
+    /// Creates the cursor in each partition whose element of `offsets` is `None`. Also takes over
+    /// the cursors that belong to a consumer group. Otherwise the cursors of idle partitions would
+    /// be deleted when the group expires.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
         let groups = self.trial.judge.tables.stream_cursors.latest().groups();
         let group = groups.get(self.name).filter(|_| self.trial.judge.isolates);
@@ -241,7 +247,8 @@ impl Request<'_, '_> {
             return Err(missing(self.name));
         }
         order.check(self.name, orders.iter().copied())?;
-        // Without room for new cursors the old ones go on, because finishing records frees space.
+        // If the cursor table has no room for new cursors, continue with the existing cursors,
+        // because finishing their records frees space.
         let incomplete = self.join(partitions, &offsets).err();
         for (stream, _) in partitions.iter().zip(orders).filter(|(_, order)| order.is_none()) {
             let key = (stream.info.id, self.name.to_owned());
@@ -260,7 +267,8 @@ impl Request<'_, '_> {
         Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), order, incomplete })
     }
 
-    /// Leases records of the first partition that has any to give out, counting from `first`.
+    /// Leases records from the first partition that has any available, starting the search at the
+    /// partition `first`.
     fn take(
         &mut self,
         survey: &Survey,
@@ -279,14 +287,16 @@ impl Request<'_, '_> {
             }
             let mut command = self.command(&busy.stream, change.in_partition(busy.number));
             if let Err(rejection) = self.trial.admit(self.by, &mut command) {
-                // A worker whose records use the room sees a full queue, not an error.
+                // If this queue has unfinished records, report it as full instead of returning the
+                // error.
                 (is_full, refusal) = (true, refusal.or((unfinished == 0).then_some(rejection)));
                 continue;
             }
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
                 &mut command.change
             {
-                // The judge admits no new records if the table is full.
+                // Validating the command has lowered `end` if the cursor table is too full to lease
+                // new records.
                 is_full |= *end < busy.readable;
                 if is_full {
                     (*first, *end) = (0, 0);
@@ -311,8 +321,8 @@ impl Request<'_, '_> {
         survey.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
-    /// Ends the expired leases of all partitions before one is chosen, so that a record that kills
-    /// its worker makes no dead letter in another partition.
+    /// Ends the expired leases in all partitions before a partition is chosen. Otherwise a record
+    /// that crashes its worker could turn another partition's record into a dead letter.
     fn end_leases(&mut self, survey: &Survey) -> Result<(), Rejection> {
         if !self.trial.judge.isolates {
             return Ok(());
@@ -332,8 +342,9 @@ fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<It
     queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
 }
 
-/// The partitions that a take tries, in order. The flag marks partitions with records to redeliver,
-/// which is allowed even when the queue is full.
+/// The partitions that a take request tries, in order. The flag marks a partition with unfinished
+/// records to give out, because they are due or the request is a retry; these may be leased even
+/// when the queue is full.
 fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
     if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
         return vec![(busy, true)];
@@ -352,11 +363,13 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
     }
 }
 
-/// For each queue, the partition that its next take tries first. Only the leader has it.
+/// The round-robin state: for each work queue, the partition that the next take request tries
+/// first. It is kept only in the leader's memory.
 #[derive(Debug, Default)]
 pub(super) struct Rotation {
     next: HashMap<CursorKey, u32>,
-    /// How often `next` was cleared. Forgotten queues start there, so that no partition starves.
+    /// The number of times that the map `next` was cleared. A queue that is not in the map starts
+    /// at the partition with this number, so that no partition starves.
     clears: u32,
 }
 
@@ -375,7 +388,7 @@ impl Rotation {
 }
 
 /// The streams of a topic's partitions, in order. Partitions that were created together have
-/// consecutive ids, which spares most lookups by name.
+/// consecutive ids, which avoids most lookups by name.
 pub(super) fn partitions<'a>(
     topic: &'a Arc<Stream>,
     by_id: impl Fn(u64) -> Option<&'a Arc<Stream>>,
@@ -390,7 +403,8 @@ pub(super) fn partitions<'a>(
     all
 }
 
-/// The committed streams of the topic whose partition 0 has this id; none if it is dropped.
+/// The streams of all partitions of the topic whose partition 0 is the stream `id`, in the
+/// committed state. Empty if the topic is dropped.
 #[must_use]
 pub fn partitions_of(streams: &Streams, id: u64) -> Vec<&Arc<Stream>> {
     let topic = streams.get(id).filter(|topic| !topic.info.is_dropped);
@@ -409,9 +423,9 @@ impl StreamCursors {
         streams.iter().map(queue).collect()
     }
 
-    /// About how many records takes would get from the cursor `name` of these partitions at
-    /// `now_ms`; for an ordered cursor, how many takes would get any. `None` if no partition has
-    /// the cursor.
+    /// Estimates how many records the cursor `name` of these partitions can give out at `now_ms`.
+    /// For an ordered queue, returns the number of take requests that would get records. `None` if
+    /// no partition has the cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);

@@ -16,7 +16,7 @@ pub(super) struct Printer {
     pub(super) out: Out,
     format: Format,
     pub(super) selection: Selection,
-    /// The cursors of `--topic --cursor`.
+    /// With `--topic --cursor`: the cursors that store the read position in each partition.
     pub(super) cursors: Option<Arc<TopicCursors>>,
     ending: Option<u8>,
     json: bool,
@@ -24,9 +24,12 @@ pub(super) struct Printer {
     pub(super) left: u64,
     /// The offset after the last received record.
     pub(super) next: u64,
-    /// Skips records until the first one with at least this timestamp.
+    /// Whether to tell the user about the next gap in the offsets. True only when a single stream
+    /// is read, and only until its first gap.
+    pub(super) notes_gap: bool,
+    /// Records are skipped until the first record whose timestamp is at least this value.
     pub(super) from_time: u64,
-    /// Ends the output at the first record with at least this timestamp.
+    /// The output ends at the first record whose timestamp is at least this value.
     until_time: u64,
 }
 
@@ -43,6 +46,7 @@ impl Printer {
             printed: 0,
             left: args.count.unwrap_or(u64::MAX),
             next: 0,
+            notes_gap: false,
             from_time: 0,
             until_time: args.until_time().unwrap_or(u64::MAX),
         })
@@ -98,7 +102,8 @@ impl Printer {
         }
     }
 
-    /// Reports that one stream of a set has lost unread records before its offset `to`.
+    /// Reports that unread records of `stream` were trimmed, up to the stream offset `to`. Used
+    /// when several streams are read together.
     pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64, global: &Global) -> CliResult {
         if let Some(cursors) = &self.cursors {
             cursors.note(0, stream, to);

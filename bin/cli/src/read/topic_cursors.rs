@@ -1,7 +1,8 @@
-//! The cursors of `graven read --topic --cursor`: one in each partition, as for a Kafka group.
+//! The cursors of `graven read --topic --cursor`: one cursor in each partition, as for a Kafka
+//! consumer group.
 //!
-//! Delivery is tracked by log offset, as for any read. This module translates that offset to those
-//! of the partitions.
+//! Delivery is tracked by log offset, as for any read. This module translates the log offset to an
+//! offset in each partition.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,9 +15,11 @@ use graven_protocol::topics::partition_name;
 use crate::delivered::Delivered;
 use crate::error::CliResult;
 
-/// Number of cursors that are moved at the same time. Their commands share log entries.
+/// Number of partition cursors that are updated concurrently, so that the leader can batch the
+/// updates into few log entries.
 const COMMITS_AT_ONCE: usize = 32;
-/// After this many printed records, the delivered ones are forgotten without waiting for a commit.
+/// Delivered records are pruned from the tracking list after this many printed records, even if no
+/// commit is due.
 const PRINTED_BETWEEN_CHECKS: usize = 4096;
 
 #[derive(Debug)]
@@ -30,17 +33,19 @@ pub(crate) struct TopicCursors {
 
 #[derive(Debug)]
 struct State {
-    /// For each printed record that may not be delivered yet: the log offset after it, its
-    /// partition, and the offset after it there.
+    /// The printed records that may not be delivered yet, each as (next log offset, partition, next
+    /// offset in the partition).
     printed: VecDeque<(u64, u32, u64)>,
     partitions: BTreeMap<u32, Partition>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Partition {
-    /// The cursor's offset in the cluster; `None` for a partition that was added during the read.
+    /// The cursor's offset as stored in the cluster; `None` for a partition that was added during
+    /// the read.
     committed: Option<u64>,
-    /// The target of a move with an unknown outcome, which must be repeated before any other.
+    /// The target offset of a cursor update whose outcome is unknown. That update must be retried
+    /// before any other.
     unsure: Option<u64>,
     delivered: u64,
 }
@@ -62,13 +67,15 @@ impl TopicCursors {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cursors' offsets before anything is delivered.
+    /// The start offset of the cursor in each partition. Call this method before any record is
+    /// delivered.
     pub(super) fn offsets(&self) -> Vec<u64> {
         self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
     }
 
-    /// Notes that the cursor in `stream` may move to `offset`, once everything that was noted
-    /// before, and the log up to `log_offset`, is delivered.
+    /// Notes that the cursor of the partition `stream` may advance to `offset` once the reader of
+    /// stdout has consumed all output up to the log offset `log_offset`. Notes take effect in the
+    /// order in which they were made.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
         state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));
@@ -77,7 +84,7 @@ impl TopicCursors {
         }
     }
 
-    /// Moves the cursors past the records that are delivered.
+    /// Moves the partitions' cursors past the records that the reader of stdout has consumed.
     pub(crate) async fn commit(&self) -> CliResult {
         self.state().deliver(self.delivered.offset());
         let is_due = |partition: &Partition| partition.delivered > partition.committed.unwrap_or(0);

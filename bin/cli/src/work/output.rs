@@ -1,4 +1,5 @@
-//! `graven work --to`: stores a command's stdout in the entry that acknowledges its input.
+//! `graven work --to`: appends a command's stdout and acknowledges the command's input records in
+//! one transaction.
 
 use graven_net::client::{Batch, Client, RequestError, StreamAttributes, Task, Transaction};
 use graven_protocol::transactions::TRANSACTION_BYTES_MAX;
@@ -8,7 +9,8 @@ use tokio::process::ChildStdout;
 use crate::error::{CliResult, ErrorCode, Failure, Outcome};
 use crate::{Global, topic_cursors};
 
-/// Creates the stream `out` if needed. Fails if it is closed, or the cluster has no transactions.
+/// Creates the stream `out` if needed. Fails if the stream is closed, or if the cluster does not
+/// support transactions.
 pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliResult {
     let stream = client.stream(out);
     if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed) {
@@ -25,7 +27,7 @@ pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliR
 /// Reads a command's stdout to its end.
 ///
 /// # Errors
-/// The reason for the command's failure, as soon as the output is too large.
+/// An error message, as soon as the output exceeds the size limit.
 pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String> {
     let mut output = Vec::new();
     if let Some(stdout) = stdout {
@@ -38,15 +40,16 @@ pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String>
     Ok(output)
 }
 
-/// Why an output was not stored.
+/// Why a command's output was not stored.
 pub(super) enum NotStored {
-    /// The output is too large, or not of the stream's type. That is a failure of the command.
+    /// The output is too large, or does not match the stream's content type. Counts as a failure of
+    /// the command.
     Invalid(String),
     Other(RequestError),
 }
 
-/// Appends each part of `output` that ends with `end`, or with the output, to the stream `out`, and
-/// acknowledges the task.
+/// Splits `output` into records at the delimiter `end`, appends them to the stream `out`, and
+/// acknowledges the task, all in one transaction.
 pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Result<(), NotStored> {
     let parts = output.split_inclusive(|byte| *byte == end);
     let records: Batch = parts.map(|part| part.strip_suffix(&[end]).unwrap_or(part)).collect();
@@ -54,7 +57,8 @@ pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Res
     let failure = error.failure();
     let is_invalid =
         failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
-    // The lines of the transaction mean nothing to the user.
+    // Remove the line number within the transaction from the error message. The user did not write
+    // the transaction, so the number would mean nothing to them.
     let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
     let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
     match failure.outcome {

@@ -1,4 +1,5 @@
-//! `graven bench fsync`: compares the ways to make bytes durable on this disk with graven's log.
+//! `graven bench fsync`: measures each way to make writes durable on this disk, and compares the
+//! results with graven's log.
 //!
 //! All files are in a new directory under `--dir`, which is removed afterwards unless the process
 //! is killed. The log and a raw file take turns in short time slices, so that other load on the
@@ -15,8 +16,10 @@ use graven_wal::{Disk, RealDisk};
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, interrupted};
 use self::place::Place;
+pub(super) use self::place::busy;
 use self::raw::{Method, Prepared, RawFile};
 use self::show::{Pair, Report, Row};
+use self::verdict::TOO_GOOD;
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::human_size;
@@ -29,11 +32,12 @@ mod measure;
 mod place;
 mod raw;
 mod show;
+mod verdict;
 
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: pwrite+fdatasync and direct+dsync on a zero-filled file, and graven's log, in less than 20 s.\nThe files are new and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe files are new and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -60,22 +64,21 @@ pub(super) struct Fsync {
 /// The measured write sizes in bytes, from a single record to a batch of a bulk load.
 const BATCHES: [usize; 4] = [512, 4 << 10, 64 << 10, LARGEST_BATCH];
 const LARGEST_BATCH: usize = 1 << 20;
-/// Minimum size of the measured file. In a smaller one, all batches would go to the same blocks.
+/// Minimum size of the measured file. In a smaller file, all batches would go to the same blocks.
 const MIN_SIZE_BYTES: u64 = 4 << 20;
-/// Segment size of the measured log: a node's default. A small `--size` reduces it.
+/// Segment size of the measured log, which equals a node's default. A small `--size` reduces the
+/// segment size.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Number of segments for which the measured log needs disk space: the active one, those written in
-/// one time slice, and those prepared ahead.
+/// Number of segments for which the measured log needs disk space: the active segment, the segments
+/// written in one time slice, and the preallocated spare segments.
 const LOG_SEGMENTS: u64 = 6;
-/// Duration of a run without `--full`, including preparation and removal.
+/// Duration of a run without `--full`, including the preparation and removal of files.
 const QUICK: Duration = Duration::from_secs(16);
-/// How long the raw file or the log is measured before the other takes its turn. Short, so that
-/// both see the same load on the machine.
+/// Length of a time slice. The raw file and the log are measured in alternating slices, which are
+/// short so that both see the same load on the machine.
 const SLICE: Duration = Duration::from_millis(100);
-/// Minimum number of time slices per measurement. A median of fewer says little.
+/// Minimum number of time slices per measurement. The median of fewer slices would be unreliable.
 const MIN_SLICES: usize = 3;
-/// Syncs per second above which the report warns: no disk that really syncs is this fast.
-const TOO_GOOD: f64 = 100_000.0;
 
 impl Fsync {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -136,7 +139,7 @@ impl Session {
     fn new(bench: &Fsync, dir: PathBuf, stop: Stop, global: &Global) -> CliResult<Session> {
         let place = Place::of(&bench.dir);
         let mut warnings = place.warnings();
-        warnings.extend(place::busy());
+        warnings.extend(busy());
         let mut size = bench.size.next_multiple_of(MIN_SIZE_BYTES);
         if bench.size < MIN_SIZE_BYTES {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
@@ -167,7 +170,7 @@ impl Session {
         let plan = if bench.full {
             Method::ALL.iter().flat_map(|method| Prepared::ALL.map(|prepared| (*method, prepared))).collect()
         } else {
-            vec![(Method::Fdatasync, Prepared::ZeroFill), (Method::DirectDsync, Prepared::ZeroFill)]
+            [Method::Fdatasync, Method::Dsync, Method::DirectDsync].map(|method| (method, Prepared::ZeroFill)).to_vec()
         };
         let weight = plan.iter().map(|cell| weight(*cell)).sum::<u32>() * BATCHES.len() as u32;
         Ok(Session {
@@ -247,8 +250,8 @@ impl Session {
         }
     }
 
-    /// Creates the log that is compared with a raw file. `None` unless the file is zero-filled and
-    /// the log supports the sync method.
+    /// Creates the log that is compared with a raw file. Returns `None` unless the raw file is
+    /// zero-filled and the log supports the sync method.
     fn log(&self, method: Method, prepared: Prepared) -> CliResult<Option<LogTarget>> {
         let (Some(sync), Prepared::ZeroFill) = (log::sync_method(method), prepared) else { return Ok(None) };
         let dir = self.dir.join("log");
@@ -256,8 +259,8 @@ impl Session {
         LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)
     }
 
-    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, at
-    /// most a proportional part of the time left until the deadline.
+    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, the
+    /// result is capped at a proportional part of the time left until the benchmark's deadline.
     fn time_for(&self, share: u32) -> Duration {
         let wanted = self.each * share;
         if self.full {
@@ -362,7 +365,8 @@ fn segment_bytes(size: u64) -> u64 {
     (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
-/// The relative measuring time of a method: 2 if the log is measured beside the raw file, else 1.
+/// The relative measuring time of a sync method: 2 if both the log and the raw file are measured,
+/// otherwise 1.
 fn weight((method, prepared): (Method, Prepared)) -> u32 {
     if prepared == Prepared::ZeroFill && log::sync_method(method).is_some() { 2 } else { 1 }
 }
