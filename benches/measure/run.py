@@ -28,6 +28,7 @@ sys.dont_write_bytecode = True
 import alone  # noqa: E402
 import archive  # noqa: E402
 import beside  # noqa: E402
+import bucket  # noqa: E402
 import chart  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
@@ -51,9 +52,10 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "compaction": (archive.measure_compaction, []),
+    "bucket": (bucket.measure, []),
 }
 # These run only when they are named. Their rows join the table of the archive.
-OPTIONAL = {"compaction": archive.COMPACTION_ROWS}
+OPTIONAL = {"compaction": archive.COMPACTION_ROWS, "bucket": bucket.ROWS}
 
 
 def parse_options() -> argparse.Namespace:
