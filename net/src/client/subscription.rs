@@ -47,8 +47,8 @@ pub enum Item {
     /// Records with consecutive offsets, directly after those of the previous item. In a
     /// subscription to a topic or a prefix, the log may have other records between two items.
     Records(Records),
-    /// The records `from..to` were deleted by a trim of the log, or by trims of their streams. The
-    /// next record has the offset `to`.
+    /// The records `from..to` were deleted by a trim of the log or of their streams, or by
+    /// compaction. The next record has the offset `to`.
     Trimmed { from: u64, to: u64 },
     /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. The subscriber
     /// should replace its state with the snapshot. A newer snapshot is delivered if the subscriber
@@ -229,7 +229,7 @@ pub struct SubscribeOptions {
     /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
     /// subscription with an error.
     pub skip_trimmed: bool,
-    /// Affects subscriptions to the whole log. Trimming a single stream leaves gaps in the log. If
+    /// Compaction leaves gaps in a stream, and trimming a single stream leaves gaps in the log. If
     /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
     /// Trims of the whole log are still reported as trimmed.
     pub skip_gaps: bool,
