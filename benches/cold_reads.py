@@ -39,6 +39,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--local-bytes", default="128M")
     parser.add_argument("--log-bytes", default="128M")
     parser.add_argument("--segment-bytes", default="32M")
+    parser.add_argument("--disk-megabytes", type=int, help="gives each node a loop device of this size; needs root")
     parser.add_argument("--delay-ms", type=float, default=50)
     parser.add_argument("--seconds", type=int, default=10, help="the length of each measurement of appends")
     parser.add_argument("--base-port", type=int, default=25470, help="the first of 50 ports")
@@ -103,7 +104,18 @@ class Bench:
         command = [self.options.program, "init", "-q", "--dir", self.dir, *arguments, *self.settings]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
+    def mount_disk(self, node: str) -> None:
+        image, data = self.dir / node / "disk", self.dir / node / "data"
+        with image.open("wb") as file:
+            file.truncate(self.options.disk_megabytes * MB)
+        subprocess.run(["mkfs.ext4", "-q", "-m0", "-d", data, image], check=True)
+        subprocess.run(["mount", "-o", "loop", image, data], check=True)
+        self.stack.callback(subprocess.run, ["umount", data], check=True)
+        (data / "lost+found").rmdir()
+
     def start(self, node: str) -> None:
+        if self.options.disk_megabytes:
+            self.mount_disk(node)
         command = [self.options.program, "start", "--config", self.dir / node / "graven.toml"]
         with (self.dir / node / "stderr").open("wb") as log:
             process = self.stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))

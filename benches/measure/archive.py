@@ -5,7 +5,7 @@ import json
 import os
 import signal
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from bench import PATIENCE_S, Bench, Cluster, callers, checked, field_of, finish, output, started, thread_files
@@ -23,6 +23,7 @@ ROWS = [
     Row("64 callers meanwhile, against before", "records/s", "rate meanwhile", "rate before"),
     Row("their p99", "ms", "p99 meanwhile", "p99 before"),
     Row("reading the topic, against the log", "MB/s", "topic from archive", "topic from log"),
+    Row("the same from the disk", "MB/s", "cold topic from archive", "cold topic from log"),
     Row("cold read of one stream in 1,000, against its compressed size", "kB", "cold read", "cold stream"),
 ]
 COMPACTION_ROWS = [Row("peak memory while compacting 10 million keys", "MiB", "memory")]
@@ -34,6 +35,7 @@ def measure(bench: Bench, peers: Peers, figures: Figures) -> None:
     bulk = f"append --dev --clients 4 --connections 4 --size 1K --batch 256 --seconds {bench.size(3)}"
     figures.take("bulk", lambda: bench.measure(bulk)["mb_per_second"])
     topic = ["stored", "archiving", "topic from log", "topic from archive"]
+    topic += ["cold topic from log", "cold topic from archive"]
     appends = ["rate before", "p99 before", "rate meanwhile", "p99 meanwhile"]
     with figures.attempt(*topic, *appends), bench.cluster() as cluster:
         fill(cluster, peers, 16, records)
@@ -82,11 +84,22 @@ def delete_segments(bench: Bench, cluster: Cluster, last: int) -> None:
 
 
 def read_topic(bench: Bench, cluster: Cluster, figures: Figures, name: str, records: int) -> None:
-    """Reads from the page cache. The first read does not count."""
-    read = "read --topic events --format none --node n1"
+    """Reads from the disk, and then from the page cache."""
+    read, megabytes = "read --topic events --format none --node n1", records * EVENT_BYTES / 1e6
+    cluster.restart()
+    cluster.wait_until_idle()
+    evict(cluster.home / "graven-dev/n1")
+    figures.add(f"cold {name}", megabytes / cluster.seconds_of(read))
     expect_count(cluster, read, records)
     for _ in range(bench.rounds):
-        figures.add(name, records * EVENT_BYTES / 1e6 / cluster.seconds_of(read))
+        figures.add(name, megabytes / cluster.seconds_of(read))
+
+
+def evict(directory: Path) -> None:
+    """Removes files from the page cache. Pages that a node has mapped stay, which favours the log."""
+    for path in filter(Path.is_file, directory.rglob("*")):
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def expect_count(cluster: Cluster, read: str, records: int) -> None:

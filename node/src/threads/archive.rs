@@ -69,6 +69,7 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
             runtime: &runtime,
             stopped,
             pace: BackgroundPace::new(&context.log_activity, 0),
+            is_behind: false,
             clients: BTreeMap::new(),
         },
         serial: 0,
@@ -132,15 +133,16 @@ impl ArchiveThread<'_> {
         if began >= self.settling.1 + SETTLING {
             (self.settled, self.settling) = (self.settling.0, (context.view.borrow().next_offset, began));
         }
-        let demand = context.archive.demand();
-        let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
-        let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
-        task.is_backed_up = context.archive.is_backed_up();
-        let ArchiveSection { after, log_bytes, .. } = context.config.archive;
+        let (demand, ArchiveSection { after, log_bytes, .. }) = (context.archive.demand(), context.config.archive);
         let after_ms = after.map(|after| after.as_millis() as u64);
         // Only packed files are uploaded, so a bucket needs the conversion of older ones.
         let converts = context.config.bucket.is_some();
-        task.timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
+        let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
+        self.nodes.is_behind = self.keeper.is_behind(timing);
+        let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
+        let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
+        task.is_backed_up = context.archive.is_backed_up();
+        task.timing = timing;
         let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
         if !round.trims.is_empty() {
@@ -230,6 +232,8 @@ struct Nodes<'a> {
     runtime: &'a Runtime,
     stopped: watch::Receiver<bool>,
     pace: BackgroundPace,
+    /// Whether the log has grown so far that this round does not yield to appends.
+    is_behind: bool,
     /// Connections by node id; `None` for a node that did not answer.
     clients: BTreeMap<u64, Option<BulkClient>>,
 }
@@ -264,11 +268,17 @@ impl Nodes<'_> {
 impl Pace for Nodes<'_> {
     fn admit(&mut self, bytes: usize) -> usize {
         self.context.archive.note_work();
-        if *self.stopped.borrow() { 0 } else { self.pace.admit(bytes) }
+        match (*self.stopped.borrow(), self.is_behind) {
+            (true, _) => 0,
+            (false, true) => bytes,
+            (false, false) => self.pace.admit(bytes),
+        }
     }
 
     fn written(&mut self) {
-        self.pace.written();
+        if !self.is_behind {
+            self.pace.written();
+        }
     }
 }
 

@@ -200,6 +200,13 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.steps.is_compacting()
     }
 
+    /// Whether the log has outgrown its size by half. Archiving should then stop yielding to
+    /// appends, because it might never catch up.
+    pub fn is_behind(&self, timing: Timing) -> bool {
+        let Timing { after_ms, log_bytes, .. } = self.fit(timing);
+        after_ms.is_some() && self.records.log().stats().bytes > log_bytes.saturating_add(log_bytes / 2)
+    }
+
     /// Verifies the file at position `at` of the file list. A damaged file is repaired in the next
     /// round. Returns the file's size, or `None` if `at` is past the end of the list.
     pub fn scrub(&mut self, at: usize) -> Option<u64> {
@@ -485,7 +492,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         pace: &mut dyn Pace,
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (list, timing) = (task.archive.list(), &task.timing);
+        let (list, timing) = (task.archive.list(), &self.fit(task.timing));
         let planner = &Planner {
             disk: &self.disk,
             records: &self.records,

@@ -34,7 +34,7 @@ pub(super) type Edit<'a> = &'a mut dyn FnMut(Piece) -> Option<Piece>;
 /// A new file with its bytes.
 type NewFile = (ArchiveFile, Vec<u8>);
 
-/// A rate limiter that pauses after each [`BATCH_BYTES`] of work.
+/// A rate limiter that pauses after each piece of work that its [`Pace`] has admitted.
 pub(super) struct Paced<'a> {
     pace: &'a mut dyn Pace,
     /// Bytes left until the next pause; `None` before the first pause.
@@ -53,10 +53,11 @@ impl<'a> Paced<'a> {
             self.pace.written();
         }
         if self.left.is_none_or(|left| left == 0) {
-            if self.pace.admit(BATCH_BYTES) == 0 {
+            let admitted = self.pace.admit(BATCH_BYTES);
+            if admitted == 0 {
                 return Err(RecordReadError::Missing { offset: 0 });
             }
-            self.left = Some(BATCH_BYTES as u64);
+            self.left = Some(admitted as u64);
         }
         self.left = self.left.map(|left| left.saturating_sub(bytes));
         Ok(())

@@ -32,6 +32,9 @@ pub struct Timing {
     pub keys_max: usize,
     /// Whether files of format 1 are converted even without regular steps.
     pub converts: bool,
+    /// Whether nodes drop old files after their upload, so that every step frees space in the end.
+    /// The keeper sets this.
+    pub drops_files: bool,
     /// For upgrade tests: keep writing format 1 until a feature requires packed files.
     pub keeps_format_1: bool,
 }
@@ -45,6 +48,7 @@ impl Default for Timing {
             demand: None,
             keys_max: KEYS_MAX,
             converts: false,
+            drops_files: false,
             keeps_format_1: false,
         }
     }
@@ -88,7 +92,8 @@ impl Steps {
         let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
         // On a full disk, save the reserve files for steps that are known to free space.
         if !survey.has_room && timing.demand.is_none() {
-            return Ok(None);
+            let target = if timing.drops_files { regular_target(planner, timing, u64::MAX)? } else { 0 };
+            return packer.advance(target.min(survey.until), pace);
         }
         if !(std::mem::take(&mut self.has_advanced) && self.is_compacting()) {
             let demanded = timing.demand.map_or(0, |demand| demand.until.min(survey.end));

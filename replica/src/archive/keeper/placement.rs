@@ -14,6 +14,7 @@ use super::{ArchiveKeeper, FETCHES_MAX, Round, is_full};
 use crate::archive::file::assemble;
 use crate::archive::holders::ArchiveTask;
 use crate::archive::remote::{ObjectFault, Objects};
+use crate::archive::steps::Timing;
 use crate::archive::table::{ArchiveFile, FileId, FileList};
 
 /// The settings of a node with a bucket.
@@ -36,6 +37,16 @@ impl<D: Disk> ArchiveKeeper<D> {
     pub fn use_bucket(&mut self, objects: Arc<dyn Objects>, placement: Placement) {
         self.records.use_bucket(objects);
         self.placement = Some(placement);
+    }
+
+    /// Adapts the schedule to a node that drops files: its log gets at most a third of the space
+    /// that it could take. The rest is for bursts, and for files that wait for their upload.
+    pub(super) fn fit(&self, timing: Timing) -> Timing {
+        if self.placement.is_none_or(|it| it.local_bytes == u64::MAX) {
+            return timing;
+        }
+        let space = self.disk.free_bytes().unwrap_or(u64::MAX).saturating_add(self.records.log().stats().bytes);
+        Timing { log_bytes: timing.log_bytes.min((space / 3).max(self.segment_bytes)), drops_files: true, ..timing }
     }
 
     /// The uploaded files that are older than the newest `local_bytes`.
