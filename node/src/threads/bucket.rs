@@ -55,6 +55,7 @@ pub(crate) fn run(context: &NodeContext, section: &BucketSection, mut stopped: w
         every_ms,
         keep_ms,
         base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
+        log_bytes: context.config.archive.log_bytes,
         sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
         grace_ms: GRACE_MS,
     };

@@ -9,7 +9,7 @@ use graven_wal::Disk;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::keeper::{BucketKeeper, Ledger, Time};
-use super::names::{BaseName, Name};
+use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store, put_verified};
 use super::sweep::Sweeps;
@@ -36,8 +36,11 @@ pub struct FilesLane {
     /// The objects whose upload has failed since the last listing for a reason of their own. They
     /// are skipped, so that they do not block the others.
     skipped: BTreeSet<Name>,
-    /// The last such reason, or a loss that the last sweep found.
-    pub(super) loss: Option<BucketError>,
+    /// The last such reason.
+    loss: Option<BucketError>,
+    /// The inherited files that the newest base of their home names; `None` until that is read
+    /// after a listing. They are copied last, because their home deletes the others first.
+    lasting: Option<BTreeSet<FileId>>,
     /// Whether the last round has done something, so that the next should follow soon.
     pub is_busy: bool,
 }
@@ -45,7 +48,7 @@ pub struct FilesLane {
 impl FilesLane {
     /// Lets the next rounds try all skipped objects again.
     pub(super) fn start_over(&mut self) {
-        (self.loss, self.skipped) = (None, BTreeSet::new());
+        (self.loss, self.skipped, self.lasting) = Default::default();
     }
 
     fn skip_on_loss(&mut self, name: Name, result: Result<(), BucketError>) -> Result<(), BucketError> {
@@ -71,6 +74,22 @@ fn first_part(meta: &SnapshotMeta) -> Name {
     Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part: 0 }
 }
 
+/// The files of the newest base of each cluster from which files are inherited. Best effort,
+/// because they only decide the order of copies.
+async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId> {
+    let (list, mut files) = (task.archive.list(), BTreeSet::new());
+    let homes: BTreeSet<u128> = list.files.iter().filter_map(|file| list.home_of(file)).collect();
+    for home in homes.into_iter().filter(|home| *home != task.cluster) {
+        let keys = store.list(format!("{}/base", folder(home))).await.unwrap_or_default();
+        if let Some((_, Name::Base(name))) = keys.iter().filter_map(|(key, _)| Name::of_key(key)).max()
+            && let Ok(base) = Base::read(store, home, name).await
+        {
+            files.extend(base.list.files.iter().map(|file| file.id));
+        }
+    }
+    files
+}
+
 impl<D: Disk> BucketKeeper<D> {
     /// Does one piece of work. `task` must be newer than the end of the lane's last round. Returns
     /// a command for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
@@ -93,7 +112,9 @@ impl<D: Disk> BucketKeeper<D> {
         lane.is_busy &= done.is_ok();
         let foreign = lane.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
         let mut shared = self.shared(task)?;
-        shared.progress.files_problem = foreign.or(done.err()).or_else(|| lane.loss.clone());
+        let hole = shared.ledger.as_ref().and_then(Ledger::hole).map(|log| BucketError::Missing(log.key(task.cluster)));
+        let loss = lane.loss.clone().or(hole).or_else(|| lane.sweeps.loss.clone());
+        shared.progress.files_problem = foreign.or(done.err()).or(loss);
         let list = task.archive.list();
         let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
         shared.progress.inherited_files = elsewhere().filter(|file| list.home_of(file).is_some()).count() as u64;
@@ -101,8 +122,9 @@ impl<D: Disk> BucketKeeper<D> {
         let snapshots = task.snapshots.iter().filter(|meta| objects.is_some_and(|it| it.parts_of(meta).is_none()));
         shared.progress.waiting_file_bytes =
             elsewhere().map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
-        shared.ledger.as_ref()?;
-        lane.verified = elsewhere().map(|file| file.id).filter(|id| lane.verified.contains(id)).collect();
+        let objects = &shared.ledger.as_ref()?.objects;
+        let is_verified = |file: &&ArchiveFile| lane.verified.contains(&file.id) && objects.has_file(file);
+        lane.verified = elsewhere().filter(is_verified).map(|file| file.id).collect();
         let claim = lane.planned.as_ref().map(|(base, _)| base.name).filter(|it| !task.archive.claims.contains(it));
         let files: Vec<FileId> = lane.verified.iter().copied().take(UPLOADED_MAX).collect();
         let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
@@ -118,8 +140,13 @@ impl<D: Disk> BucketKeeper<D> {
         task: &BucketTask,
         time: Time,
     ) -> Result<(), BucketError> {
+        // Deletions go first, because a full bucket refuses the uploads.
+        let deleted = self.delete_some(lane, store, task).await;
         if self.maybe_write_base(lane, store, task).await? {
             return Ok(());
+        }
+        if lane.lasting.is_none() {
+            lane.lasting = Some(lasting_files(store, task).await);
         }
         let work = self.ledger(task).map_or(Work::Nothing, |ledger| self.next_work(lane, &ledger, task));
         match work {
@@ -134,7 +161,7 @@ impl<D: Disk> BucketKeeper<D> {
                 if !lane.skipped.is_empty() {
                     lane.sweeps.hasten(time, &self.settings);
                 }
-                lane.is_busy = self.delete_some(lane, store, task).await?;
+                lane.is_busy = deleted?;
                 Ok(())
             }
         }
@@ -159,7 +186,8 @@ impl<D: Disk> BucketKeeper<D> {
         {
             Work::Base
         } else {
-            open().min_by_key(|file| is_inherited(file)).map_or(Work::Nothing, Work::File)
+            let lasts = |file: &ArchiveFile| lane.lasting.as_ref().is_some_and(|it| it.contains(&file.id));
+            open().min_by_key(|file| (is_inherited(file), lasts(file))).map_or(Work::Nothing, Work::File)
         }
     }
 
@@ -223,7 +251,17 @@ impl<D: Disk> BucketKeeper<D> {
         let has_rested =
             age_ms >= self.settings.every_ms.saturating_mul((ledger.objects.bases().len() as u64).saturating_sub(1));
         let is_own = |list: &FileList| list.files.iter().all(|file| list.home_of(file) == Some(task.cluster));
-        age_ms >= self.settings.base_ms || (halves_restore && has_rested) || (!is_own(&base.list) && is_own(list))
+        age_ms >= self.settings.base_ms
+            || (halves_restore && has_rested)
+            || self.bytes_since(base, task) >= self.settings.log_bytes
+            || (!is_own(&base.list) && is_own(list))
+    }
+
+    /// The size of the entries between the checkpoints of `base` and of `task`. They may be deleted,
+    /// so this assumes that they are like those in the log.
+    fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
+        let entry_bytes = self.log.stats().bytes / task.at.index.saturating_sub(self.log.base().index).max(1);
+        task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint).saturating_mul(entry_bytes)
     }
 
     /// Uploads the checkpoint of the next base, and describes that base.

@@ -22,7 +22,9 @@ pub struct Settings {
     pub keep_ms: u64,
     /// The longest interval between two bases.
     pub base_ms: u64,
-    /// The interval between two sweeps.
+    /// A base is due when the checkpoint has advanced by about this size of entries.
+    pub log_bytes: u64,
+    /// The interval between two sweeps. Of the bases in such an interval, a sweep keeps two.
     pub sweep_ms: u64,
     /// An object is deleted when it was unneeded in all sweeps for this long.
     pub grace_ms: u64,
@@ -92,6 +94,10 @@ pub(super) struct Ledger {
     pub(super) newest: Option<Base>,
     /// Whether that base lacks an object.
     pub(super) is_spoiled: bool,
+    /// The log objects that have vanished in this term, while a base needed them.
+    pub(super) lost: BTreeSet<LogName>,
+    /// The ids of the named snapshots whose parts were all listed after the election.
+    pub(super) found_snapshots: BTreeSet<u64>,
 }
 
 impl Ledger {
@@ -101,6 +107,11 @@ impl Ledger {
         if let Name::Log(log) = name {
             self.runs.add(log);
         }
+    }
+
+    /// A lost log object whose last entry was not uploaded again.
+    pub(super) fn hole(&self) -> Option<Name> {
+        self.lost.iter().find(|log| self.runs.end(log.last - 1) < log.last).copied().map(Name::Log)
     }
 
     /// The newest base, unless `log` has lost entries that must follow it in the bucket.

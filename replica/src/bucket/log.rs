@@ -68,6 +68,12 @@ impl<D: Disk> BucketKeeper<D> {
                 intact.and_then(|base| progress.recovery_point_ms.max(Some(base.name.timestamp_ms)))
             }
         };
+        // A restore drops the name of a snapshot that is not uploaded.
+        for meta in task.snapshots.iter().filter(|meta| !ledger.found_snapshots.contains(&meta.id)) {
+            if ledger.objects.parts_of(meta).is_none() {
+                progress.recovery_point_ms = progress.recovery_point_ms.min(Some(meta.timestamp_ms.saturating_sub(1)));
+            }
+        }
         Some(uploaded)
     }
 

@@ -44,6 +44,11 @@ pub fn folder(cluster: u128) -> String {
     format!("{cluster:032x}")
 }
 
+/// A pattern for the keys of the log objects that begin with the entry `first`, for messages.
+pub(super) fn log_keys(cluster: u128, first: u64) -> String {
+    format!("{}/log/{first:016x}-*", folder(cluster))
+}
+
 impl Name {
     /// The object's key in the folder of `cluster`, relative to the bucket's prefix.
     #[must_use]

@@ -9,7 +9,7 @@ use graven_wal::LogBase;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::listing::Listing;
-use super::names::{BaseName, LogName, Name, folder};
+use super::names::{BaseName, LogName, Name, log_keys};
 use super::objects::{Base, log_in, read_file};
 use super::store::{BucketError, Store};
 use crate::archive::table::FileList;
@@ -91,8 +91,7 @@ impl<'a> LogWalk<'a> {
                 Err(cause) => return Err(cause),
             }
         }
-        let gap =
-            self.left.front().map(|_| BucketError::Missing(format!("{}/log/{next:016x}-*", folder(self.cluster))));
+        let gap = self.left.front().map(|_| BucketError::Missing(log_keys(self.cluster, next)));
         failure.or(gap).map_or(Ok(Vec::new()), Err)
     }
 
@@ -188,7 +187,7 @@ pub async fn verify(store: &dyn Store, cluster: u128) -> Result<Verified, Bucket
             }
         }
         if state.at().index < name.index && found.losses.is_empty() {
-            found.losses.push(BucketError::Missing(format!("{}/log/{:016x}-*", folder(cluster), state.at().index + 1)));
+            found.losses.push(BucketError::Missing(log_keys(cluster, state.at().index + 1)));
         }
         let current = (until == u64::MAX).then(|| state.archive());
         for list in std::iter::once(&base.list).chain(current) {

@@ -2,7 +2,7 @@
 //!
 //! | object | is needed |
 //! |---|---|
-//! | base | until a later, complete base is older than `keep` |
+//! | base | until a later, complete base is older than `keep`, unless it lies between two others of the same sweep interval |
 //! | archive file | if the list, the offered step or a base names it, or its serial is not below the committed one |
 //! | checkpoint | if a base names it, or it is not older than that of the newest complete base |
 //! | log | if it has an entry after the checkpoint of any base |
@@ -17,8 +17,8 @@ use graven_wal::Disk;
 
 use super::files::FilesLane;
 use super::keeper::{BucketKeeper, Ledger, Settings, Time};
-use super::listing::Listing;
-use super::names::{BaseName, LogName, Name};
+use super::listing::{Listing, Runs};
+use super::names::{BaseName, LogName, Name, log_keys};
 use super::objects::{Base, read_log};
 use super::store::{BucketError, Store};
 use super::task::BucketTask;
@@ -29,12 +29,21 @@ const DELETES_MAX: usize = 16;
 /// After this many failed uploads in a row, the bucket may be another one when it returns.
 const FAILURES_MAX: u32 = 3;
 /// While something is wrong, the bucket is listed after this many intervals of the log's uploads.
+/// The pause doubles with each listing, until the next sweep.
 const RETRY_INTERVALS: u64 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
+    /// When the last listing began.
     listed_ms: u64,
+    /// When the next listing is due.
     next_ms: u64,
+    /// A listing from this time on leads to a sweep. An earlier one only updates the ledger.
+    next_sweep_ms: u64,
+    /// Number of listings since the last sweep.
+    retries: u32,
+    /// An object that a base needs, and that the last sweep has found missing or damaged.
+    pub(super) loss: Option<BucketError>,
     /// A listing that waits for a task that is newer than itself.
     listing: Option<Listing>,
     /// An object that does not fit this cluster's log.
@@ -54,13 +63,14 @@ impl Sweeps {
     }
 
     pub(super) fn hasten(&mut self, time: Time, settings: &Settings) {
-        let soon = self.listed_ms + RETRY_INTERVALS * settings.every_ms;
-        self.next_ms = self.next_ms.min(soon.max(time.steady_ms));
+        let pause_ms = (RETRY_INTERVALS * settings.every_ms).saturating_mul(2_u64.saturating_pow(self.retries));
+        self.next_ms = self.next_ms.min(time.steady_ms.saturating_add(pause_ms));
     }
 
     fn mark(&mut self, unneeded: impl Iterator<Item = Name>, now_ms: u64, grace_ms: u64) {
         self.unneeded = unneeded.map(|name| (name, self.unneeded.get(&name).copied().unwrap_or(now_ms))).collect();
-        let is_due = |since_ms: u64| since_ms + grace_ms.max(1) <= now_ms;
+        // The listing may be much older than `now_ms`, and knows no base that was written since.
+        let is_due = |since_ms: u64| since_ms + grace_ms.max(1) <= self.listed_ms;
         self.doomed = self.unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(name, _)| *name).collect();
     }
 }
@@ -83,17 +93,28 @@ impl Needs {
         self.snapshots.extend(&base.snapshots);
     }
 
-    fn unneeded(mut self, listing: &Listing, task: &BucketTask, keep_ms: u64) -> Vec<Name> {
+    /// The complete bases between the first and the last one of an interval, if the log objects
+    /// lead to them from the base before.
+    fn surplus(&self, runs: &Runs, interval_ms: u64) -> BTreeSet<BaseName> {
+        let interval = |base: BaseName| base.timestamp_ms / interval_ms.max(1);
+        let is_surplus =
+            |it: &&[BaseName]| interval(it[0]) == interval(it[2]) && runs.end(it[0].checkpoint) >= it[1].index;
+        self.complete.windows(3).filter(is_surplus).map(|it| it[1]).collect()
+    }
+
+    fn unneeded(mut self, listing: &Listing, task: &BucketTask, time: Time, settings: &Settings) -> Vec<Name> {
         let (list, bases) = (task.archive.list(), listing.bases());
         let Some(newest) = self.complete.last() else { return Vec::new() };
         let files = list.files.iter().chain(task.archive.offered().into_iter().flat_map(Step::files));
         self.named.extend(files.map(|file| Name::Archive(file.id)));
         self.snapshots.extend(task.snapshots.iter().map(|meta| meta.id));
-        let horizon_ms = task.at.timestamp_ms.saturating_sub(keep_ms);
-        let oldest_kept = self.complete.iter().rfind(|base| base.timestamp_ms < horizon_ms);
+        // The log's time stays ahead after a wrong clock was corrected.
+        let horizon_ms = task.at.timestamp_ms.min(time.wall_ms).saturating_sub(settings.keep_ms);
+        let surplus = self.surplus(&listing.runs(), settings.sweep_ms.min(settings.keep_ms));
+        let oldest_kept = self.complete.iter().rfind(|base| base.timestamp_ms < horizon_ms && !surplus.contains(base));
         let log_begins = bases.iter().map(|base| base.checkpoint).min().unwrap_or(0);
         let is_unneeded = |name: &Name| match *name {
-            Name::Base(base) => oldest_kept.is_some_and(|kept| base.index < kept.index),
+            Name::Base(base) => surplus.contains(&base) || oldest_kept.is_some_and(|kept| base.index < kept.index),
             _ if self.is_uncertain || self.named.contains(name) => false,
             Name::Archive(id) => id.serial < list.serial,
             Name::Checkpoint { index, .. } => index < newest.checkpoint,
@@ -121,13 +142,17 @@ impl<D: Disk> BucketKeeper<D> {
                 if let Some(mut shared) = self.shared(task) {
                     (shared.ledger, shared.progress.recovery_point_ms) = (None, None);
                 }
-                lane.sweeps.unneeded.clear();
+                (lane.sweeps.unneeded, lane.sweeps.doomed, lane.sweeps.next_sweep_ms) = Default::default();
                 lane.sweeps.next_ms = time.steady_ms + RETRY_INTERVALS * self.settings.every_ms;
             } else {
                 lane.start_over();
                 self.update_ledger(&listing, store, task).await?;
-                self.sweep(lane, &listing, store, task, time).await?;
-                lane.sweeps.next_ms = time.steady_ms + self.settings.sweep_ms;
+                lane.sweeps.retries += 1;
+                if lane.sweeps.listed_ms >= lane.sweeps.next_sweep_ms {
+                    self.sweep(lane, &listing, store, task, time).await?;
+                    (lane.sweeps.next_sweep_ms, lane.sweeps.retries) = (time.steady_ms + self.settings.sweep_ms, 0);
+                }
+                lane.sweeps.next_ms = lane.sweeps.next_sweep_ms;
             }
             return Ok(true);
         }
@@ -137,8 +162,8 @@ impl<D: Disk> BucketKeeper<D> {
         if time.steady_ms < lane.sweeps.next_ms {
             return Ok(false);
         }
-        lane.sweeps.doomed.clear();
         if let Some(mut ledger) = self.ledger(task) {
+            lane.sweeps.doomed.retain(|name| !ledger.fresh.contains(name));
             ledger.fresh.clear();
         }
         lane.sweeps.listing = Some(Listing::read(store, task.cluster).await?);
@@ -172,8 +197,13 @@ impl<D: Disk> BucketKeeper<D> {
         }
         if let Some(mut ledger) = self.ledger(task) {
             // Objects of other leaders are not added, because nobody may have read them back.
-            let Ledger { objects, runs, fresh, newest, is_spoiled } = &mut *ledger;
-            objects.0.retain(|name, bytes| listing.0.get(name) == Some(bytes) || fresh.contains(name));
+            let Ledger { objects, runs, fresh, newest, is_spoiled, lost, .. } = &mut *ledger;
+            let is_lost = |name: &Name, bytes: &mut u64| listing.0.get(name) != Some(bytes) && !fresh.contains(name);
+            for (name, _) in objects.0.extract_if(.., is_lost) {
+                if let Name::Log(log) = name {
+                    lost.insert(log);
+                }
+            }
             *runs = objects.runs();
             *is_spoiled = newest.as_ref().is_some_and(|base| {
                 !objects.0.contains_key(&Name::Base(base.name)) || objects.lacks(base, task.cluster).is_some()
@@ -190,21 +220,21 @@ impl<D: Disk> BucketKeeper<D> {
         task: &BucketTask,
         time: Time,
     ) -> Result<(), BucketError> {
-        let (mut needs, runs) = (Needs::default(), listing.runs());
+        let (mut needs, runs, mut loss) = (Needs::default(), listing.runs(), None);
         for name in listing.bases() {
             match Base::read(store, task.cluster, name).await {
                 Ok(base) => {
                     needs.add(&base);
-                    let lacking = listing.lacks(&base, task.cluster);
-                    if let Some(lacking) = lacking {
-                        lane.loss = Some(BucketError::Missing(lacking.key(task.cluster)));
-                    }
-                    if lacking.is_none() && runs.reach(&name) && base.list.files.iter().all(|it| listing.has_file(it)) {
+                    if let Some(lacking) = listing.lacks(&base, task.cluster) {
+                        loss = Some(BucketError::Missing(lacking.key(task.cluster)));
+                    } else if !runs.reach(&name) {
+                        loss = Some(BucketError::Missing(log_keys(task.cluster, runs.end(name.checkpoint) + 1)));
+                    } else if base.list.files.iter().all(|file| listing.has_file(file)) {
                         needs.complete.push(name);
                     }
                 }
                 Err(cause) if cause.is_loss() => {
-                    (needs.is_uncertain, lane.loss) = (true, Some(cause));
+                    (needs.is_uncertain, loss) = (true, Some(cause));
                     if let Some(mut ledger) = self.ledger(task) {
                         ledger.is_spoiled |= ledger.newest.as_ref().is_some_and(|newest| newest.name == name);
                     }
@@ -212,10 +242,11 @@ impl<D: Disk> BucketKeeper<D> {
                 Err(cause) => return Err(cause),
             }
         }
+        lane.sweeps.loss = loss;
         if let Some(planned) = lane.planned() {
             needs.add(planned);
         }
-        let mut unneeded = needs.unneeded(listing, task, self.settings.keep_ms);
+        let mut unneeded = needs.unneeded(listing, task, time, &self.settings);
         if let Some(mut ledger) = self.ledger(task) {
             // The next base may begin earlier than all others, if this node's log is longer.
             let begins =
@@ -226,6 +257,8 @@ impl<D: Disk> BucketKeeper<D> {
                 ledger.objects.0.remove(name);
             }
             ledger.runs = ledger.objects.runs();
+            let oldest = listing.bases().iter().map(|base| base.checkpoint).min();
+            ledger.lost.retain(|log| oldest.is_some_and(|checkpoint| log.last > checkpoint));
         }
         lane.sweeps.mark(unneeded.into_iter(), time.steady_ms, self.settings.grace_ms);
         Ok(())
@@ -249,16 +282,21 @@ impl<D: Disk> BucketKeeper<D> {
     }
 }
 
-/// The ledger of a new leader. The last objects of the leader before may not have been read back,
-/// so this reads them.
+/// The ledger of a new leader. The last objects of earlier leaders may not have been read back, so
+/// this reads each log object that no other continues.
 async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask) -> Result<Ledger, BucketError> {
-    while let Some(last) = objects.logs().max_by_key(|log| log.last) {
+    let mut intact = BTreeSet::new();
+    loop {
+        let firsts: BTreeSet<u64> = objects.logs().map(|log| log.first).collect();
+        let is_doubtful = |log: &LogName| !firsts.contains(&(log.last + 1)) && !intact.contains(log);
+        let Some(last) = objects.logs().find(is_doubtful) else { break };
         match read_log(store, task.cluster, last).await {
-            Ok(_) => break,
-            Err(cause) if cause.is_loss() => objects.0.remove(&Name::Log(last)),
+            Ok(_) => _ = intact.insert(last),
+            Err(cause) if cause.is_loss() => _ = objects.0.remove(&Name::Log(last)),
             Err(cause) => return Err(cause),
-        };
+        }
     }
+    let found_snapshots = task.snapshots.iter().filter(|it| objects.parts_of(it).is_some()).map(|it| it.id).collect();
     // The parts of a snapshot are uploaded in order. The last one that exists is uploaded again.
     for meta in &task.snapshots {
         let last = objects.0.keys().rfind(|name| matches!(name, Name::Snapshot { id, .. } if *id == meta.id));
@@ -277,5 +315,5 @@ async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask
             Err(cause) => return Err(cause),
         };
     }
-    Ok(Ledger { objects, runs, newest, ..Ledger::default() })
+    Ok(Ledger { objects, runs, newest, found_snapshots, ..Ledger::default() })
 }

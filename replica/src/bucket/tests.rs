@@ -1,49 +1,65 @@
 //! The keeper of a single node, with a bucket in memory.
 
+mod sweeps;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 
 use super::restore::verify;
 use super::*;
-use crate::archive::table::FileId;
+use crate::archive::file::assemble;
+use crate::archive::table::{FileId, FileList};
+use crate::archive::{ArchiveKeeper, Demand, Peers};
 use crate::effect::RequestId;
+use crate::snapshots::table::SnapshotMeta;
 use crate::testing::{START, TestNode};
 
-const SETTINGS: Settings = Settings { every_ms: 10, keep_ms: 300, base_ms: 200, sweep_ms: 50, grace_ms: 1000 };
+const SETTINGS: Settings =
+    Settings { every_ms: 10, keep_ms: 300, base_ms: 200, log_bytes: u64::MAX, sweep_ms: 50, grace_ms: 1000 };
+/// Settings with which no base expires, and none is due by its age.
+const LASTING: Settings = Settings { keep_ms: 1 << 40, base_ms: 1 << 40, ..SETTINGS };
 const CLUSTER: u128 = 7;
 
 #[derive(Default)]
 struct Memory {
     objects: RefCell<BTreeMap<String, Bytes>>,
     damages_writes: Cell<bool>,
-}
-
-fn ready<'a, T: 'a>(result: Result<T, BucketError>) -> Pending<'a, T> {
-    Box::pin(std::future::ready(result))
+    is_full: Cell<bool>,
+    /// Each request's verb and key.
+    requests: RefCell<Vec<(&'static str, String)>>,
 }
 
 impl Store for Memory {
     fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()> {
+        if self.is_full.get() {
+            return self.answer("put", key, Err(BucketError::Unavailable("full".to_owned())));
+        }
         let bytes = if self.damages_writes.get() { vec![0; bytes.len()].into() } else { bytes };
-        self.objects.borrow_mut().insert(key, bytes);
-        ready(Ok(()))
+        self.objects.borrow_mut().insert(key.clone(), bytes);
+        self.answer("put", key, Ok(()))
     }
 
     fn get(&self, key: String) -> Pending<'_, Bytes> {
-        ready(self.objects.borrow().get(&key).cloned().ok_or(BucketError::Missing(key)))
+        let found = self.objects.borrow().get(&key).cloned().ok_or(BucketError::Missing(key.clone()));
+        self.answer("get", key, found)
     }
 
-    fn list(&self, _: String) -> Pending<'_, Vec<(String, u64)>> {
-        ready(Ok(self.objects.borrow().iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect()))
+    fn list(&self, folder: String) -> Pending<'_, Vec<(String, u64)>> {
+        let objects = self.objects.borrow();
+        let found = objects.iter().filter(|(key, _)| key.starts_with(&folder));
+        let found = found.map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect();
+        self.answer("list", folder, Ok(found))
     }
 
     fn delete(&self, key: String) -> Pending<'_, ()> {
         self.objects.borrow_mut().remove(&key);
-        ready(Ok(()))
+        self.answer("delete", key, Ok(()))
     }
 
     fn copy(&self, from: String, to: String) -> Pending<'_, ()> {
@@ -52,8 +68,22 @@ impl Store for Memory {
 }
 
 impl Memory {
+    fn answer<T: 'static>(&self, verb: &'static str, key: String, result: Result<T, BucketError>) -> Pending<'_, T> {
+        self.requests.borrow_mut().push((verb, key));
+        Box::pin(std::future::ready(result))
+    }
+
+    /// The keys that contain `part`, of the requests with this verb.
+    fn requested(&self, verb: &str, part: &str) -> Vec<String> {
+        self.requests.borrow().iter().filter(|it| it.0 == verb && it.1.contains(part)).map(|it| it.1.clone()).collect()
+    }
+
     fn keys(&self) -> Vec<String> {
         self.objects.borrow().keys().cloned().collect()
+    }
+
+    fn listing(&self) -> Listing {
+        at_once(Listing::read(self, CLUSTER)).expect("reachable")
     }
 
     fn losses(&self) -> Vec<BucketError> {
@@ -66,31 +96,69 @@ fn at_once<T>(work: impl Future<Output = T>) -> T {
     result
 }
 
+struct Alone;
+
+impl Pace for Alone {
+    fn admit(&mut self, bytes: usize) -> usize {
+        bytes
+    }
+}
+
+impl Peers for Alone {
+    fn fetch(&mut self, _: FileId, _: Range<u64>, _: u32) -> Option<Vec<u8>> {
+        None
+    }
+}
+
 struct Leader {
     node: TestNode,
     keeper: BucketKeeper<SimDisk>,
     lane: FilesLane,
+    /// Named snapshots that each task gets, and that have no files.
+    snapshots: Vec<SnapshotMeta>,
 }
 
 impl Leader {
     fn new() -> Leader {
+        Leader::with(SETTINGS)
+    }
+
+    fn with(settings: Settings) -> Leader {
         let disk = SimDisk::new(1);
         let node = TestNode::start(&disk, 1, START);
-        Leader { keeper: BucketKeeper::new(disk, node.wal.reader(), SETTINGS), node, lane: FilesLane::default() }
+        let keeper = BucketKeeper::new(disk, node.wal.reader(), settings);
+        Leader { node, keeper, lane: FilesLane::default(), snapshots: Vec::new() }
+    }
+
+    /// Forgets what a new leader does not know.
+    fn restart_keeper(&mut self) {
+        self.keeper = BucketKeeper::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
+        self.lane = FilesLane::default();
+    }
+
+    fn task(&self) -> (BucketTask, Time) {
+        let task = self.node.replica.bucket_task().expect("leads");
+        let time = Time { wall_ms: self.node.now.wall_ms, steady_ms: self.node.now.wall_ms };
+        (BucketTask { snapshots: self.snapshots.clone(), ..task }, time)
     }
 
     fn run(&mut self, bucket: &Memory, ms: u64) -> Progress {
         for _ in 0..ms / 10 {
             self.node.pass(10);
-            let (now, task) = (self.node.now, self.node.replica.bucket_task().expect("leads"));
-            let time = Time { wall_ms: now.wall_ms, steady_ms: now.wall_ms };
+            let (task, time) = self.task();
             at_once(self.keeper.log_round(bucket, &task, time));
             if let Some(command) = at_once(self.keeper.files_round(&mut self.lane, bucket, &task, time)) {
-                self.node.replica.bucket_kept(now, task.term(), command);
+                self.node.replica.bucket_kept(self.node.now, task.term(), command);
                 self.node.settle();
             }
         }
         self.keeper.progress(self.node.replica.view().term.0)
+    }
+
+    /// Appends a record, and runs.
+    fn work(&mut self, bucket: &Memory, ms: u64) -> Progress {
+        assert!(self.node.append());
+        self.run(bucket, ms)
     }
 
     /// Appends more than a segment, and trims the whole log.
@@ -99,6 +167,34 @@ impl Leader {
         self.node.replica.trim(self.node.now, RequestId(2), self.node.replica.view().next_offset);
         self.node.settle();
     }
+
+    /// Appends more than a segment, and archives the whole log in several files.
+    fn archive(&mut self) -> FileList {
+        (0..40).for_each(|_| assert!(self.node.append()));
+        let (node, disk) = (&mut self.node, &self.keeper.disk);
+        let records = node.replica.record_reader(node.wal.reader(), disk.clone());
+        let mut keeper = ArchiveKeeper::new(disk.clone(), records, 16 << 10);
+        let demand = Some(Demand { until: node.replica.view().next_offset, since_ms: 0 });
+        for _ in 0..100 {
+            let mut task = node.replica.archive_task(Some(u64::MAX));
+            task.timing.demand = demand;
+            node.replica.archive_kept(node.now, keeper.round(&task, &mut Alone).report);
+            node.settle();
+        }
+        let list = FileList::clone(node.replica.archive());
+        assert!(list.front == node.replica.view().next_offset && list.files.len() > 1, "{list:?}");
+        list
+    }
+
+    /// Number of listed files that count as uploaded to this cluster's folder.
+    fn uploaded_files(&self) -> usize {
+        let list = self.node.replica.archive();
+        list.files.iter().filter(|file| list.home_of(file) == Some(CLUSTER)).count()
+    }
+}
+
+fn is_missing(progress: &Progress, part: &str) -> bool {
+    matches!(&progress.files_problem, Some(BucketError::Missing(key)) if key.contains(part))
 }
 
 #[test]
@@ -114,6 +210,94 @@ fn a_log_object_counts_only_when_it_was_read_back() {
     bucket.damages_writes.set(false);
     assert!(leader.run(&bucket, 100).recovery_point_ms > Some(appended));
     assert_eq!(bucket.losses(), []);
+}
+
+#[test]
+fn a_file_counts_only_when_it_was_read_back_and_is_uploaded_again_if_its_size_changes() {
+    let (bucket, mut leader) = (Memory::default(), Leader::new());
+    leader.run(&bucket, 200);
+    let list = leader.archive();
+    bucket.damages_writes.set(true);
+    leader.run(&bucket, 300);
+    assert_eq!(leader.uploaded_files(), 0);
+    bucket.damages_writes.set(false);
+    leader.run(&bucket, 500);
+    assert_eq!(leader.uploaded_files(), list.files.len());
+    bucket.objects.borrow_mut().insert(Name::Archive(list.files[0].id).key(CLUSTER), Bytes::new());
+    leader.run(&bucket, 300);
+    assert_eq!(bucket.losses(), []);
+}
+
+#[test]
+fn a_new_leader_reads_the_log_objects_that_no_other_continues() {
+    let (bucket, mut leader) = (Memory::default(), Leader::with(LASTING));
+    leader.run(&bucket, 200);
+    let first = leader.task().0.at.index + 1;
+    (0..3).for_each(|_| assert!(leader.node.append()));
+    // One leader left a damaged object, and the next one began with a later entry.
+    let built = |first, last| objects::build_log(&leader.keeper.log, first, last).expect("in the log");
+    let [(damaged, _), (later, bytes)] = [built(first, first + 1), built(first + 1, first + 2)];
+    let left = [(damaged, Bytes::new()), (later, bytes)];
+    bucket.objects.borrow_mut().extend(left.map(|(name, bytes)| (Name::Log(name).key(CLUSTER), bytes)));
+    leader.restart_keeper();
+    leader.run(&bucket, 100);
+    assert_eq!(bucket.losses(), []);
+}
+
+#[test]
+fn no_entry_after_the_committed_one_is_uploaded() {
+    let (bucket, mut leader) = (Memory::default(), Leader::new());
+    leader.run(&bucket, 200);
+    assert!(leader.node.append());
+    let (task, time) = leader.task();
+    assert!(leader.node.append());
+    assert!(at_once(leader.keeper.log_round(&bucket, &task, time)));
+    assert_eq!(bucket.listing().logs().map(|log| log.last).max(), Some(task.at.index));
+}
+
+#[test]
+fn the_recovery_point_stays_before_a_named_snapshot_that_is_not_uploaded() {
+    let (bucket, mut leader) = (Memory::default(), Leader::new());
+    leader.run(&bucket, 200);
+    leader.snapshots.push(SnapshotMeta { id: 1, offset: 0, bytes: 3, digest: 0, timestamp_ms: 200 });
+    assert_eq!(leader.work(&bucket, 100).recovery_point_ms, Some(199));
+    let part = Name::Snapshot { id: 1, timestamp_ms: 200, part: 0 };
+    bucket.objects.borrow_mut().insert(part.key(CLUSTER), vec![0; 3].into());
+    leader.restart_keeper();
+    assert_eq!(leader.run(&bucket, 100).recovery_point_ms, Some(leader.node.now.wall_ms));
+}
+
+#[test]
+fn inherited_files_are_copied_to_the_own_folder_and_first_those_that_their_home_has_replaced() {
+    const HOME: u128 = CLUSTER + 1;
+    let (bucket, mut leader) = (Memory::default(), Leader::new());
+    let mut list = leader.archive();
+    let ids: Vec<FileId> = list.files.iter().map(|file| file.id).collect();
+    leader.node.replica.bucket_kept(
+        leader.node.now,
+        leader.task().0.term(),
+        BucketCommand::Uploaded(HOME, ids.clone()),
+    );
+    leader.node.settle();
+    for file in &list.files {
+        let bytes = assemble(&leader.keeper.disk, file, |_, _| None).expect("intact");
+        bucket.objects.borrow_mut().insert(Name::Archive(file.id).key(HOME), bytes.into());
+        graven_wal::Disk::remove_unfinished(&leader.keeper.disk, &file.id.name()).expect("no fault");
+    }
+    let replaced = list.files.pop().expect("several files").id;
+    let name = BaseName { index: 1, timestamp_ms: 0, checkpoint: 0, digest: 0 };
+    let mut base = Base { name, next_offset: 0, checkpoint: None, snapshots: Vec::new(), list };
+    let bytes = base.seal();
+    bucket.objects.borrow_mut().insert(Name::Base(base.name).key(HOME), bytes);
+
+    leader.run(&bucket, 500);
+    assert_eq!(leader.uploaded_files(), ids.len());
+    assert_eq!(bucket.requested("put", "/archive/")[0], Name::Archive(replaced).key(CLUSTER));
+    leader.turn_over();
+    leader.run(&bucket, 400);
+    leader.work(&bucket, 3000);
+    assert!(!bucket.requested("delete", "/archive/").is_empty());
+    assert!(["put", "delete"].iter().all(|verb| bucket.requested(verb, &folder(HOME)).is_empty()));
 }
 
 #[test]
