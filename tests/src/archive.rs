@@ -8,15 +8,17 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_replica::archive::file::{is_intact, read_range};
-use graven_replica::archive::table::{ArchiveCommand, FileId, FileList};
+use graven_replica::archive::remote::has_intact_index;
+use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
 use graven_replica::archive::{
-    ArchiveKeeper, ArchiveReport, ArchiveTask, Demand, Peers, RecordReadError, RecordReader, Timing,
+    ArchiveKeeper, ArchiveReport, ArchiveTask, Demand, Peers, Placement, RecordReadError, RecordReader, Timing,
 };
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::Members;
 use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 
+use crate::bucket::SimBucket;
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
 use crate::node::Node;
@@ -27,6 +29,8 @@ use crate::workload::Request;
 const STEP_BYTES: u64 = 8 << 10;
 /// Until this time, every other process writes files of format 1, as before an upgrade.
 const UPGRADE_US: u64 = 2_000_000;
+/// The choices of a process with a bucket: no whole files, the newest one or two, or all.
+const LOCAL_BYTES: [u64; 4] = [0, 0, STEP_BYTES / 2, u64::MAX];
 
 /// The archive thread of a process.
 #[derive(Debug)]
@@ -38,12 +42,23 @@ pub(crate) struct ArchiveThread {
     verified: Option<Arc<FileList>>,
     /// Drawn for the first task.
     timing: Option<Timing>,
+    local_bytes: u64,
+    /// Number of listed files that were in the bucket in the last round.
+    uploaded: usize,
 }
 
 impl ArchiveThread {
     pub(crate) fn new(disk: SimDisk, records: RecordReader) -> ArchiveThread {
         let keeper = ArchiveKeeper::new(disk, records, STEP_BYTES);
-        ArchiveThread { keeper, task: None, report: None, verified: None, timing: None }
+        ArchiveThread {
+            keeper,
+            task: None,
+            report: None,
+            verified: None,
+            timing: None,
+            local_bytes: u64::MAX,
+            uploaded: 0,
+        }
     }
 }
 
@@ -65,6 +80,15 @@ impl Peers for Reached {
 }
 
 impl Cluster {
+    /// Lets the new process of `node` keep only the indexes of some files.
+    pub(crate) fn use_bucket(&mut self, node: u64, bucket: SimBucket) {
+        let local_bytes = *self.rng.pick(&LOCAL_BYTES);
+        self.trace.line(self.now_us, format_args!("n{node} keeps {local_bytes} bytes of whole files"));
+        let Node { cluster, process: Some(process), .. } = self.node_mut(node) else { return };
+        process.archive.local_bytes = local_bytes;
+        process.archive.keeper.use_bucket(Arc::new(bucket), Placement { cluster: *cluster, local_bytes });
+    }
+
     pub(crate) fn on_archive(&mut self, node: u64, life: u64) -> Checked {
         if self.node_mut(node).alive(life).is_some() {
             self.after(0, if self.healed_at.is_some() { 60_000 } else { 12_000 }, Event::Archive { node, life });
@@ -119,17 +143,24 @@ impl Cluster {
             (0..).map_while(|at| thread.keeper.scrub(at)).for_each(drop);
         }
         // The power fails only in a round that is likely to change files.
-        let power_off = power_off.filter(|_| task.archive.offered().is_some());
+        let uploaded = list.files.iter().filter(|file| list.home_of(file).is_some()).count();
+        let has_new_uploads = std::mem::replace(&mut thread.uploaded, uploaded) < uploaded;
+        let power_off = power_off.filter(|_| task.archive.offered().is_some() || has_new_uploads);
         if let Some(after) = power_off {
             disk.power_off_after(after);
         }
         let round = thread.keeper.round(task, &mut peers);
-        let is_whole = || round.missing == 0 && list.files.iter().all(|file| is_intact(disk, file.id));
+        let is_sound = |file: &ArchiveFile| {
+            is_intact(disk, file.id) || (disk.bytes_of(&file.id.name()).is_none() && has_intact_index(disk, file.id))
+        };
+        let is_whole = || round.missing == 0 && list.files.iter().all(is_sound);
         if is_healed && !is_verified && is_whole() {
             thread.verified = Some(Arc::clone(list));
         }
         let (step, changes) = (round.report.step.clone(), disk.changes() - changes);
         thread.report = Some(round.report);
+        let dropped = if thread.local_bytes == 0 { round.placed as u64 } else { 0 };
+        self.stats.dropped_files += dropped;
         self.stats.archive_repairs += round.damaged.len() as u64;
         let packed = step.as_ref().filter(|step| step.replaces.is_empty()).and_then(|step| step.packed.as_ref());
         self.stats.compactions += u64::from(packed.is_some_and(|packed| packed.omits_before > 0));
@@ -145,18 +176,23 @@ impl Cluster {
         }
     }
 
-    /// Flips a bit in an archive file of `node`. Each node's damage is in a chunk of its own, so
-    /// that any two copies repair each other.
+    /// Flips a bit in an archive file of `node`, or in its index file. Each node's damage of a
+    /// whole file is in a chunk of its own, so that any two copies repair each other.
     pub(crate) fn rot_archive(&mut self, node: u64) {
         let Some(list) = self.replica(node).map(|it| Arc::clone(it.archive())).filter(|it| !it.files.is_empty()) else {
             return;
         };
         let file = &list.files[self.rng.below(list.files.len() as u64) as usize];
         let chunk = file.parts().nth(node as usize - 1);
-        let name = file.id.name();
-        let has_it = |id: u64| self.node(id).disk.bytes_of(&name).is_some();
+        let has_it = |id: u64| self.node(id).disk.bytes_of(&file.id.name()).is_some();
         let is_everywhere = self.members().is_some_and(|members| members.present().all(|member| has_it(member.id)));
-        if let Some(chunk) = chunk.filter(|_| is_everywhere && has_it(node)) {
+        let target = if has_it(node) {
+            chunk.filter(|_| is_everywhere || list.home_of(file).is_some()).map(|chunk| (file.id.name(), chunk))
+        } else {
+            let index = self.node(node).disk.bytes_of(&file.id.index_name());
+            index.map(|bytes| (file.id.index_name(), 0..bytes.len() as u64))
+        };
+        if let Some((name, chunk)) = target {
             let at = self.rng.between(chunk.start, chunk.end);
             self.trace.line(self.now_us, format_args!("n{node} gets damage in {name} at {at}"));
             self.node(node).disk.rot(&name, at, |byte| *byte ^= 4);
@@ -191,7 +227,13 @@ impl Cluster {
         let is_catching_up = process.reader.base().next_offset > process.replica.view().first_offset;
         // Compacted streams are read from the archive even if the segments still have them.
         let has_compacted = process.replica.streams().list("", "").any(|stream| stream.may_have_gaps());
-        matches!(error, RecordReadError::Missing { .. }) && (is_catching_up || has_compacted) && !self.is_reading_back
+        let is_plausible = match error {
+            RecordReadError::Missing { .. } => is_catching_up || has_compacted,
+            // Even without faults, a node that lags may ask for a file that is swept.
+            RecordReadError::Bucket(_) => self.bucket.is_some(),
+            _ => false,
+        };
+        is_plausible && !self.is_reading_back
     }
 
     /// The members whose archive is not verified since the faults have ended.

@@ -1,177 +1,31 @@
-//! The bucket, which delays, loses and damages requests, and the bucket thread of each node.
+//! The bucket thread of each node, and the checks of the bucket.
 //!
 //! A lane of the keeper is a future that each tick polls once, so a request takes some ticks, and a
-//! deposed leader goes on with its round. At the end of a run, every kept base is restored.
+//! deposed leader goes on with its round. After each deletion, all bases must still have their
+//! objects. At the end of a run, every kept base is restored.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+mod store;
+
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use graven_replica::bucket::restore::LogWalk;
 use graven_replica::bucket::{
-    Base, BaseName, BucketCommand, BucketError, BucketKeeper, FilesLane, Listing, Name, Pending, Settings, Store, Time,
+    Base, BaseName, BucketCommand, BucketKeeper, FilesLane, Listing, Name, Settings, Store as _, Time,
 };
 use graven_replica::disk::replay::ReplayedState;
 use graven_wal::LogReader;
 use graven_wal::sim::SimDisk;
 
-use crate::check::{Checked, violated};
+pub(crate) use self::store::SimBucket;
+use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
-use crate::rng::Rng;
 
-const SETTINGS: Settings = Settings { every_ms: 80, keep_ms: 500, base_ms: 400, sweep_ms: 250, grace_ms: 400 };
+const SETTINGS: Settings =
+    Settings { every_ms: 80, keep_ms: 500, base_ms: 400, log_bytes: 32 << 10, sweep_ms: 250, grace_ms: 400 };
 /// How long a leader may take to catch up after the faults have ended.
 const CATCH_UP_US: u64 = 5_000_000;
-
-/// The bucket of a cluster. Clones share it.
-#[derive(Debug, Clone)]
-pub(crate) struct SimBucket(Rc<RefCell<State>>);
-
-#[derive(Debug)]
-struct State {
-    rng: Rng,
-    now_us: u64,
-    is_faulty: bool,
-    down_until_us: u64,
-    objects: BTreeMap<String, Bytes>,
-    /// Writes that have failed and will take effect, each with its time.
-    late: Vec<(u64, String, Bytes)>,
-    /// The keys that were deleted since the last tick.
-    deleted: Vec<String>,
-    /// When the committed log first had each length.
-    committed: Vec<(u64, u64)>,
-    /// The bases that need not restore: damaged on their way, or later than the grace allows.
-    excused: BTreeSet<String>,
-}
-
-impl State {
-    fn write(&mut self, key: String, mut bytes: Bytes) {
-        let is_new = !self.objects.contains_key(&key);
-        // Only a first write is damaged. Nothing protects an object that was read back.
-        let is_damaged = is_new && self.is_faulty && self.rng.chance(40);
-        if is_damaged {
-            bytes = self.damage(&bytes);
-        }
-        if let Some((_, Name::Base(base))) = Name::of_key(&key) {
-            let planned_us = self.committed.iter().find(|(len, _)| *len >= base.index).map_or(0, |(_, us)| *us);
-            let is_first = self.objects.keys().all(|other| *other == key || !other.contains("/base/"));
-            if is_damaged || (!is_first && self.now_us - planned_us > SETTINGS.grace_ms * 750) {
-                self.excused.insert(key.clone());
-            }
-        }
-        self.objects.insert(key, bytes);
-    }
-
-    fn damage(&mut self, bytes: &[u8]) -> Bytes {
-        let (at, mut bytes) = (self.rng.below(bytes.len().max(1) as u64) as usize, bytes.to_vec());
-        if let Some(byte) = bytes.get_mut(at) {
-            *byte ^= 8;
-        }
-        bytes.into()
-    }
-
-    fn fails(&mut self) -> bool {
-        self.is_faulty && (self.now_us < self.down_until_us || self.rng.chance(30))
-    }
-}
-
-fn lost<T>() -> Result<T, BucketError> {
-    Err(BucketError::Unavailable("the request is lost".to_owned()))
-}
-
-impl SimBucket {
-    pub(crate) fn new(seed: u64) -> SimBucket {
-        SimBucket(Rc::new(RefCell::new(State {
-            rng: Rng::new(seed),
-            now_us: 0,
-            is_faulty: true,
-            down_until_us: 0,
-            objects: BTreeMap::new(),
-            late: Vec::new(),
-            deleted: Vec::new(),
-            committed: Vec::new(),
-            excused: BTreeSet::new(),
-        })))
-    }
-
-    /// Waits for some polls, executes a request, and waits again.
-    fn request<'a, T: 'a>(&'a self, execute: impl FnOnce(&mut State) -> Result<T, BucketError> + 'a) -> Pending<'a, T> {
-        let delay = || {
-            std::future::poll_fn(|_| {
-                let mut state = self.0.borrow_mut();
-                if state.is_faulty && state.rng.chance(250) { Poll::Pending } else { Poll::Ready(()) }
-            })
-        };
-        Box::pin(async move {
-            delay().await;
-            let result = execute(&mut self.0.borrow_mut());
-            delay().await;
-            result
-        })
-    }
-
-    /// Moves the time on. Returns the keys that were deleted since the last call.
-    fn tick(&self, now_us: u64, committed: u64, is_faulty: bool) -> Vec<String> {
-        let state = &mut *self.0.borrow_mut();
-        (state.now_us, state.is_faulty) = (now_us, is_faulty);
-        if state.committed.last().is_none_or(|(len, _)| *len < committed) {
-            state.committed.push((committed, now_us));
-        }
-        if state.rng.chance(1) {
-            state.down_until_us = now_us + state.rng.below(800_000);
-        }
-        for (_, key, bytes) in state.late.extract_if(.., |(at_us, ..)| *at_us <= now_us).collect::<Vec<_>>() {
-            state.write(key, bytes);
-        }
-        std::mem::take(&mut state.deleted)
-    }
-}
-
-impl Store for SimBucket {
-    fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()> {
-        self.request(move |state| {
-            if !state.fails() {
-                state.write(key, bytes);
-                return Ok(());
-            }
-            if state.rng.chance(300) {
-                state.late.push((state.now_us + state.rng.below(300_000), key, bytes));
-            }
-            lost()
-        })
-    }
-
-    fn get(&self, key: String) -> Pending<'_, Bytes> {
-        self.request(move |state| match state.objects.get(&key).cloned() {
-            _ if state.fails() => lost(),
-            Some(bytes) if state.is_faulty && state.rng.chance(10) => Ok(state.damage(&bytes)),
-            found => found.ok_or(BucketError::Missing(key)),
-        })
-    }
-
-    fn list(&self, _: String) -> Pending<'_, Vec<(String, u64)>> {
-        let sized = |(key, bytes): (&String, &Bytes)| (key.clone(), bytes.len() as u64);
-        self.request(move |state| if state.fails() { lost() } else { Ok(state.objects.iter().map(sized).collect()) })
-    }
-
-    fn delete(&self, key: String) -> Pending<'_, ()> {
-        self.request(move |state| {
-            if state.fails() {
-                return lost();
-            }
-            state.objects.remove(&key);
-            state.deleted.push(key);
-            Ok(())
-        })
-    }
-
-    fn copy(&self, from: String, to: String) -> Pending<'_, ()> {
-        Box::pin(async move { self.put(to, self.get(from).await?).await })
-    }
-}
 
 type Round<T> = Option<Pin<Box<dyn Future<Output = T>>>>;
 
@@ -211,11 +65,17 @@ fn at_once<T>(work: impl Future<Output = T>) -> T {
     result
 }
 
+/// The last entry that follows the entry `after` in the log objects, without a gap.
+fn log_end(listing: &Listing, after: u64) -> u64 {
+    listing.logs().fold(after, |end, log| if log.first <= end + 1 { end.max(log.last) } else { end })
+}
+
 impl Cluster {
     pub(crate) fn on_bucket(&mut self, node: u64, life: u64) -> Checked {
         let (Some(bucket), now_us) = (self.bucket.clone(), self.now_us) else { return Ok(()) };
-        for key in bucket.tick(now_us, self.checkers.log().len() as u64, self.healed_at.is_none()) {
-            self.check_deletion(&key)?;
+        let deleted = bucket.tick(now_us, self.checkers.log());
+        if !deleted.is_empty() {
+            self.check_deletions(&bucket.without_faults(), &deleted)?;
         }
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         let (thread, time) =
@@ -250,55 +110,78 @@ impl Cluster {
         self.input_of(node, life, |replica, now| replica.bucket_kept(now, term, command))
     }
 
-    fn check_deletion(&mut self, key: &str) -> Checked {
-        self.trace.line(self.now_us, format_args!("the bucket deletes {key}"));
-        self.stats.swept += 1;
+    /// Checks that neither the committed list nor a base needs the deleted objects.
+    fn check_deletions(&mut self, bucket: &SimBucket, keys: &[String]) -> Checked {
+        self.trace.line(self.now_us, format_args!("the bucket deletes {keys:?}"));
+        self.stats.swept += keys.len() as u64;
+        let (cluster, log) = (self.node(1).cluster, self.checkers.log());
         let mut replicas = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.replica));
-        let committed = self.checkers.log().len() as u64;
-        let Some(list) = replicas.find(|it| it.view().readable_index == committed).map(|it| it.archive()) else {
-            return Ok(());
-        };
-        if list.files.iter().any(|file| list.object_of(file).as_deref() == Some(key)) {
+        if let Some(list) = replicas.find(|it| it.view().readable_index == log.len() as u64).map(|it| it.archive())
+            && let Some(key) = list.files.iter().filter_map(|file| list.object_of(file)).find(|key| keys.contains(key))
+        {
             return violated("P1", format!("the sweep deletes the listed file {key}"));
+        }
+        let listing = at_once(Listing::read(bucket, cluster)).unwrap_or_default();
+        let (reached, mut complete) = (listing.reached_bases(), Vec::new());
+        for name in listing.bases() {
+            let files = at_once(Base::read(bucket, cluster, name)).and_then(|base| listing.files_of(&base, cluster));
+            if files.is_ok() && reached.contains(&name) {
+                complete.push(name);
+            } else if !bucket.excuses(&name) {
+                return violated("P1", format!("{name:?} lacks objects after the sweep of {keys:?}"));
+            }
+        }
+        let horizon_ms = log.last().map_or(0, |last| last.header().timestamp_ms).saturating_sub(SETTINGS.keep_ms);
+        for key in keys {
+            let Some((_, Name::Base(base))) = Name::of_key(key) else { continue };
+            let (earlier, later) = complete.split_at(complete.partition_point(|other| *other < base));
+            let has_expired = later.iter().any(|later| later.timestamp_ms < horizon_ms);
+            let is_covered = earlier.iter().any(|earlier| log_end(&listing, earlier.checkpoint) >= base.index);
+            if !has_expired && (!is_covered || later.is_empty()) {
+                return violated("P1", format!("the sweep deletes {base:?}, for which no other base stands"));
+            }
         }
         Ok(())
     }
 
-    /// Lets the leader catch up, and restores every base.
-    pub(crate) fn check_bucket(&mut self) -> Checked {
-        let Some(bucket) = self.bucket.clone() else { return Ok(()) };
-        let (began, entries, cluster) = (self.now_us, self.checkers.log().len() as u64, self.node(1).cluster);
+    /// Runs until the recovery point has reached the entry `index`. Returns false if it need not.
+    fn await_recovery_point(&mut self, index: u64) -> Result<bool, Violation> {
+        let began = self.now_us;
         loop {
             let process = self.leader().and_then(|leader| self.node(leader).process.as_ref());
             let progress = process.map(|it| it.bucket.keeper.progress(it.replica.view().term.0)).unwrap_or_default();
-            if progress.recovery_point_ms.is_some() && progress.uploaded >= Some(entries) {
-                break;
+            if progress.recovery_point_ms.is_some() && progress.uploaded >= Some(index) {
+                return Ok(true);
             }
             // Not all simulated nodes convert files of format 1, and no base names one.
             if process.is_some_and(|it| it.replica.archive().files.iter().any(|file| file.packed.is_none())) {
-                return Ok(());
+                return Ok(false);
             }
             if self.now_us > began + CATCH_UP_US {
-                return violated("liveness", format!("the bucket does not reach entry {entries}: {progress:?}"));
+                let detail = format!("the bucket does not reach entry {index}: {progress:?}");
+                return Err(Violation { property: "liveness", detail });
             }
             self.run_for(15_000)?;
         }
-        let state = &bucket.0;
-        let excused = state.borrow().excused.clone();
-        state.borrow_mut().is_faulty = false;
+    }
+
+    /// Lets the leader catch up, and restores every base. The newest one that has its objects is
+    /// the one that a restore takes, so it must reach the recovery point.
+    pub(crate) fn check_bucket(&mut self) -> Checked {
+        let Some(bucket) = self.bucket.as_ref().map(SimBucket::without_faults) else { return Ok(()) };
+        let (entries, cluster) = (self.checkers.log().len() as u64, self.node(1).cluster);
+        let has_caught_up = self.await_recovery_point(entries)?;
         let listing = at_once(Listing::read(&bucket, cluster)).unwrap_or_default();
-        let bases = listing.bases();
-        let is_excused = |base: &BaseName| excused.contains(&Name::Base(*base).key(cluster));
-        let mut reached = 0;
-        for base in &bases {
-            match at_once(self.restore((&bucket, &listing), *base, entries)) {
-                Ok(end) => (reached, self.stats.bases) = (reached.max(end), self.stats.bases + 1),
-                Err(_) if is_excused(base) => {}
+        let mut reached = None;
+        for base in listing.bases() {
+            match at_once(self.restore((&bucket, &listing), base, entries)) {
+                Ok(end) => (reached, self.stats.bases) = (Some(end), self.stats.bases + 1),
+                Err(_) if bucket.excuses(&base) => self.stats.excused_bases += 1,
                 Err(why) => return violated("P1", format!("{base:?} does not restore: {why}")),
             }
         }
-        if reached < entries {
-            return violated("P1", format!("a restore ends with entry {reached}, the recovery point is at {entries}"));
+        if has_caught_up && reached < Some(entries) {
+            return violated("P1", format!("a restore ends at {reached:?}, the recovery point is at entry {entries}"));
         }
         Ok(())
     }

@@ -203,7 +203,7 @@ impl Cluster {
             events: BinaryHeap::new(),
             network,
             nodes: (1..=nodes).map(|id| Node::new(id, rng.draw(), (id <= members).then_some(&first))).collect(),
-            bucket: (profile.archive && rng.chance(500)).then(|| SimBucket::new(seed)),
+            bucket: (profile.archive && rng.chance(667)).then(|| SimBucket::new(seed)),
             checkers: Checkers::new(nodes, SUBSCRIBERS),
             retention: RetentionCheck::default(),
             client_lanes: vec![[0; 2 * LANES]; writers.len()],
@@ -702,7 +702,8 @@ impl Cluster {
         if self.profile.archive {
             self.after(0, 8_000, Event::Archive { node, life });
         }
-        if self.bucket.is_some() {
+        if let Some(bucket) = self.bucket.clone() {
+            self.use_bucket(node, bucket);
             self.after(0, 8_000, Event::Bucket { node, life });
         }
         self.carry_out(node)

@@ -375,6 +375,9 @@ impl Cluster {
         self.trace.line(self.now_us, format_args!("all heals"));
         self.healed_at = Some(self.now_us);
         self.network.calm();
+        if let Some(bucket) = &self.bucket {
+            bucket.heal();
+        }
         self.profile = Profile { client_loss: 0, slow_sync: 0, slow_lives: 0, pace: 1, ..self.profile };
         for node in 1..=self.nodes.len() as u64 {
             self.node(node).disk.full(None);

@@ -360,6 +360,7 @@ impl Profile {
             Counter::COMPACTIONS,
             Counter::BASES,
             Counter::SWEPT,
+            Counter::DROPPED_FILES,
         ],
         ..Profile::TRIMS
     };

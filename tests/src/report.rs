@@ -142,6 +142,12 @@ pub struct Stats {
     /// Objects that sweeps deleted.
     #[serde(skip)]
     pub swept: u64,
+    /// Bases that did not restore, and were damaged on their way or written too late.
+    #[serde(skip)]
+    pub excused_bases: u64,
+    /// Archive files that a node without room for any has dropped to their indexes.
+    #[serde(skip)]
+    pub dropped_files: u64,
 }
 
 /// A counter that a profile must increase.
@@ -175,6 +181,7 @@ counters! {
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
     ARCHIVE_REPAIRS archive_repairs, COMPACTIONS compactions, BASES bases, SWEPT swept,
+    EXCUSED_BASES excused_bases, DROPPED_FILES dropped_files,
     BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
     SCHEDULED_MOVES scheduled_moves,
 }
