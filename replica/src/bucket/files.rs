@@ -257,8 +257,8 @@ impl<D: Disk> BucketKeeper<D> {
             || (!is_own(&base.list) && is_own(list))
     }
 
-    /// The size of the entries between the checkpoints of `base` and of `task`. They may be deleted,
-    /// so this assumes that they are like those in the log.
+    /// The size of the entries between the checkpoints of `base` and of `task`. They may be
+    /// deleted, so this assumes that they are like those in the log.
     fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
         let entry_bytes = self.log.stats().bytes / task.at.index.saturating_sub(self.log.base().index).max(1);
         task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint).saturating_mul(entry_bytes)

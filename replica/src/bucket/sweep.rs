@@ -2,11 +2,14 @@
 //!
 //! | object | is needed |
 //! |---|---|
-//! | base | until a later, complete base is older than `keep`, unless it lies between two others of the same sweep interval |
+//! | base | until a later, complete base is older than `keep` |
 //! | archive file | if the list, the offered step or a base names it, or its serial is not below the committed one |
 //! | checkpoint | if a base names it, or it is not older than that of the newest complete base |
 //! | log | if it has an entry after the checkpoint of any base |
 //! | snapshot | if the table or a base names it, or it is not older than the oldest base |
+//!
+//! Of the complete bases in one sweep interval, only the first, the last and those after a gap in
+//! the log are needed.
 //!
 //! Every base in the listing counts, also one that is about to be deleted. An object is deleted
 //! when it was unneeded in all sweeps for [`Settings::grace_ms`].
