@@ -24,6 +24,8 @@ const MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// The size of the first request for an object, and of any request.
 const REQUEST_BYTES_MIN: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
+/// A reader of one stream requests its next range when fewer bytes than this are requested.
+const AHEAD_BYTES: u64 = 4 << 20;
 /// Bounds the linear searches, and the number of requests in flight.
 const RANGES_MAX: usize = 1024;
 /// A range is evicted when nobody has used it for this long.
@@ -198,6 +200,21 @@ impl Objects for ObjectReader {
             }
         }
         read
+    }
+
+    /// Keeps [`AHEAD_BYTES`] requested. The first request is small, so that its records come soon.
+    fn announce(&self, key: &str, range: Range<u64>) {
+        let (mut state, mut at) = (lock(&self.state), range.start);
+        while range.end > range.start + REQUEST_BYTES_MIN && at < range.end.min(range.start + AHEAD_BYTES) {
+            if let Some(known) = state.position(key, at) {
+                at = state.ranges[known].range.end;
+                continue;
+            }
+            let end = if at == range.start { at + REQUEST_BYTES_MIN } else { range.end };
+            let Some(new) = self.request(&mut state, key, at..end, end) else { return };
+            at = new.range.end;
+            state.ranges.push(new);
+        }
     }
 
     fn discard(&self, key: &str) {

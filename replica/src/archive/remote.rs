@@ -25,6 +25,9 @@ pub trait Objects: Send + Sync {
     /// [`ObjectFault`].
     fn read(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault>;
 
+    /// Announces that `range` will probably be read from its start on. Does not block.
+    fn announce(&self, _key: &str, _range: Range<u64>) {}
+
     /// Forgets all cached bytes of the object.
     fn discard(&self, key: &str);
 }
@@ -82,6 +85,7 @@ impl Remote {
     pub(super) fn open<D: Disk>(self: &Arc<Self>, disk: &D, file: &ArchiveFile, key: String) -> Option<PackedFile> {
         let (opened, remote) = (disk.open(&file.id.index_name(), None).ok()?, Arc::clone(self));
         let (id, index_at) = (file.id, file.index().start);
+        let (objects, announced) = (self.objects.get().cloned(), key.clone());
         let read = move |range: Range<u64>, crc: u32| {
             if let Some(at) = range.start.checked_sub(index_at) {
                 let mut bytes = vec![0; (range.end - range.start) as usize];
@@ -94,7 +98,9 @@ impl Remote {
             };
             read.ok().map(Bytes::from)
         };
-        PackedFile::new(file, Box::new(read))
+        let mut packed = PackedFile::new(file, Box::new(read))?;
+        packed.announce = objects.map(|objects| Box::new(move |range| objects.announce(&announced, range)) as _);
+        Some(packed)
     }
 
     pub(super) fn faults(&self) -> MutexGuard<'_, BTreeMap<FileId, ObjectFault>> {

@@ -148,6 +148,7 @@ impl RowPart {
 
     /// Opens the index row for reading from the stream offset `next` on.
     pub(super) fn open(&self, entries: &Entries<'_>, part: &Part, next: u64) -> Result<OpenRow, RecordReadError> {
+        self.file.read_ahead(entries.reader.cache(), &self.row);
         let (block, Range { start, end }) = self.pieces(entries)?;
         let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
         Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, cut: self.limit.end, file: self.file.id })

@@ -37,6 +37,8 @@ pub(crate) struct PackedFile {
     pub(crate) first_offset: u64,
     bytes: u64,
     read: Box<Read>,
+    /// For a file in the bucket: announces a range that a reader will probably need.
+    pub(super) announce: Option<Box<dyn Fn(Range<u64>) + Send + Sync>>,
     root: Root,
 }
 
@@ -129,7 +131,7 @@ impl PackedFile {
     pub(super) fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
         let (range, crc) = file.root()?;
         let root = Root::decode(&read(range, crc).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
-        Some(PackedFile { id: file.id, first_offset: file.first_offset, bytes: file.bytes, read, root })
+        Some(PackedFile { id: file.id, first_offset: file.first_offset, bytes: file.bytes, read, announce: None, root })
     }
 
     fn load(&self, extent: &Extent) -> Option<Bytes> {
@@ -154,13 +156,27 @@ impl PackedFile {
 
     /// The index row of `stream` that covers the log position `place`, if any.
     pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
+        Some(self.row_before(cache, stream, place)?.filter(|row| place <= row.last))
+    }
+
+    /// Announces that the stream of `row` will be read from there on. A stream's blocks adjoin.
+    pub(crate) fn read_ahead(&self, cache: &Cache, row: &Row) {
+        if let Some(announce) = self.announce.as_ref().filter(|_| row.records > 0)
+            && let Some(Some(last)) = self.row_before(cache, row.stream, u64::MAX)
+        {
+            announce(row.block.at..last.block.range().end.min(self.bytes));
+        }
+    }
+
+    /// The last index row of `stream` that begins at or before the log position `place`.
+    fn row_before(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
         let pages = &self.root.pages;
         let Some(page) = pages[..pages.partition_point(|page| page.key <= (stream, place))].last() else {
             return Some(None);
         };
         let rows = cache.items((self.id, page.extent.at), 0, || self.page(&page.extent))?;
         let row = rows[..rows.partition_point(|row| (row.stream, row.first) <= (stream, place))].last();
-        Some(row.filter(|row| row.stream == stream && place <= row.last).cloned())
+        Some(row.filter(|row| row.stream == stream).cloned())
     }
 
     /// The appends in a block, sorted by stream and log position.
