@@ -28,6 +28,7 @@ use crate::config::NodeConfig;
 use crate::context::known_streams::KnownStreams;
 use crate::context::pending_events::PendingEvents;
 use crate::context::topic_waiters::TopicWaiters;
+use crate::context::uploads::Uploads;
 use crate::context::work_positions::WorkPositions;
 use crate::context::{NodeContext, bulk_identity};
 use crate::damage::{DamageReports, LogHealth};
@@ -127,6 +128,9 @@ impl NodeThreads {
         let reader = wal.reader();
         let mut replica = open::restore(&config, wal.disk(), &recovered, &reader, state_machine)?;
         replica.knows_level(config.feature_level);
+        if config.bucket.is_some() && !state_machine {
+            replica.hold_log_from_start(reader.base().index, bucket::held_checkpoints_max(&config));
+        }
         if let Some((in_force, known)) = replica.outgrown() {
             return Err(StartError::FeatureLevel { in_force, known });
         }
@@ -204,7 +208,7 @@ impl NodeThreads {
             reader: reader.clone(),
             records,
             archive: ArchiveState::default(),
-            uploads: Default::default(),
+            uploads: Uploads::new(&config),
             objects,
             staged: Arc::default(),
             metrics,

@@ -337,6 +337,11 @@ impl Replica {
         self.settle(now);
     }
 
+    /// [`Replica::hold_log`] before the first input, so that a start deletes no such entries.
+    pub fn hold_log_from_start(&mut self, after: u64, checkpoints_max: usize) {
+        self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
+    }
+
     /// Requests to renew leases of the client `owner`; see [`crate::locks::leases`].
     pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
         if let Some(rejection) = self.ctx.not_serving() {

@@ -55,6 +55,12 @@ pub(crate) fn url(node: &NodeStatus) -> Option<String> {
     text(node, BUCKET_URL)
 }
 
+/// Warns of a node that cannot read its archive, because `[bucket]` was removed.
+pub(crate) fn needs_bucket(node: &NodeStatus) -> Option<String> {
+    let why = text(node, BUCKET_PROBLEM).filter(|_| url(node).is_none())?;
+    Some(format!("{} cannot read old records: {why}", node.name))
+}
+
 impl Uploads {
     /// `None` if no node reports uploads.
     pub(crate) fn of(status: &ClusterStatus) -> Option<Uploads> {
@@ -73,7 +79,8 @@ impl Uploads {
                 problem: text(node, BUCKET_PROBLEM),
             })
         };
-        status.nodes.iter().filter_map(|node| Some((node.term, of_node(node)?))).max_by_key(|it| it.0).map(|it| it.1)
+        let rank = |node: &NodeStatus| (node.term, status.leader.as_ref() == Some(&node.name));
+        status.nodes.iter().filter_map(|node| Some((rank(node), of_node(node)?))).max_by_key(|it| it.0).map(|it| it.1)
     }
 
     /// A clause about the recovery point.
@@ -85,11 +92,18 @@ impl Uploads {
         }
     }
 
+    /// The line of `graven status`.
+    pub(crate) fn line(&self) -> String {
+        let problem = self.problem.as_ref().map(|problem| format!("; {problem}")).unwrap_or_default();
+        format!("bucket {}: {}{problem}", self.url, self.age())
+    }
+
     fn describe(&self) -> String {
         let time = |ms: Option<u64>| ms.map_or("unknown".to_owned(), |ms| UnixTime((ms / 1000) as i64).to_string());
+        let age = self.recovery_point_ms.map(|_| format!(", {} s ago", self.lag_ms / 1000));
         let lines = [
             Some(format!("bucket          {}\n", self.url)),
-            Some(format!("recovery point  {}\n", time(self.recovery_point_ms))),
+            Some(format!("recovery point  {}{}\n", time(self.recovery_point_ms), age.unwrap_or_default())),
             Some(format!("earliest moment {}\n", time(self.earliest_ms.map(|ms| ms + 999)))),
             Some(format!("waiting         {}\n", human_size(self.waiting_bytes))),
             (self.inherited_files > 0).then(|| format!("inherited files {}\n", self.inherited_files)),

@@ -167,12 +167,14 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
         disk_stalled,
         falling_behind,
         lacks_archive,
+        crate::bucket::needs_bucket,
     ];
     let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
     let leader_status = nodes.iter().find(|node| node.name == leader);
     let warnings = warnings.chain(leader_status.and_then(crate::archive::describe));
+    let warnings = warnings.chain(crate::bucket::Uploads::of(status).map(|uploads| uploads.line()));
     let warnings: String = warnings.map(|warning| warning + "\n").collect();
     let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", crate::cursors::table(cursors)) };
     out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(nodes, STATUS_FIELDS)))

@@ -68,10 +68,22 @@ const NODE_ALARMS = [
     `A Kafka transaction has been open for 15 minutes${known(node.transactions_hold_offset, (offset) =>
       `, and the log stays on disk from offset ${offset} on`)}.`,
     "Check its producer. It is aborted at its timeout. To find its id:", "kafka-transactions.sh list"],
+  (node) => (node.bucket_problem || node.bucket_lag_ms > 2 * node.bucket_every_ms + 30_000) && [
+    node.bucket_url
+      ? `The backup in the bucket ${bucketLag(node)}${known(node.bucket_problem, (problem) => `: ${problem}`)}.`
+      : `${node.name} cannot read old records: ${node.bucket_problem}.`,
+    "Appends go on. Read “Trouble” in docs/bucket.md, and see:", "graven bucket status"],
   (node) => Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
     `The certificate of ${node.name} is valid until ${node.certificate_expires.slice(0, 10)} only.`,
     "Make a new one:", `graven certs node ${node.name} --address HOST --dir DIR`],
 ];
+
+/// In whole minutes, because an alarm whose text changes is announced again.
+function bucketLag(node) {
+  if (!node.bucket_recovery_point_ms) return "has no known recovery point";
+  const minutes = Math.floor(node.bucket_lag_ms / 60_000);
+  return `is ${minutes ? counted(minutes, "minute") : "less than a minute"} old`;
+}
 
 function reasonOf(node) {
   return known(node.unreachable_reason, (reason) => `: ${reason.replace(`${node.name} at `, "")}`);
@@ -145,7 +157,7 @@ function showFigures(status) {
     : "–");
   byId("bucket").parentElement.hidden = !leader?.bucket_url;
   const lag = leader?.bucket_recovery_point_ms ? `${duration(leader.bucket_lag_ms)} behind` : "no recovery point";
-  setText(byId("bucket"), leader?.bucket_problem ? `${lag}: ${leader.bucket_problem}` : lag);
+  setText(byId("bucket"), lag);
   byId("transactions").parentElement.hidden = !leader?.open_transactions;
   setText(byId("transactions"), leader?.open_transactions
     ? `${count(leader.open_transactions)}, ${size(leader.staged_bytes)} staged` : "–");

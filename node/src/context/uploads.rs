@@ -3,19 +3,35 @@
 use std::time::Instant;
 
 use graven_protocol::bucket::BucketVerdict;
+use graven_replica::archive::table::FileId;
 use graven_replica::bucket::Progress;
 use tokio::sync::watch;
 
+use crate::config::NodeConfig;
 use crate::range::now_ms;
 
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The progress, and since when this node leads; `None` unless it leads and has a bucket.
+    /// The progress, and since when this node reports it. Only the leader does, or each node with a
+    /// bucket if the leader has none.
     pub(crate) progress: watch::Sender<Option<(Progress, Instant)>>,
+    /// The last known extent of the backup. It outlasts elections, also while the bucket is down.
+    pub(crate) extent: watch::Sender<Option<Extent>>,
     /// The number of the last verification that a caller has asked for.
     pub(crate) wanted: watch::Sender<u64>,
     /// The number and the result of the last one that has ended.
     pub(crate) verdict: watch::Sender<(u64, BucketVerdict)>,
+    /// Whether the node has started with index files, but without a bucket.
+    pub(crate) needs_bucket: bool,
+}
+
+/// How far the backup in the bucket reaches. Ordered by age.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Extent {
+    pub(crate) recovery_point_ms: Option<u64>,
+    /// The last entry that needs no upload.
+    pub(crate) uploaded: u64,
+    pub(crate) earliest_ms: Option<u64>,
 }
 
 /// The state of a leader's uploads to the bucket.
@@ -27,7 +43,7 @@ pub struct UploadSummary {
     pub lag_ms: u64,
     /// The earliest moment that a restore reaches.
     pub earliest_ms: Option<u64>,
-    /// The size of the entries, files and snapshots that are not uploaded.
+    /// The size of the entries, files and snapshots that are not known to be uploaded.
     pub waiting_bytes: u64,
     /// Number of archive files that are only in another cluster's folder.
     pub inherited_files: u64,
@@ -36,6 +52,16 @@ pub struct UploadSummary {
 }
 
 impl Uploads {
+    pub(crate) fn new(config: &NodeConfig) -> Uploads {
+        let names = std::fs::read_dir(&config.data_dir).into_iter().flatten().flatten();
+        let mut indexes = names.filter_map(|entry| FileId::of_index_name(entry.file_name().to_str()?));
+        Uploads { needs_bucket: config.bucket.is_none() && indexes.next().is_some(), ..Uploads::default() }
+    }
+
+    pub(crate) fn extent(&self) -> Option<Extent> {
+        *self.extent.borrow()
+    }
+
     pub(crate) fn summary(&self) -> Option<UploadSummary> {
         let (progress, since) = self.progress.borrow().clone()?;
         let Progress { recovery_point_ms, earliest_ms, inherited_files, .. } = progress;
@@ -47,5 +73,11 @@ impl Uploads {
             inherited_files,
             problem: progress.log_problem.or(progress.files_problem).map(|problem| problem.to_string()),
         })
+    }
+
+    /// The recovery point and the earliest moment; on a follower, as last learned from the leader.
+    pub(crate) fn moments_ms(&self) -> [Option<u64>; 2] {
+        let own = self.summary().map(|it| [it.recovery_point_ms, it.earliest_ms]);
+        own.or(self.extent().map(|it| [it.recovery_point_ms, it.earliest_ms])).unwrap_or_default()
     }
 }

@@ -57,7 +57,10 @@ pub const BUCKET_NUMBERS: [&str; 6] = [
     "bucket_every_ms",
     "bucket_inherited_files",
 ];
-/// The name of the status field with the reason why a leader's uploads fail.
+/// The name of the status field with the last entry that is known to be in the bucket.
+pub(crate) const BUCKET_UPLOADED: &str = "bucket_uploaded_index";
+/// The name of the status field with the reason why a leader's uploads fail, or why a node without
+/// a bucket needs one.
 pub const BUCKET_PROBLEM: &str = "bucket_problem";
 
 /// The names of the status fields about unfinished Kafka transactions. The fields give the number
@@ -169,12 +172,12 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: BUCKET_NUMBERS[0],
         heading: None,
-        read: |context| context.uploads.summary()?.recovery_point_ms.map(NodeValue::Number),
+        read: |context| context.uploads.moments_ms()[0].map(NodeValue::Number),
     },
     StatusField {
         name: BUCKET_NUMBERS[1],
         heading: None,
-        read: |context| context.uploads.summary()?.earliest_ms.map(NodeValue::Number),
+        read: |context| context.uploads.moments_ms()[1].map(NodeValue::Number),
     },
     StatusField {
         name: BUCKET_NUMBERS[2],
@@ -197,9 +200,19 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| Some(NodeValue::Number(context.uploads.summary()?.inherited_files)),
     },
     StatusField {
+        name: BUCKET_UPLOADED,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.uploads.extent()?.uploaded)),
+    },
+    StatusField {
         name: BUCKET_PROBLEM,
         heading: None,
-        read: |context| context.uploads.summary()?.problem.map(NodeValue::Text),
+        read: |context| {
+            if context.uploads.needs_bucket && context.archive.summary().missing_files > 0 {
+                return Some(NodeValue::Text("it has archive files only in a bucket, but no [bucket]".to_owned()));
+            }
+            context.uploads.summary()?.problem.map(NodeValue::Text)
+        },
     },
     StatusField {
         name: TRANSACTION_FIELDS[0],

@@ -1,12 +1,20 @@
 //! The bucket thread: runs the two lanes of the [keeper](graven_replica::bucket) while this node
 //! leads, and the verification on demand.
+//!
+//! Uploads of the log write no entries, so followers ask the leader how far the backup reaches.
+//! They keep their log from there, and know the recovery point if they are elected during an
+//! outage.
 
-use std::collections::VecDeque;
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use graven_protocol::bucket::BucketVerdict;
-use graven_replica::bucket::restore::verify;
-use graven_replica::bucket::{BucketError, BucketKeeper, BucketTask, FilesLane, Progress, Settings, Time};
+use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
+use graven_protocol::{NodeValue, NodeValues, Request, Response};
+use graven_replica::bucket::restore::{Verified, verify};
+use graven_replica::bucket::{
+    BucketError, BucketKeeper, BucketTask, FilesLane, Listing, Progress, Settings, Time, folder,
+};
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
 use tokio::sync::watch;
@@ -15,10 +23,13 @@ use tracing::{error, info, warn};
 
 use crate::ask::look;
 use crate::bucket::Bucket;
-use crate::config::BucketSection;
+use crate::config::{BucketSection, NodeConfig};
 use crate::context::NodeContext;
+use crate::context::uploads::Extent;
 use crate::input::Input;
 use crate::range::now_ms;
+use crate::service::cluster_status::ask_member;
+use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 
 /// Pause after a round that had nothing to do, after one that had, and after one that failed.
 const IDLE: Duration = Duration::from_millis(200);
@@ -31,15 +42,15 @@ const GRACE_MS: u64 = 6 * HOUR_MS;
 const SWEEP_INTERVALS: u64 = 360;
 /// Maximum size of the log that is kept only because it may not be uploaded.
 const HELD_BYTES_MAX: u64 = 256 << 20;
-/// A follower keeps its log for one interval of uploads and this long, in case it becomes leader.
-const FOLLOWER_SLACK: Duration = Duration::from_secs(5);
+/// Interval at which a follower asks the leader for the extent of the backup.
+const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of losses that a verification names.
 const LOSSES_MAX: usize = 32;
 
 /// The thread's main loop; runs until `stopped` becomes true.
-pub(crate) fn run(context: &NodeContext, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
+pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(|it| it.to_string());
     let (runtime, bucket) = match runtime.and_then(|it| Ok((it, Bucket::open(section).map_err(|it| it.to_string())?))) {
         Ok(both) => both,
@@ -59,23 +70,33 @@ pub(crate) fn run(context: &NodeContext, section: &BucketSection, mut stopped: w
         grace_ms: GRACE_MS,
     };
     let keeper = BucketKeeper::new(RealDisk::open(&context.config.data_dir), context.reader.clone(), settings);
-    let thread = BucketThread { context, bucket, keeper };
+    let thread = BucketThread { context, bucket, keeper, has_idle_leader: Cell::default(), loss: RefCell::default() };
     runtime.block_on(async {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             _ = thread.upload_log() => {}
             _ = thread.upload_files() => {}
-            _ = thread.watch(section.every + FOLLOWER_SLACK) => {}
+            _ = thread.watch() => {}
+            _ = thread.ask_others() => {}
             _ = thread.verify() => {}
         }
     });
 }
 
+/// Maximum number of checkpoints that are kept only because their entries may not be uploaded.
+pub(crate) fn held_checkpoints_max(config: &NodeConfig) -> usize {
+    (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize
+}
+
 /// Each loop ends with `None` when the node stops.
 struct BucketThread<'a> {
-    context: &'a NodeContext,
+    context: &'a Arc<NodeContext>,
     bucket: Bucket,
     keeper: BucketKeeper<RealDisk>,
+    /// Whether another node leads, and has no bucket.
+    has_idle_leader: Cell<bool>,
+    /// The first loss that the last verification found, and the term in which it began.
+    loss: RefCell<Option<(u64, BucketError)>>,
 }
 
 impl BucketThread<'_> {
@@ -114,40 +135,112 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Publishes the progress, and tells the replica which entries may not be uploaded. Without
-    /// knowledge, those are the ones of the last `recent`.
-    async fn watch(&self, recent: Duration) -> Option<()> {
-        let (config, uploads) = (&self.context.config, &self.context.uploads);
-        let held_max = (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize;
-        let mut ends = VecDeque::from([(Instant::now(), self.context.reader.base().index)]);
+    /// The current term, if this node leads.
+    fn own_term(&self) -> Option<u64> {
+        let view = *self.context.view.borrow();
+        view.leader.filter(|leader| leader.0 == self.context.identity.node).map(|_| view.term.0)
+    }
+
+    /// Publishes the progress, and tells the replica which entries may not be uploaded.
+    async fn watch(&self) -> Option<()> {
+        let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.config));
         let (mut since, mut told, mut held) = (None, None::<Instant>, None);
         loop {
-            let view = *self.context.view.borrow();
-            let leads = view.leader.is_some_and(|leader| leader.0 == self.context.identity.node);
-            since = leads.then(|| since.unwrap_or_else(Instant::now));
-            let progress = self.keeper.progress(view.term.0);
-            ends.push_back((Instant::now(), view.readable_index));
-            while ends.get(1).is_some_and(|(at, _)| at.elapsed() >= recent) {
-                ends.pop_front();
-            }
-            let after = progress.uploaded.filter(|_| leads).unwrap_or(ends[0].1);
+            let progress = self.progress();
+            since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
+            let after = progress.as_ref().and_then(|it| it.uploaded).unwrap_or_else(|| self.known_uploaded());
             if held.replace(after) != Some(after) {
                 self.change(move |replica, now| replica.hold_log(now, after, held_max)).await?;
             }
-            match progress.log_problem.as_ref().or(progress.files_problem.as_ref()).filter(|_| leads) {
-                Some(problem) if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) => {
+            let is_quiet = told.is_none_or(|at| at.elapsed() >= TOLD_EVERY);
+            match progress.as_ref().map(|it| it.log_problem.as_ref().or(it.files_problem.as_ref())) {
+                Some(Some(problem)) if is_quiet => {
                     warn!("the bucket: {problem}");
                     told = Some(Instant::now());
                 }
-                None if leads && told.is_some_and(|at| at.elapsed() >= TOLD_EVERY) => {
+                Some(None) if is_quiet && told.is_some() => {
                     info!("the bucket works again");
                     told = None;
                 }
                 _ => {}
             }
-            uploads.progress.send_replace(since.map(|since| (progress, since)));
+            uploads.progress.send_replace(progress.zip(since));
             sleep(IDLE).await;
         }
+    }
+
+    /// The entry after which this node's log is not known to be in the bucket.
+    fn known_uploaded(&self) -> u64 {
+        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.reader.base().index)
+    }
+
+    /// The progress to report; `None` while that is the task of another node.
+    fn progress(&self) -> Option<Progress> {
+        let (uploads, term) = (&self.context.uploads, self.own_term());
+        if term.is_none() && !self.has_idle_leader.get() {
+            return None;
+        }
+        let mut progress = term.map(|term| self.keeper.progress(term)).unwrap_or_default();
+        if let Progress { uploaded: Some(uploaded), recovery_point_ms, earliest_ms, .. } = progress {
+            uploads.extent.send_replace(Some(Extent { recovery_point_ms, uploaded, earliest_ms }));
+        } else {
+            progress.recovery_point_ms = uploads.extent().and_then(|extent| extent.recovery_point_ms);
+            progress.earliest_ms = uploads.extent().and_then(|extent| extent.earliest_ms);
+            progress.waiting_log_bytes = self.keeper.bytes_from(self.known_uploaded() + 1).max(1);
+        }
+        let level = self.context.members.borrow().feature_level;
+        if term.is_none() {
+            let why = "the leader has no [bucket] in its graven.toml, or is older, so nothing is uploaded";
+            progress.log_problem = Some(BucketError::Unavailable(why.to_owned()));
+        } else if level < BUCKET_LEVEL {
+            let why = format!(
+                "uploads need the feature level {BUCKET_LEVEL}, not {level}; see `graven member finish-upgrade`"
+            );
+            progress.log_problem = Some(BucketError::Unavailable(why));
+        }
+        let loss = self.loss.borrow().clone().filter(|(found_in, _)| Some(*found_in) == term);
+        let loss =
+            loss.map(|(_, loss)| BucketError::Unavailable(format!("at the last `graven bucket verify`, {loss}")));
+        progress.files_problem = progress.files_problem.or(loss);
+        Some(progress)
+    }
+
+    /// Learns the extent of the backup from the leader. A leader that has not listed the bucket
+    /// asks all others, because it may have just started.
+    async fn ask_others(&self) -> Option<()> {
+        let me = self.context.identity.node;
+        loop {
+            let view = *self.context.view.borrow();
+            let mut has_idle_leader = false;
+            match view.leader.map(|leader| leader.0) {
+                Some(leader) if leader != me => has_idle_leader = self.ask(leader).await == Some(false),
+                Some(_) if self.keeper.progress(view.term.0).uploaded.is_none() => {
+                    let ids: Vec<u64> = self.context.members.borrow().present().map(|member| member.id).collect();
+                    for id in ids.into_iter().filter(|id| *id != me) {
+                        self.ask(id).await;
+                    }
+                }
+                _ => {}
+            }
+            self.has_idle_leader.set(has_idle_leader);
+            sleep(if view.leader.is_some() { ASK_EVERY } else { IDLE }).await;
+        }
+    }
+
+    /// Adopts the extent that a node reports, if it is newer. Returns whether that node has a
+    /// bucket; `None` if it does not answer.
+    async fn ask(&self, node: u64) -> Option<bool> {
+        let answer = Box::pin(ask_member(self.context, node, Request::NodeValues)).await;
+        let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
+        let field = |name: &str| status.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        let number = |name| if let NodeValue::Number(number) = field(name)? { Some(*number) } else { None };
+        let is_same = matches!(field(BUCKET_URL), Some(NodeValue::Text(url)) if url == self.bucket.url());
+        if let Some(uploaded) = number(BUCKET_UPLOADED).filter(|_| is_same) {
+            let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
+            let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
+            self.context.uploads.extent.send_modify(|extent| *extent = reported.max(*extent));
+        }
+        Some(field(BUCKET_URL).is_some())
     }
 
     async fn verify(&self) -> Option<()> {
@@ -155,18 +248,40 @@ impl BucketThread<'_> {
         loop {
             let done = uploads.verdict.borrow().0;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;
-            let verdict = match Box::pin(verify(&self.bucket, self.context.identity.cluster)).await {
-                Ok(found) => BucketVerdict {
-                    objects: found.objects,
-                    bytes: found.bytes,
-                    lost: found.losses.len() as u64,
-                    losses: found.losses.iter().take(LOSSES_MAX).map(ToString::to_string).collect(),
-                    failure: None,
-                },
+            let term = self.context.view.borrow().term.0;
+            let verdict = match Box::pin(self.verify_once(term)).await {
+                Ok(found) => {
+                    self.loss.replace(found.losses.first().map(|loss| (term, loss.clone())));
+                    BucketVerdict {
+                        objects: found.objects,
+                        bytes: found.bytes,
+                        lost: found.losses.len() as u64,
+                        losses: found.losses.iter().take(LOSSES_MAX).map(ToString::to_string).collect(),
+                        failure: None,
+                    }
+                }
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
             uploads.verdict.send_replace((run, verdict));
         }
+    }
+
+    /// Verifies the folder. Only the leader's progress shows the loss of the last log objects, or
+    /// of all bases, because the rest looks complete.
+    async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
+        let (cluster, progress) = (self.context.identity.cluster, self.keeper.progress(term));
+        let mut found = verify(&self.bucket, cluster).await?;
+        let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
+        if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {
+            let listing = Listing::read(&self.bucket, cluster).await?;
+            let last = listing.logs().map(|log| log.last).max().unwrap_or(0);
+            if listing.bases().is_empty() {
+                found.losses.push(BucketError::Missing(format!("{}/base/*", folder(cluster))));
+            } else if last < uploaded {
+                found.losses.push(BucketError::Missing(format!("{}/log/{:016x}-*", folder(cluster), last + 1)));
+            }
+        }
+        Ok(found)
     }
 }
 

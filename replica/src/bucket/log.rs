@@ -72,7 +72,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// The size of the log from the entry `index` on, to within a thousandth of the whole log.
-    fn bytes_from(&self, index: u64) -> u64 {
+    pub fn bytes_from(&self, index: u64) -> u64 {
         let total = self.log.stats().bytes;
         let (mut low, mut high) = (0, total);
         while high - low > (total / 1024).max(4096) {

@@ -69,6 +69,7 @@ fn checked(facts: &Facts) -> Vec<String> {
         let here = ["leader", "client certificate"].map(str::to_owned);
         checked.extend(here);
         checked.extend(cluster.members.iter().map(|_| "members".to_owned()));
+        checked.extend(crate::bucket::Uploads::of(&cluster.status).map(|_| "bucket".to_owned()));
         let nodes = cluster.status.nodes.iter().filter(|node| node.reachable);
         checked.extend(nodes.map(|node| match cluster.nodes.get(&node.name) {
             Some(_) => format!("{} (state, lag, clock, disk, syncs, socket, peers, files, versions)", node.name),

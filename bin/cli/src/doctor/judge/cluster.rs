@@ -44,7 +44,9 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     let is_whole_nowhere = cluster.status.nodes.iter().all(|node| crate::status::lacks_archive(node).is_some());
     let level = if is_whole_nowhere { Level::Error } else { Level::Warning };
     for node in &cluster.status.nodes {
-        if let Some(what) = crate::status::lacks_archive(node) {
+        if let Some(what) = crate::bucket::needs_bucket(node) {
+            found.add(level, "bucket_removed", Some(&node.name), what, "put [bucket] back into its graven.toml");
+        } else if let Some(what) = crate::status::lacks_archive(node) {
             let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operations.md";
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
@@ -76,9 +78,11 @@ const BUCKET_SLACK_MS: u64 = 30_000;
 
 fn bucket(cluster: &ClusterFacts, found: &mut Found) {
     let nodes = cluster.status.nodes.iter().filter(|node| node.term.is_some());
-    let mut urls = nodes.map(crate::bucket::url);
+    let mut urls = nodes.clone().map(crate::bucket::url);
     if urls.next().is_some_and(|first| urls.any(|url| url != first)) {
-        let what = "the nodes do not all have the same bucket".to_owned();
+        let has =
+            |node: &NodeStatus| format!("{} has {}", node.name, crate::bucket::url(node).unwrap_or("none".into()));
+        let what = format!("the nodes' buckets differ: {}", nodes.map(has).collect::<Vec<_>>().join(", "));
         found.add(Level::Warning, "bucket_differs", None, what, "give all of them the same [bucket]");
     }
     let Some(uploads) = crate::bucket::Uploads::of(&cluster.status) else { return };
