@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
-use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
+use futures_util::{StreamExt, TryStreamExt as _, stream};
+use graven_net::client::{BackupStream, Client, RequestError, SnapshotInfo, SnapshotReader};
 use graven_net::task;
 use graven_node::backup;
 use graven_node::backup::{BackupError, BodyFile, FILE_BYTES, Manifest, SnapshotFile, Writer};
@@ -50,6 +50,10 @@ pub(crate) struct Backup {
 
 impl Backup {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
+        if self.dir.to_str().is_some_and(|dir| dir.starts_with("s3://")) {
+            let next = "for a bucket, see [bucket] in docs/bucket.md, and `graven bucket verify`";
+            return Err(Failure::usage(format!("a backup is a directory; {next}")));
+        }
         if self.verify {
             let (backup, replayed) = verified(&self.dir, global)?;
             let manifest = backup.manifest().clone();
@@ -295,18 +299,28 @@ async fn archive(
     for file in &wanted {
         let fetch = async |(range, crc): (std::ops::Range<u64>, u32)| {
             let request = ArchiveRange { serial: file.id.serial, crc: file.id.crc, from: range.start, to: range.end };
+            let mut fault = None;
             for node in &nodes {
-                let bytes = client.run_at(node, &request).await.ok().flatten();
-                if bytes.as_ref().is_some_and(|bytes| crc32fast::hash(bytes) == crc) {
-                    return bytes;
+                match client.run_at(node, &request).await.map_err(RequestError::into_failure) {
+                    Ok(Some(bytes)) if crc32fast::hash(&bytes) == crc => return Ok(bytes),
+                    Err(failure) if failure.details.contains_key("bucket") => fault = Some(failure),
+                    _ => {}
                 }
             }
-            None
+            Err(fault)
         };
-        let root = if let Some(root) = file.root() { fetch(root).await } else { Some(Vec::new()) };
-        let Some(chunks) = root.as_ref().and_then(|root| checked_chunks(file, root)) else { return Ok(false) };
-        let chunks: Vec<_> = stream::iter(chunks).map(&fetch).buffered(CHUNKS_AT_ONCE).collect().await;
-        let Some(chunks) = chunks.into_iter().chain([root]).collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let whole = async {
+            let root = if let Some(root) = file.root() { fetch(root).await? } else { Vec::new() };
+            let chunks = stream::iter(checked_chunks(file, &root).ok_or(None)?).map(&fetch).buffered(CHUNKS_AT_ONCE);
+            let mut chunks: Vec<_> = chunks.try_collect().await?;
+            chunks.push(root);
+            Ok::<_, Option<graven_protocol::Failure>>(chunks)
+        };
+        let chunks = match whole.await {
+            Ok(chunks) => chunks,
+            Err(None) => return Ok(false),
+            Err(Some(fault)) => return Err(Failure::from(fault)),
+        };
         writer.keep_archive(file.id, &chunks.concat()).map_err(failure)?;
         copied += file.bytes;
         bar.show(copied, "archive");

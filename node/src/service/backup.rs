@@ -4,13 +4,14 @@
 //! on the disk, and a slow client must not delay others. Every frame is verified before it is sent.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::archive::file::READ_BYTES_MAX;
-use graven_replica::archive::remote::Objects as _;
+use graven_replica::archive::remote::{ObjectFault, Objects as _};
 use graven_replica::archive::table::FileId;
 use graven_replica::bucket::Name;
 use graven_replica::{Replica, View};
@@ -167,27 +168,38 @@ fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failu
     Ok(frames)
 }
 
+/// The longest wait for the bucket. It is below the default timeout of clients, so that they learn
+/// the cause.
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(8);
+
 impl Execute for ArchiveRange {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<Vec<u8>>, Refused> {
         context.archive.note_backup();
         let node = Arc::clone(context);
-        let read = move || read_archive(&node, self).or_else(|| read_object(&node, self));
-        Ok(with_permit(&context.disk_reads.old, read).await?)
+        let local = with_permit(&context.disk_reads.old, move || read_archive(&node, self)).await?;
+        let Some(objects) = context.objects.as_ref().filter(|_| local.is_none()) else { return Ok(local) };
+        let (node, url) = (Arc::clone(context), objects.bucket.url());
+        let read = with_permit(&context.disk_reads.old, move || read_object(&node, self));
+        let silent = |_| Ok(Err(ObjectFault::Unavailable(format!("{url} does not answer"))));
+        tokio::time::timeout(OBJECT_TIMEOUT, read).await.unwrap_or_else(silent)?.map_err(|fault| {
+            let code =
+                if matches!(fault, ObjectFault::Damaged(_)) { ErrorCode::Damaged } else { ErrorCode::Unavailable };
+            Failure::refused(code, format!("cannot read the archive from the bucket: {fault}"))
+                .with("bucket", url)
+                .into()
+        })
     }
 }
 
 /// Reads a range of a file of which this node has only the index. The client verifies it.
-fn read_object(context: &NodeContext, ArchiveRange { serial, crc, from, to }: ArchiveRange) -> Option<Vec<u8>> {
-    let (objects, id) = (context.objects.as_ref()?, FileId { serial, crc });
-    if from >= to
-        || to - from > READ_BYTES_MAX
-        || to > u32::MAX.into()
-        || !context.config.data_dir.join(id.index_name()).exists()
-    {
-        return None;
+fn read_object(context: &NodeContext, wanted: ArchiveRange) -> Result<Option<Vec<u8>>, ObjectFault> {
+    let (ArchiveRange { from, to, .. }, id) = (wanted, FileId { serial: wanted.serial, crc: wanted.crc });
+    let is_valid = from < to && to - from <= READ_BYTES_MAX && to <= u32::MAX.into();
+    let has_index = || context.config.data_dir.join(id.index_name()).exists();
+    let Some(objects) = context.objects.as_ref().filter(|_| is_valid && has_index()) else { return Ok(None) };
+    match context.records.object_of(id) {
+        Some((key, bytes)) => objects.read(&key, from..to, bytes).map(Some),
+        // A file that was replaced during the backup is no longer listed, but its object may stay.
+        None => Ok(objects.read(&Name::Archive(id).key(context.identity.cluster), from..to, to).ok()),
     }
-    // A file that was replaced during the backup is no longer listed, but its object stays.
-    let replaced = || (Name::Archive(id).key(context.identity.cluster), to);
-    let (key, bytes) = context.records.object_of(id).unwrap_or_else(replaced);
-    objects.read(&key, from..to, bytes).ok()
 }
