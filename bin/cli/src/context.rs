@@ -10,6 +10,8 @@ use graven_node::config::NodeConfig;
 pub(crate) use graven_node::render::quoted;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 use super::Global;
 use super::error::{CliResult, Failure};
@@ -133,14 +135,21 @@ fn run<T>(global: &Global, runtime: &mut Builder, work: BoxedWork<'_, T>) -> Cli
 type BoxedWork<'a, T> = Pin<Box<dyn Future<Output = CliResult<T>> + 'a>>;
 
 fn log_to_stderr() {
-    let level = tracing::level_filters::LevelFilter::DEBUG;
+    let level = LevelFilter::DEBUG;
     // Ignores write errors: a closed stderr must not cause a panic.
     let _ = tracing_subscriber::fmt()
         .with_max_level(level)
         .with_ansi(false)
         .with_writer(std::io::stderr)
         .log_internal_errors(false)
+        .finish()
+        .with(without_s3_client(level))
         .try_init();
+}
+
+/// Silences the S3 client's library, which logs every retry and may quote a server's answer.
+pub(crate) fn without_s3_client(level: LevelFilter) -> Targets {
+    Targets::new().with_default(level).with_target("object_store", LevelFilter::OFF)
 }
 
 /// SIGINT and SIGTERM, for commands that clean up or end normally at a signal.

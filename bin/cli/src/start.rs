@@ -12,6 +12,7 @@ use graven_node::init::recover::newest_place;
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
 use graven_wal::{OpenError, RealDisk, change_identity};
+use tracing_subscriber::prelude::*;
 
 use super::Global;
 use super::context::{in_use, node_config, quoted};
@@ -278,9 +279,10 @@ fn write_log(section: &LogSection, global: &Global, log: &NodeLog) -> CliResult 
         .with_ansi(false)
         .with_writer(move || writer.clone())
         .log_internal_errors(false);
+    let filter = crate::context::without_s3_client(level);
     let _ = match section.format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().try_init(),
+        LogFormat::Text => builder.finish().with(filter).try_init(),
+        LogFormat::Json => builder.json().finish().with(filter).try_init(),
     };
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
