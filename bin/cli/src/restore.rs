@@ -21,7 +21,7 @@ use super::{Global, backup, init, out};
 /// Create a new cluster from a backup
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. The new cluster uses it too."
+    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, or else as `--set bucket.credentials=..` says. The new cluster uses it too."
 )]
 pub(crate) struct Restore {
     /// The backup's directory, or s3://BUCKET/PREFIX
@@ -54,8 +54,7 @@ impl Restore {
         if let Some(source) = source {
             let fetched = source.fetch(&restoration.fetch_dir(), (self.cluster, self.until), global);
             let done = fetched.and_then(|(it, undone)| {
-                let last = UnixTime((it.prefix.state.at().timestamp_ms / 1000) as i64);
-                out::note(global, format_args!("the last entry that is restored is from {last}"));
+                source.note_fetched(&it, global);
                 self.create((&restoration, &cluster), &it.backup, (it.prefix, undone), global)
             });
             return done.inspect_err(|_| restoration.clean());

@@ -89,6 +89,7 @@ impl Bucket {
         if !is_region(&region) {
             return Err(failed("AWS_REGION must be a name such as eu-west-1".to_owned()));
         }
+        let endpoint = section.endpoint.clone().or_else(|| env("AWS_ENDPOINT_URL"));
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..BackoffConfig::default() };
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&section.name)
@@ -98,8 +99,8 @@ impl Bucket {
             // Not all servers implement `DeleteObjects`.
             .with_disable_bulk_delete(true)
             // AWS's certificates do not cover a bucket's host name if the name has a dot.
-            .with_virtual_hosted_style_request(section.endpoint.is_none() && !section.name.contains('.'));
-        if let Some(endpoint) = &section.endpoint {
+            .with_virtual_hosted_style_request(endpoint.is_none() && !section.name.contains('.'));
+        if let Some(endpoint) = &endpoint {
             BucketSection::check_endpoint(endpoint).map_err(|why| failed(format!("the endpoint {why}")))?;
             builder = builder.with_endpoint(endpoint);
         }

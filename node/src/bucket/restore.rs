@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use futures_util::StreamExt as _;
+use graven_net::tls::UnixTime;
 use graven_replica::archive::table::{ArchiveFile, FileList};
 use graven_replica::bucket::restore::{LogWalk, read_snapshot};
-use graven_replica::bucket::{Base, BucketError, Listing, folder};
+use graven_replica::bucket::{Base, BucketError, Listing, Name, folder};
 use graven_replica::disk::replay::ReplayedState;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
@@ -16,6 +17,8 @@ use crate::backup::{Backup, BackupError, BodyFile, FILE_BYTES, Prefix, Until, Wr
 
 /// Number of archive files that are fetched at once.
 const FILES_AHEAD: usize = 4;
+/// Maximum number of folders that an error describes.
+const FOLDERS_SHOWN: usize = 32;
 
 /// Why nothing can be restored from a bucket.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +75,8 @@ impl Source {
         };
         let listing = Listing::read(&bucket, cluster).await?;
         if listing.bases().is_empty() {
-            return Err(FetchError::Request(format!("{}/{} has no backup", bucket.url(), folder(cluster))));
+            let why = format!("{}/{} has no backup: there is no object in base/", bucket.url(), folder(cluster));
+            return Err(FetchError::Request(why));
         }
         Ok(Source { bucket, cluster, listing })
     }
@@ -80,7 +84,7 @@ impl Source {
     /// The newest base before `until` that can be read, with its checkpoint and its files.
     async fn base(&self, until: Option<Until>) -> Result<(Base, Option<Checkpoint>, FileList), FetchError> {
         let (mut loss, mut oldest) = (None, None);
-        for name in self.listing.bases().into_iter().rev() {
+        for name in self.listing.reached_bases() {
             oldest = Some(name);
             if matches!(until, Some(Until::Time(time)) if time <= name.timestamp_ms) {
                 continue;
@@ -101,9 +105,21 @@ impl Source {
                 Err(cause) => return Err(cause.into()),
             }
         }
-        let earliest = graven_net::tls::UnixTime(oldest.map_or(0, |base| base.timestamp_ms / 1000 + 1) as i64);
+        let Some(oldest) = oldest else {
+            let after = self.listing.bases().last().map_or(0, |base| base.checkpoint);
+            let next = self
+                .listing
+                .logs()
+                .fold(after + 1, |next, log| if log.first <= next { next.max(log.last + 1) } else { next });
+            return Err(self.missing_log(next).into());
+        };
+        let earliest = UnixTime((oldest.timestamp_ms / 1000 + 1) as i64);
         let why = format!("{} cannot be restored until then: the earliest moment is @{earliest}", self.bucket.url());
         Err(loss.map_or(FetchError::Request(why), FetchError::Bucket))
+    }
+
+    fn missing_log(&self, index: u64) -> BucketError {
+        BucketError::Missing(format!("{}/log/{index:016x}-*", folder(self.cluster)))
     }
 
     /// Fetches the state before `until`, or the newest one, into the new directory `dir`.
@@ -126,14 +142,22 @@ impl Source {
             Some(Until::Offset(offset)) => at.next_offset > offset,
             None => false,
         };
+        // An older base reaches the entries before a hole that this base needs.
+        let has_older = self.listing.bases().first().is_some_and(|oldest| oldest.checkpoint < base.name.checkpoint);
+        let broken = |cause, at: LogBase| {
+            if at.index >= base.name.index || (has_older && at.next_offset < base.next_offset) {
+                FetchError::Broken { cause, offset: at.next_offset }
+            } else {
+                FetchError::Bucket(cause)
+            }
+        };
         while !is_beyond(writer.at()) {
             let at = *writer.at();
             let frames = match walk.next(&at).await {
                 Ok(frames) => frames,
                 Err(cause) if !cause.is_loss() => return Err(cause.into()),
                 Err(_) if until == Some(Until::Offset(at.next_offset)) && at.index >= base.name.index => break,
-                Err(cause) if at.index < base.name.index => return Err(cause.into()),
-                Err(cause) => return Err(FetchError::Broken { cause, offset: at.next_offset }),
+                Err(cause) => return Err(broken(cause, at)),
             };
             if frames.is_empty() {
                 break;
@@ -143,7 +167,7 @@ impl Source {
         }
         let at = *writer.at();
         if at.index < base.name.index {
-            return Err(BucketError::Missing(format!("{}/log/{:016x}-*", folder(self.cluster), at.index + 1)).into());
+            return Err(broken(self.missing_log(at.index + 1), at));
         }
         let end = match until {
             Some(Until::Offset(offset)) if offset > at.next_offset => {
@@ -195,10 +219,11 @@ impl Source {
     }
 
     /// The newest state that can be reached, which has the revocations after a restore's moment.
+    /// Also returns the lost object at which the log ends early.
     ///
     /// # Errors
     /// [`FetchError`].
-    pub async fn newest_state(&self) -> Result<ReplayedState, FetchError> {
+    pub async fn newest_state(&self) -> Result<(ReplayedState, Option<BucketError>), FetchError> {
         let (_, checkpoint, _) = self.base(None).await?;
         let source = |cause: &dyn std::error::Error| BackupError::Source(cause.to_string());
         let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| source(&cause))?;
@@ -209,21 +234,47 @@ impl Source {
                 Ok(frames) if !frames.is_empty() => {
                     frames.iter().try_for_each(|frame| state.push(frame)).map_err(|cause| source(&cause))?;
                 }
-                _ => return Ok(state),
+                end => return Ok((state, end.err())),
             }
         }
     }
 }
 
 async fn only_cluster(bucket: &Bucket) -> Result<u128, FetchError> {
-    let names = bucket.directories().await.map_err(|cause| BucketError::Unavailable(cause.to_string()))?;
+    let mut names = bucket.directories().await.map_err(|cause| BucketError::Unavailable(cause.to_string()))?;
     let id = |name: &String| u128::from_str_radix(name, 16).ok().filter(|id| folder(*id) == *name);
-    match names.iter().filter_map(id).collect::<Vec<_>>()[..] {
-        [cluster] => Ok(cluster),
-        [] => Err(FetchError::Request(format!("{} has no backup", bucket.url()))),
-        ref several => {
-            let ids = several.iter().map(|id| folder(*id)).collect::<Vec<_>>().join(", ");
-            Err(FetchError::Request(format!("{} has several clusters; choose one with --cluster: {ids}", bucket.url())))
+    let why = match names.iter().filter_map(id).collect::<Vec<_>>()[..] {
+        [cluster] => return Ok(cluster),
+        [] if names.is_empty() => "has no backup".to_owned(),
+        [] if names.iter().any(|name| name == "base") => {
+            "is the folder of one cluster; pass its last part as --cluster".to_owned()
         }
-    }
+        [] => {
+            names.truncate(FOLDERS_SHOWN);
+            format!("has no backup, only the folders {}", names.join(", "))
+        }
+        ref several => {
+            let mut found = Vec::new();
+            for (at, id) in several.iter().enumerate() {
+                found.push((if at < FOLDERS_SHOWN { last_upload_ms(bucket, *id).await } else { None }, *id));
+            }
+            found.sort_unstable_by(|one, other| other.cmp(one));
+            let describe = |(ms, id): &(Option<u64>, u128)| match ms {
+                Some(ms) => format!("{} (last upload {})", folder(*id), UnixTime((ms / 1000) as i64)),
+                None => folder(*id),
+            };
+            let ids = found.iter().map(describe).collect::<Vec<_>>().join(", ");
+            format!("has several clusters; choose one with --cluster: {ids}")
+        }
+    };
+    Err(FetchError::Request(format!("{} {why}", bucket.url())))
+}
+
+/// The time of a cluster's newest base or log object. Lists only the log after that base.
+async fn last_upload_ms(bucket: &Bucket, cluster: u128) -> Option<u64> {
+    let base = bucket.list(&format!("{}/base", folder(cluster)), None).await.ok()?.pop()?;
+    let (_, Name::Base(name)) = Name::of_key(&base.name)? else { return None };
+    let dir = format!("{}/log", folder(cluster));
+    let logs = bucket.list(&dir, Some(&format!("{dir}/{:016x}", name.index))).await.ok()?;
+    logs.iter().chain([&base]).map(|object| object.modified_ms).max()
 }

@@ -17,7 +17,7 @@ pub struct BucketSection {
     pub prefix: String,
     /// With `None`, the region is `AWS_REGION`, or else `us-east-1`.
     pub region: Option<String>,
-    /// The URL of a server other than AWS.
+    /// The URL of a server other than AWS. With `None`, it is `AWS_ENDPOINT_URL`, if that is set.
     pub endpoint: Option<String>,
     /// The only source of credentials.
     pub credentials: CredentialSource,

@@ -2,21 +2,26 @@
 
 use std::path::Path;
 
+use graven_net::tls::UnixTime;
 use graven_node::backup::Until;
 use graven_node::bucket::Bucket;
 use graven_node::bucket::restore::{FetchError, Fetched, History, Source};
-use graven_node::config::BucketSection;
+use graven_node::config::{BucketSection, CredentialSource};
 use graven_node::init::{NewCluster, Setting};
 use graven_replica::disk::replay::Undone;
 
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::progress::Progress;
-use crate::{Global, backup};
+use crate::{Global, backup, out};
 
 /// The bucket to restore from.
 pub(super) struct BucketSource {
     section: BucketSection,
     history: History,
+    /// Whether the new nodes have `archive.local_bytes`.
+    has_limit: bool,
+    /// Whether they take their credentials from the environment.
+    uses_env: bool,
 }
 
 impl BucketSource {
@@ -28,6 +33,12 @@ impl BucketSource {
         let set = |key: &str| cluster.settings.iter().rfind(|it| it.key == key)?.value.as_str().map(str::to_owned);
         section.endpoint = env("AWS_ENDPOINT_URL").or_else(|| set("bucket.endpoint"));
         section.region = env("AWS_REGION").or_else(|| set("bucket.region"));
+        if let Some(source) = set("bucket.credentials").filter(|_| env("AWS_ACCESS_KEY_ID").is_none()) {
+            let source = CredentialSource::parse(&source, Path::new("."));
+            section.credentials = source.map_err(|why| Failure::usage(format!("bucket.credentials {why}")))?;
+        }
+        let has_limit = cluster.settings.iter().any(|setting| setting.key == "archive.local_bytes");
+        let uses_env = set("bucket.credentials").is_none_or(|source| source == "env");
         let is_same = set("bucket.url").is_none_or(|other| other.trim_end_matches('/') == section.url());
         let is_in_place = is_same && set("bucket.endpoint").is_none_or(|other| Some(other) == section.endpoint);
         let own =
@@ -37,7 +48,8 @@ impl BucketSource {
             .filter_map(|(key, value)| Some(Setting { key: format!("bucket.{key}"), value: value?.into() }));
         let unset: Vec<Setting> = own.filter(|setting| set(&setting.key).is_none()).collect();
         cluster.settings.extend(unset);
-        Ok(BucketSource { section, history: if is_in_place { History::InPlace } else { History::Fetched } })
+        let history = if is_in_place { History::InPlace } else { History::Fetched };
+        Ok(BucketSource { section, history, has_limit, uses_env })
     }
 
     /// Fetches into `dir`. With `until`, later revocations are carried over and returned.
@@ -54,7 +66,11 @@ impl BucketSource {
             let mut fetched = source.fetch(dir, (until, self.history), &|bytes| bar.show(bytes, "fetched")).await?;
             let mut undone = Undone::default();
             if until.is_some() {
-                let newest = source.newest_state().await?;
+                let (newest, loss) = source.newest_state().await?;
+                if let Some(loss) = loss {
+                    let effect = "tokens that were revoked after it, and a fence that was raised, are not known";
+                    out::note(global, format_args!("{loss}, so {effect}"));
+                }
                 if newest.at().index >= fetched.prefix.state.at().index {
                     undone = fetched.prefix.keep_prohibitions(&newest);
                 }
@@ -67,6 +83,28 @@ impl BucketSource {
             FetchError::Bucket(cause) if !cause.is_loss() => Failure::new(ErrorCode::Unavailable, cause.to_string()),
             error => Failure::new(ErrorCode::Damaged, error.to_string()),
         })
+    }
+
+    /// Says how far the restore reaches, and what the new nodes need.
+    pub(super) fn note_fetched(&self, Fetched { backup, prefix, .. }: &Fetched, global: &Global) {
+        let time = |ms: u64| UnixTime((ms / 1000) as i64);
+        out::note(
+            global,
+            format_args!("the last entry that is restored is from {}", time(prefix.state.at().timestamp_ms)),
+        );
+        let missing = prefix.missing_snapshots(backup);
+        for (name, meta) in prefix.state.snapshots().iter().filter(|(name, _)| missing.contains(name)) {
+            let next = format!("`--until @{}` restores the state before it", time(meta.timestamp_ms));
+            out::note(global, format_args!("the snapshot {name} is not in the bucket; {next}"));
+        }
+        let bytes = backup.manifest().archive.as_ref().map_or(0, |list| list.bytes());
+        if bytes > 0 && self.history == History::InPlace && !self.has_limit {
+            let (size, next) = (out::human_size(bytes), "if that is too much for its disk, set archive.local_bytes");
+            out::note(global, format_args!("each node will fetch {size} of archive files from the bucket; {next}"));
+        }
+        if self.uses_env {
+            out::note(global, "the nodes need AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or bucket.credentials");
+        }
     }
 }
 

@@ -83,7 +83,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         let first = files.iter().position(|file| Some(file.id) == self.unplaced).map_or(0, |at| at + 1);
         files.rotate_left(first);
         for file in files.into_iter().take(if drops { FETCHES_MAX } else { 1 }) {
-            let placed = if drops { self.keep_index(list, file, pace) } else { self.maybe_warm(list, file, pace) };
+            let placed = if drops { self.keep_index(list, file, pace) } else { self.maybe_warm(task, file, pace) };
             match placed {
                 Ok(has_changed) => round.placed += usize::from(has_changed),
                 Err(cause) => {
@@ -109,9 +109,13 @@ impl<D: Disk> ArchiveKeeper<D> {
     }
 
     /// Fetches a whole file from the bucket, if it leaves room for the log and the reserve.
-    fn maybe_warm(&mut self, list: &FileList, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
-        let has_room =
-            self.disk.free_bytes().map_err(Unfetched::Disk)? > file.bytes + SPARE_SEGMENTS * self.segment_bytes;
+    fn maybe_warm(&mut self, task: &ArchiveTask, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
+        let (list, mut spare) = (task.archive.list(), SPARE_SEGMENTS * self.segment_bytes);
+        // Without a limit, a restored history may exceed the disk, and no file is dropped again.
+        if self.placement.is_some_and(|it| it.local_bytes == u64::MAX) {
+            spare += task.timing.log_bytes.saturating_sub(self.records.log().stats().bytes).min(list.bytes());
+        }
+        let has_room = self.disk.free_bytes().map_err(Unfetched::Disk)? > file.bytes + spare;
         let Some(key) = list.object_of(file).filter(|_| has_room) else { return Ok(false) };
         let (remote, mut fault) = (self.records.remote(), None);
         let read = |range, crc| remote.read(&key, range, crc, file.bytes).map_err(|it| fault = Some(it)).ok();
