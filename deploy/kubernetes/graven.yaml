@@ -169,9 +169,9 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            # The sum of a node's default limits: see docs/deployment.md. No CPU limit: throttling
-            # delays heartbeats.
-            limits: {memory: 8Gi}
+            # The sum of a node's default limits, with a bucket: see docs/deployment.md. No CPU limit:
+            # throttling delays heartbeats.
+            limits: {memory: 9Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
