@@ -184,6 +184,7 @@ groups:
             Records of {{ $labels.topic }} have waited for more than 10 minutes in a partition where the cursor has not moved, or has no commit.
             `graven cursor info {{ $labels.group }} --topic {{ $labels.topic }}` shows where it stands: docs/work.md.
 
+      # Raise 300 above twice `bucket.every`, if that is longer.
       - alert: GravenBucketLags
         expr: max by (job) (graven_bucket_lag_seconds) > 300 or max by (job) (graven_bucket_failing) > 0
         for: 5m
