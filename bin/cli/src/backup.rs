@@ -246,7 +246,10 @@ async fn complete(
         stream.extend().await?;
     }
     if let Some(file) = writer.wanted_archive().map_err(failure)?.first() {
-        let message = format!("no node that answers has {} intact; see `graven doctor`", file.id.name());
+        let message = format!(
+            "no node that answers has {} intact; see `graven doctor`, or `graven bucket verify`",
+            file.id.name()
+        );
         return Err(Failure::new(ErrorCode::Unavailable, message));
     }
     let message = "snapshots are replaced faster than they are copied; the unfinished backup was removed, try again when fewer are stored";

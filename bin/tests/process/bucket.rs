@@ -19,14 +19,9 @@ fn json(done: Done) -> Value {
     serde_json::from_slice(&done.expect(0).stdout).expect("JSON")
 }
 
-/// Waits until the bucket has everything from before this call, and returns a time after that.
-fn uploaded(status: impl Fn() -> Done) -> u64 {
-    let now = now_ms();
-    wait_for("the recovery point", || {
-        let status = json(status());
-        let is_done = status["waiting_bytes"] == 0 && status["inherited_files"] == 0;
-        status["recovery_point_ms"].as_u64().filter(|point| *point > now && is_done)
-    })
+/// Waits until the bucket has everything from before this call.
+fn uploaded(status: impl Fn() -> Done) {
+    wait_for("the uploads", || (json(status())["waiting_bytes"] == 0).then_some(()));
 }
 
 fn restore(minio: &Minio, dir: &Path, more: &[&str]) -> Done {

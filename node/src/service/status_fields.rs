@@ -182,7 +182,13 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: BUCKET_NUMBERS[2],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.uploads.summary()?.waiting_bytes)),
+        read: |context| {
+            // The summary may be older than the last append, and callers wait for 0.
+            let (summary, commit) = (context.uploads.summary()?, context.view.borrow().commit_index);
+            let is_current =
+                context.uploads.extent().is_some_and(|it| it.recovery_point_ms.is_some() && it.uploaded >= commit);
+            Some(NodeValue::Number(summary.waiting_bytes.max(u64::from(!is_current))))
+        },
     },
     StatusField {
         name: BUCKET_NUMBERS[3],

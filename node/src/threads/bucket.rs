@@ -262,6 +262,9 @@ impl BucketThread<'_> {
                 }
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
+            // The caller's next request must see the finding.
+            let since = uploads.progress.borrow().as_ref().map(|(_, since)| *since);
+            uploads.progress.send_replace(self.progress().zip(since));
             uploads.verdict.send_replace((run, verdict));
         }
     }
