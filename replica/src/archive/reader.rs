@@ -11,7 +11,7 @@ use graven_wal::{Disk, LogReader, ReadError};
 use super::file::MappedFile;
 use super::packed::window::{self, Room, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
-use super::remote::{ObjectFault, Objects, Remote};
+use super::remote::{ObjectFault, Objects, Remote, take_fault};
 use super::table::{ArchiveFile, FileId, FileList, Lane};
 use crate::streams::directory::Directories;
 
@@ -374,8 +374,11 @@ impl RecordReader {
 
     /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
     pub(crate) fn damaged(&self, id: FileId, offset: u64) -> RecordReadError {
+        if let Some(fault) = take_fault(id) {
+            return RecordReadError::Bucket(fault);
+        }
         self.note_damage(id);
-        self.remote().faults().get(&id).cloned().map_or(RecordReadError::Missing { offset }, RecordReadError::Bucket)
+        RecordReadError::Missing { offset }
     }
 
     pub(super) fn note_damage(&self, id: FileId) {
@@ -392,7 +395,6 @@ impl RecordReader {
         let mut shelf = self.shelf();
         shelf.open.remove(&id);
         shelf.damaged.remove(&id);
-        self.remote().faults().remove(&id);
     }
 
     /// The list of archive files that this reader currently uses.
@@ -407,7 +409,6 @@ impl RecordReader {
             let object = |list: &FileList, id| list.files.iter().find(|it| it.id == id).map(|it| list.home_of(it));
             let Shelf { list: old, open, .. } = &mut *shelf;
             open.retain(|id, _| object(list, *id).is_some_and(|home| object(old, *id) == Some(home)));
-            self.remote().faults().retain(|id, _| open.contains_key(id));
             shelf.list = Arc::clone(list);
             self.shared.front.store(list.front, Ordering::Release);
         }

@@ -4,10 +4,10 @@
 //! CRC-32 of those bytes. The list verifies the root, the root each page, and a row its block. So
 //! no byte from the bucket is trusted. Format: `snapshot/FORMAT.md`.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use graven_snapshot::body::Pace;
@@ -29,28 +29,41 @@ pub trait Objects: Send + Sync {
     fn discard(&self, key: &str);
 }
 
-/// Why an object cannot be read. Each variant has a complete message.
+/// Why an object cannot be read. Each string is a complete message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectFault {
     /// The bucket does not answer, or refuses the request.
     Unavailable(String),
     /// The object is missing, or has other bytes than the file.
     Damaged(String),
+    /// The caller has stopped waiting. The request goes on, so a later read may find the bytes.
+    Pending,
 }
 
 impl std::fmt::Display for ObjectFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (ObjectFault::Unavailable(message) | ObjectFault::Damaged(message)) = self;
-        f.write_str(message)
+        f.write_str(match self {
+            ObjectFault::Unavailable(message) | ObjectFault::Damaged(message) => message,
+            ObjectFault::Pending => "the bucket has not answered yet; try again",
+        })
     }
+}
+
+thread_local! {
+    /// The fault of this thread's last read of a block from the bucket, because a [`PackedFile`]
+    /// reports only that a read has failed. Concurrent readers of one file have different faults.
+    static FAULT: Cell<Option<(FileId, ObjectFault)>> = const { Cell::new(None) };
+}
+
+/// The reason why this thread's read of the file `id` has just failed, if the bucket is the cause.
+pub(super) fn take_fault(id: FileId) -> Option<ObjectFault> {
+    FAULT.take().filter(|(failed, _)| *failed == id).map(|(_, fault)| fault)
 }
 
 /// The bucket, as a node's readers share it.
 #[derive(Default)]
 pub(super) struct Remote {
     pub(super) objects: OnceLock<Arc<dyn Objects>>,
-    /// The fault of each file whose last read has failed.
-    faults: Mutex<BTreeMap<FileId, ObjectFault>>,
 }
 
 impl Remote {
@@ -88,17 +101,10 @@ impl Remote {
                 return opened.read_exact_at(at, &mut bytes).ok().map(|()| bytes.into());
             }
             let read = remote.read(&key, range, crc, index_at);
-            match &read {
-                Ok(_) => remote.faults().remove(&id),
-                Err(fault) => remote.faults().insert(id, fault.clone()),
-            };
+            FAULT.set(read.as_ref().err().map(|fault| (id, fault.clone())));
             read.ok().map(Bytes::from)
         };
         PackedFile::new(file, Box::new(read))
-    }
-
-    pub(super) fn faults(&self) -> MutexGuard<'_, BTreeMap<FileId, ObjectFault>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of packed file sizes and of the compaction rules, on a node with an archive keeper.
 
+pub(crate) mod golden;
 mod remote;
 
 use std::ops::Range;
@@ -21,7 +22,7 @@ use crate::commands::queue::Command;
 use crate::effect::RequestId;
 use crate::streams::directory::Entries;
 use crate::streams::reader::{StreamCursor, StreamStep};
-use crate::streams::set::{Joined, LastRecords, Misses};
+use crate::streams::set::{Joined, LastRecords, Misses, SetCursor};
 use crate::streams::table::{NewStream, Stream, StreamCommand};
 use crate::testing::{START, TestNode};
 use crate::topics::commands::TopicCommand;
@@ -317,6 +318,32 @@ fn forks_and_work_queues_exclude_compaction() {
     assert_eq!([archiver.submit(fork(1)), take(&mut archiver, 1)], [false; 2]);
     assert_eq!([archiver.submit(fork(2)), take(&mut archiver, 3)], [true; 2]);
     assert_eq!([2, 3, 4].map(|id| archiver.submit(TopicCommand::Compact(id, true))), [false; 3]);
+}
+
+#[test]
+fn a_topic_reader_within_an_append_fails_while_its_node_does_not_know_the_archive() {
+    let mut archiver = Archiver::at_level(PACKED_LEVEL);
+    archiver.create("a", &[]);
+    archiver.append("0 1 2");
+    let unaware = archiver.node.replica.record_reader(archiver.node.wal.reader(), archiver.disk.clone());
+    let filler = "x".repeat(4000);
+    archiver.create("b", &[]);
+    for _ in 0..80 {
+        archiver.queue("b", &filler);
+        archiver.flush();
+    }
+    archiver.archive_now();
+    archiver.rounds();
+    assert!(unaware.log().base().next_offset > 3, "the append is only in the archive");
+    let read = |reader: &RecordReader| {
+        let mut cursor = SetCursor::new(1);
+        cursor.update(vec![Joined { stream: archiver.row("a").clone().into(), floor: 0, misses: Misses::Nothing }], 83);
+        cursor
+            .read(&mut Entries::new(reader, 0), 83, 4096)
+            .map(|frames| frames.iter().map(|it| it.header().count).sum())
+    };
+    assert!(matches!(read(&archiver.reader), Ok(2_u32)));
+    assert!(matches!(read(&unaware), Err(RecordReadError::Missing { .. })));
 }
 
 #[test]

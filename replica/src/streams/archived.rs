@@ -42,12 +42,15 @@ pub(super) struct OpenRow {
 impl RowPart {
     /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
     /// and before the log's first offset. Returns `None` unless the result includes the append at
-    /// the log position `place`. Reads the row's block only if records must be omitted.
+    /// the log position `place`. Reads the row's block only if records must be omitted, and not if
+    /// the index shows that the row fails the monotonic predicate `is_wanted`. So a search for recent
+    /// records needs no bucket.
     pub(super) fn part(
         entries: &Entries<'_>,
         (row, file): (Row, Arc<PackedFile>),
         limit: Limit,
         place: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let (end, first_offset) = (row.offsets.end.min(limit.next_offset()), entries.first_offset);
         if row.offsets.start >= end || row.log_end <= first_offset {
@@ -55,6 +58,9 @@ impl RowPart {
         }
         let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
         let (mut begins, mut reach) = (row.offsets.start, Reach { end, log_end, last_ms, highest_ms });
+        if !is_wanted(&reach) {
+            return Ok(None);
+        }
         let own = RowPart { row, file, limit };
         if end < own.row.offsets.end || first <= first_offset {
             let (block, positions) = own.pieces(entries)?;

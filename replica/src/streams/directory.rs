@@ -19,7 +19,7 @@ use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_wal::ReadError;
 
 use super::archived::RowPart;
-use super::part::Part;
+use super::part::{Part, Reach};
 use super::table::{Limit, stream_of};
 use crate::archive::reader::InArchive;
 use crate::archive::{RecordReadError, RecordReader};
@@ -192,7 +192,8 @@ impl<'a> Entries<'a> {
     }
 
     /// Looks up the [`Part`] that contains the append at the log position `place`. `limits`
-    /// identifies the stream and the sources that it was forked from.
+    /// identifies the stream and the sources that it was forked from. May return `None` for a part
+    /// that fails `is_wanted`.
     ///
     /// A compacted stream (`may_have_gaps`) is read from the archive even if a segment still has
     /// the append. The segment could return a deleted value whose tombstone was already removed.
@@ -201,6 +202,7 @@ impl<'a> Entries<'a> {
         place: u64,
         limits: &[Limit],
         may_have_gaps: bool,
+        is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let skips_segments = may_have_gaps && place <= self.reader.front();
         let directory = match if skips_segments { None } else { self.in_segments(place - 1)? } {
@@ -209,7 +211,7 @@ impl<'a> Entries<'a> {
                 InArchive::Frame(frame) => Some(self.archived(frame)?),
                 InArchive::Row(row, file) => {
                     let Some(limit) = limits.iter().find(|limit| limit.id == row.stream) else { return Ok(None) };
-                    return RowPart::part(self, (row, file), *limit, place);
+                    return RowPart::part(self, (row, file), *limit, place, is_wanted);
                 }
                 InArchive::Nothing => None,
             },

@@ -182,6 +182,20 @@ impl StreamCursor {
         Ok(StreamCursor::open_at(entries, stream, stream.first_offset(), (log_offset.max(first_offset), 0))?.0.next)
     }
 
+    /// The stream offset of the first record that no trim has removed. Reads a block of the archive
+    /// only if a trim of the log ends within an index row of the stream.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn first_offset(entries: &mut Entries<'_>, stream: &Stream) -> Result<u64, RecordReadError> {
+        let (from, end) = (stream.first_offset(), stream.info.next_offset);
+        if entries.first_offset == 0 {
+            return Ok(from);
+        }
+        let part = StreamCursor::new(stream, from).seek_part(entries, stream, (from, 0), &|reach| reach.end > from)?;
+        Ok(part.map_or(end, |part| part.begins.min(end)).max(from))
+    }
+
     /// The log position of the append with the next record, if any. Valid only before the first
     /// read.
     #[must_use]
@@ -220,12 +234,29 @@ impl StreamCursor {
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Found>, RecordReadError> {
         let is_wanted = |reach: &Reach| reach.end > from && reach.log_end > log_offset && is_wanted(reach);
+        let Some(at) = self.seek_part(entries, stream, (from, after), &is_wanted)? else { return Ok(None) };
+        let found = at.find(entries, (from, log_offset), &is_wanted)?;
+        // An index row of the archive may cover appends that are newer than this snapshot of the
+        // stream.
+        if found.next >= stream.info.next_offset {
+            return Ok(None);
+        }
+        self.passed = at.previous;
+        self.ahead.push(found.place);
+        Ok(Some(found))
+    }
+
+    /// The first half of [`StreamCursor::seek`]: finds the earliest [`Part`] that satisfies
+    /// `is_wanted`.
+    fn seek_part(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        (from, after): (u64, u64),
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Part>, RecordReadError> {
         let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
-            if place > after {
-                Ok(cursor.part(entries, place)?.filter(|part| is_wanted(&part.reach)))
-            } else {
-                Ok(None)
-            }
+            if place > after { cursor.wanted_part(entries, place, is_wanted) } else { Ok(None) }
         };
         self.passed = stream.newest();
         if from >= stream.info.next_offset {
@@ -246,15 +277,7 @@ impl StreamCursor {
             let Some(earlier) = earlier else { break };
             self.ahead.push(std::mem::replace(&mut at, earlier).first);
         }
-        let found = at.find(entries, (from, log_offset), &is_wanted)?;
-        // An index row of the archive may cover appends that are newer than this snapshot of the
-        // stream.
-        if found.next >= stream.info.next_offset {
-            return Ok(None);
-        }
-        self.passed = at.previous;
-        self.ahead.push(found.place);
-        Ok(Some(found))
+        Ok(Some(at))
     }
 
     /// Reads the next records, up to about `max_bytes`.
@@ -464,17 +487,27 @@ impl StreamCursor {
     /// Looks up the stream's [`Part`] at the log position `place`; `None` if it is trimmed, or
     /// `place` is 0.
     pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
+        self.wanted_part(entries, place, &|_| true)
+    }
+
+    /// Like [`StreamCursor::part`], but `None` also if the part fails the monotonic `is_wanted`.
+    fn wanted_part(
+        &mut self,
+        entries: &mut Entries<'_>,
+        place: u64,
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
         if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
-            return Ok(Some(part.clone()));
+            return Ok(is_wanted(&part.reach).then(|| part.clone()));
         }
-        let part = entries.part(place, &self.limits, self.may_have_gaps)?;
+        let part = entries.part(place, &self.limits, self.may_have_gaps, is_wanted)?;
         if matches!(&part, Some(Part { records: Records::Entry(entry), .. }) if entry.is_archived()) {
             self.recent.extend(part.clone());
             self.recent.drain(..self.recent.len().saturating_sub(RECENT));
         }
-        Ok(part)
+        Ok(part.filter(|part| is_wanted(&part.reach)))
     }
 }
 

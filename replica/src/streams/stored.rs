@@ -48,7 +48,7 @@ impl Entries<'_> {
         // Retry once: if the segment is deleted during the first lookup, the append is in the
         // archive.
         for _ in 0..2 {
-            let found = match self.part(place, &limits, false)?.ok_or_else(missing)?.records {
+            let found = match self.part(place, &limits, false, &|_| true)?.ok_or_else(missing)?.records {
                 Records::Entry(entry) => entry.group_at(self, place)?,
                 Records::Row(row) => row.group_at(self, place)?,
             };

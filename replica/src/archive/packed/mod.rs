@@ -12,6 +12,8 @@ mod cache;
 pub(crate) mod numbers;
 mod piece;
 mod row;
+#[cfg(test)]
+mod tests;
 pub(crate) mod window;
 
 use std::ops::Range;

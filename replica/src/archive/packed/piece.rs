@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use graven_frame::{GROUP_HEADER_BYTES, Group, Header, RECORD_HEADER_BYTES};
+use graven_frame::{GROUP_HEADER_BYTES, Group, Header, MAX_INDEX, RECORD_HEADER_BYTES};
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
 
 use super::numbers::{put_numbers, read_numbers};
@@ -214,8 +214,15 @@ impl Piece {
         let (bytes, count) = (block.slice_ref(from.bytes(len)?), count.unwrap_or(records.into()));
         let meta = first_meta(&bytes)?;
         let number = if stream == PLAIN { log_offset } else { StreamHeadRef::decode(meta)?.number };
-        log_offset.checked_add(count.checked_add(1)?)?;
-        Some(Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes })
+        let piece = Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
+        // Readers build frames from these numbers.
+        let is_valid = log_offset.max(number).checked_add(count)? <= MAX_INDEX
+            && (1..=MAX_INDEX).contains(&index)
+            && term > 0
+            && piece.runs().all(|run| !run.is_empty())
+            && piece.runs().map(|run| run.end - run.start).sum::<u64>() == u64::from(records)
+            && len as u64 >= GROUP_HEADER_BYTES as u64 + u64::from(records) * RECORD_HEADER_BYTES as u64;
+        is_valid.then_some(piece)
     }
 }
 

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use graven_frame::{Body, Chain, Frame, Header, HeaderSpec, Kind, MAX_BODY_BYTES, MAX_INDEX};
+use graven_frame::{
+    Body, Chain, Frame, GROUP_HEADER_BYTES, Header, HeaderSpec, Kind, MAX_BODY_BYTES, RECORD_HEADER_BYTES,
+};
 
 use super::numbers::Extent;
 use super::{Cache, PackedFile, Piece};
@@ -147,7 +149,7 @@ fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize)
 fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
     let (&Piece { term, index, timestamp_ms, .. }, body) = (first, Body::from_chunks(groups));
     let (base_offset, count) = (first.log_offset + offsets.start, u32::try_from(offsets.end - offsets.start).ok()?);
-    if term == 0 || count == 0 || !(1..=MAX_INDEX).contains(&index) || body.len() > MAX_BODY_BYTES {
+    if !(GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES..=MAX_BODY_BYTES).contains(&body.len()) {
         return None;
     }
     let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };

@@ -140,6 +140,24 @@ fn a_fault_of_the_bucket_is_never_a_gap_and_a_damaged_index_is_fetched_again() {
 }
 
 #[test]
+fn recent_records_and_first_offsets_need_no_bucket() {
+    let mut tiered = Tiered::new(CLUSTER);
+    tiered.round();
+    tiered.set_down(true);
+    (0..8).for_each(|_| tiered.archiver.append("d=1 e=1"));
+    let (reader, stream) = (&tiered.archiver.reader, tiered.archiver.row("a"));
+    // The log is trimmed within the archived row, to which links of the later appends lead.
+    for from in 3..19 {
+        let (_, begins) = StreamCursor::open(reader, stream, 1, StreamStart::Offset(from)).expect("readable");
+        assert_eq!(begins, from);
+    }
+    let first = |log_first| StreamCursor::first_offset(&mut Entries::new(reader, log_first), stream);
+    assert!(matches!([0, 1, 3, 4, 19].map(first), [Ok(0), Err(RecordReadError::Bucket(_)), Ok(3), Ok(4), Ok(19)]));
+    tiered.set_down(false);
+    assert!(matches!(first(1), Ok(1)));
+}
+
+#[test]
 fn steps_go_on_without_the_bucket_and_compaction_reads_from_it() {
     let mut tiered = Tiered::new(CLUSTER);
     tiered.round();
