@@ -52,10 +52,13 @@ pub(crate) async fn with_permit<T: Send + 'static>(
 /// The kind of a thread, which decides how it may wait for the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// A thread that serves connections, and must not wait.
+    /// A thread that must not wait, such as one that serves connections. It only starts requests.
     Port,
     /// A thread within [`with_permit`].
     Reader,
+    /// A reader that has other work, or an answer without the bucket. It waits only for a moment, and
+    /// not at all while the bucket is known to hang.
+    Hurried,
     /// The archive thread.
     Archive,
 }
@@ -72,6 +75,17 @@ impl Drop for Reading {
     fn drop(&mut self) {
         release_permit();
         WAITER.set(Waiter::Port);
+    }
+}
+
+impl Waiter {
+    /// Runs `work` as this kind of waiter, unless the thread must not wait at all.
+    pub(crate) fn run<T>(self, work: impl FnOnce() -> T) -> T {
+        let before = WAITER.get();
+        WAITER.set(if before == Waiter::Port { before } else { self });
+        let result = work();
+        WAITER.set(before);
+        result
     }
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::backup::{TINY_SEGMENTS, restored};
 use crate::bare::lines;
-use crate::common::{Dev, Done, finish, isolated, run};
+use crate::common::{Dev, Done, client_command, finish, isolated, run};
 use crate::http::has_curl;
 
 /// Input of `append --format json`: a record for each key, with that key and `version` as its text.
@@ -66,10 +66,28 @@ fn every_node_and_a_backup_have_the_last_values_after_archive_now() {
     assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == lines(0, 2000));
 }
 
+/// Creates `users` as a restricted caller, who may compact only its own streams.
+fn check_rights(dev: &Dev) {
+    let dir = dev.dir.to_str().expect("UTF-8");
+    run(["certs", "client", "shop", "--role=append", "--only=users", "--read=prices", "--dir", dir]).expect(0);
+    dev.run(&["stream", "create", "prices"]).expect(0);
+    for (command, code) in [
+        ("stream create users --compact", 0),
+        ("stream set users --no-compact", 0),
+        ("stream set users --compact", 0),
+        ("stream create other --compact", 5),
+        ("stream set prices --compact", 5),
+        ("archive now", 5),
+    ] {
+        let args: Vec<&str> = command.split(' ').collect();
+        finish(&mut client_command(&dev.dir.join("client-shop/client.toml"), &args), b"").expect(code);
+    }
+}
+
 #[test]
 fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
     let dev = Dev::start(1, &[TINY_SEGMENTS]);
-    dev.run(&["stream", "create", "users", "--compact"]).expect(0);
+    check_rights(&dev);
     for version in 0..3 {
         dev.run_with(&["append", "--stream", "users", "--format", "json"], &keyed(0..1, version)).expect(0);
     }

@@ -1,12 +1,16 @@
 //! The S3 client, and nodes that keep only the indexes of their archive.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 
+use bytes::{Buf as _, BufMut as _};
 use graven_node::bucket::BucketError;
+use rustix::process::Signal;
 
 use crate::backup::{TINY_SEGMENTS, restored};
 use crate::bare::lines;
-use crate::common::{Dev, finish, isolated, wait_for};
+use crate::common::{Dev, PATIENCE, finish, isolated, signal, wait_for};
 use crate::minio::{KEY, Minio, SECRET};
 
 /// The numbers of whole archive files and of index files in a node's directory.
@@ -40,6 +44,57 @@ fn check_client(minio: &Minio) {
     });
 }
 
+/// Fetches one-partition topics from their offsets, with version 4 of Kafka's API. Returns the error
+/// code of each, and whether it has records.
+fn fetch<const N: usize>(dev: &Dev, topics: [(&str, u64); N]) -> [(i16, bool); N] {
+    // API 1, version 4, correlation id 0, no client id.
+    let mut request = vec![0, 1, 0, 4, 0, 0, 0, 0, 0xFF, 0xFF];
+    let (replica, wait_ms, min_bytes, max_bytes) = (-1, PATIENCE.as_millis() as i32 / 2, 1, 1 << 20);
+    [replica, wait_ms, min_bytes, max_bytes].into_iter().for_each(|number| request.put_i32(number));
+    request.put_u8(0);
+    request.put_u32(N as u32);
+    for (name, offset) in topics {
+        request.put_u16(name.len() as u16);
+        request.put_slice(name.as_bytes());
+        // One partition, whose number is 0.
+        request.put_u64(1 << 32);
+        request.put_u64(offset);
+        request.put_i32(max_bytes);
+    }
+    let mut socket = TcpStream::connect(("127.0.0.1", dev.base_port + 3)).expect("the Kafka port is open");
+    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    socket.write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat()).expect("sent");
+    let mut length = [0; 4];
+    socket.read_exact(&mut length).expect("a response");
+    let mut response = vec![0; u32::from_be_bytes(length) as usize];
+    socket.read_exact(&mut response).expect("a response");
+    // After the correlation id, the throttle time and the number of topics.
+    let mut fields = &response[12..];
+    topics.map(|(name, _)| {
+        fields.advance(2 + name.len() + 4 + 4);
+        let error = fields.get_i16();
+        // The two end offsets, and the aborted transactions.
+        fields.advance(8 + 8 + 4);
+        let bytes = fields.get_u32() as usize;
+        fields.advance(bytes);
+        (error, bytes > 0)
+    })
+}
+
+/// A wait for the bucket would end in an error for the old records, or in a timeout.
+fn check_hanging(dev: &mut Dev, minio: &Minio) {
+    // The restart empties the caches.
+    dev.stop();
+    signal(minio.process_id(), Signal::STOP);
+    dev.resume(&[]).expect("starts");
+    dev.run_with(&["append", "--stream", "recent"], b"new\n").expect(0);
+    assert_eq!(fetch(dev, [("events", 0), ("recent", 0)]), [(0, false), (0, true)]);
+    dev.run(&["cursor", "advance", "slow", "0", "--stream", "events"]).expect(0);
+    dev.run(&["stream", "info", "events", "--timeout", "8s"]).expect(0);
+    signal(minio.process_id(), Signal::CONT);
+    assert_eq!(fetch(dev, [("events", 0), ("recent", 1)]), [(0, true), (0, false)]);
+}
+
 #[test]
 fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_object() {
     let Some(minio) = Minio::start() else { return };
@@ -49,8 +104,11 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
     dev.run_with(&["append", "--stream", "events", "--batch", "100"], &lines(0, 2000)).expect(0);
     dev.run(&["archive", "now"]).expect(0);
     wait_for("only indexes", || matches!(files(&dev.dir.join("n1")), (0, 1..)).then_some(()));
+    let first_segment = dev.dir.join("n1/data/0000000000000001.seg");
+    wait_for("the log to shrink", || (!first_segment.exists()).then_some(()));
+    check_hanging(&mut dev, &minio);
 
-    for read in [&["read", "--stream", "events"][..], &["read", "--topic", "events"], &["read"]] {
+    for read in [&["read", "--stream", "events"][..], &["read", "--topic", "events"], &["read", "--until", "2000"]] {
         assert!(dev.run(read).expect(0).stdout == lines(0, 2000), "{read:?}");
     }
     let url = format!("localhost:{}/v1/stream/events?format=lines&limit=1", dev.base_port + 2);
@@ -69,6 +127,8 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
     dev.resume(&[]).expect("starts");
     dev.run_with(&["append", "--stream", "events"], b"new\n").expect(0);
     assert_eq!(dev.run(&["read", "--stream", "events", "--from", "2000"]).expect(0).text(), "new\n");
+    let (storage_error, has_records) = (56, false);
+    assert_eq!(fetch(&dev, [("events", 0)]), [(storage_error, has_records)]);
     let failed = dev.run(&["read", "--stream", "events", "--json", "--timeout", "1s"]);
     assert!(failed.stdout.is_empty() && failed.error().to_string().contains("does not exist"), "{}", failed.error());
 

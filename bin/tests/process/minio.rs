@@ -72,6 +72,11 @@ impl Minio {
         fs::rename(new, self.credentials()).expect("renamed");
     }
 
+    /// The server's process id, for signals.
+    pub(crate) fn process_id(&self) -> i32 {
+        self.child.id().cast_signed()
+    }
+
     fn credentials(&self) -> PathBuf {
         self.temp.path().join("credentials")
     }

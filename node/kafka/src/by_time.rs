@@ -40,7 +40,9 @@ pub(crate) async fn find(
             };
             search.step(entries, &stream, STEP_BYTES).map_err(unread).map(|has_ended| (search, has_ended))
         };
-        let (search, has_ended) = reads.spawn(0, step).result().await.and_then(|step| step).map_err(Error::of_read)?;
+        // Later requests of the connection wait for this one. The client repeats it after an error.
+        let mut reading = reads.spawn(0, |reads| reads.hurried(|| step(reads)));
+        let (search, has_ended) = reading.result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {
             return Ok(search.found().map_or((-1, -1), |found| (found.timestamp_ms, found.offset.cast_signed())));
         }

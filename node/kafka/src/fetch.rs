@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use graven_net::tls::Access;
 use graven_node::handle::{Partition, Reading, StreamReads};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::deflate::codec_of;
 use super::errors::{Code, Error};
@@ -320,7 +320,8 @@ async fn find(
 }
 
 /// Reads records for a fetch response. Stops when `min_bytes` are read, the response is full, a
-/// partition fails, or the wait time expires.
+/// partition fails, or the wait time expires. A partition whose records the bucket has not delivered
+/// by then stays empty.
 async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // If the response was prepared by a read-ahead, send it without adding records, so that the
@@ -329,6 +330,7 @@ async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadl
         return answer;
     }
     loop {
+        let bucket_answered = reads.bucket_answered();
         let outcome = match answer.reads_from() {
             Some(log_offset) if !reads.is_in_memory(log_offset) => {
                 let mut filling = reads.spawn(log_offset, move |reads| (answer.fill(reads), answer));
@@ -341,8 +343,14 @@ async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadl
         if outcome == Outcome::Ready || answer.bytes >= min_bytes || answer.readers.is_empty() {
             return answer;
         }
+        let awaits_bucket = answer.readers.iter().flatten().any(|reader| reader.awaits_bucket);
         let changes = answer.readers.iter_mut().flatten().map(|reader| Box::pin(reader.changed()));
-        if timeout_at(deadline, select_all(changes)).await.is_err() {
+        let has_news = tokio::select! {
+            _ = select_all(changes) => true,
+            () = bucket_answered, if awaits_bucket => true,
+            () = sleep_until(deadline) => false,
+        };
+        if !has_news {
             return answer;
         }
         answer.refresh();

@@ -4,6 +4,9 @@
 //! That order alone would let a partition with a long backlog starve the others. So partitions are
 //! served in rounds, which may span several fetches: a partition that has used its quota waits
 //! until all other partitions have used their quotas or have no more records.
+//!
+//! Filling never waits for the bucket. It starts the requests of all partitions, and skips those
+//! partitions until a later call.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,6 +14,7 @@ use std::sync::Arc;
 use graven_node::handle::{Charge, Following, StreamReads};
 use graven_protocol::streams::StreamStart;
 use graven_replica::archive::RecordReadError;
+use graven_replica::archive::remote::ObjectFault;
 use graven_replica::streams::directory::Entries;
 use graven_replica::streams::merge::{Merge, Merged};
 use graven_replica::streams::part::Append;
@@ -45,7 +49,7 @@ pub(crate) enum Outcome {
     /// The response can be sent now. Waiting would not add records, because a size limit is reached
     /// or a partition has failed.
     Ready,
-    /// All partitions have been read to their end.
+    /// All partitions have been read to their end, or wait for the bucket.
     AtEnd,
 }
 
@@ -95,6 +99,10 @@ impl Answer {
 
     /// Adds as many of the available records to the fetch response as fit.
     pub(crate) fn fill(&mut self, reads: &StreamReads) -> Outcome {
+        reads.without_waiting(|| self.fill_rounds(reads))
+    }
+
+    fn fill_rounds(&mut self, reads: &StreamReads) -> Outcome {
         let (entries, mut outcome) = (&mut reads.entries(), Outcome::AtEnd);
         for slot in &mut self.readers {
             if let Ok(reader) = slot
@@ -103,7 +111,10 @@ impl Answer {
                 *slot = Err(code);
             }
             match slot {
-                Ok(reader) => reader.is_full = reader.is_deferred || reader.is_broken,
+                Ok(reader) => {
+                    reader.awaits_bucket = !reader.is_open();
+                    reader.is_full = reader.is_deferred || reader.is_broken || reader.awaits_bucket;
+                }
                 Err(_) => outcome = Outcome::Ready,
             }
         }
@@ -143,6 +154,10 @@ impl Answer {
                     continue;
                 }
                 Ok(Merged::Trimmed { .. }) => Code::OffsetOutOfRange,
+                Err(RecordReadError::Bucket(ObjectFault::Pending)) => {
+                    (reader.is_full, reader.awaits_bucket) = (true, true);
+                    continue;
+                }
                 Err(error) => code_of(reads, &error),
             };
             appends.clear();
@@ -220,6 +235,8 @@ pub(crate) struct PartitionReader {
     is_deferred: bool,
     /// Whether a read has failed after the records in `batch`.
     is_broken: bool,
+    /// Whether the last read has stopped at records that are being requested from the bucket.
+    pub(crate) awaits_bucket: bool,
     /// Whether `offset` stems from a deleted topic with the same name. The next fetch then fails
     /// once as out of range.
     pub(crate) is_of_deleted_topic: bool,
@@ -253,6 +270,7 @@ impl PartitionReader {
             is_full: false,
             is_deferred: false,
             is_broken: false,
+            awaits_bucket: false,
             is_of_deleted_topic: false,
             used: Instant::now(),
             kept: None,
@@ -314,6 +332,7 @@ impl PartitionReader {
         (self.stream.first_offset().max(self.first_offsets.1) as i64, self.stream.info.next_offset as i64)
     }
 
+    /// Opens the cursor, unless that needs an answer from the bucket first.
     fn maybe_open(&mut self, reads: &StreamReads, entries: &mut Entries<'_>) -> Result<(), Code> {
         if self.cursor.is_some() {
             if !self.holds_records() {
@@ -325,9 +344,17 @@ impl PartitionReader {
             return Err(Code::OffsetOutOfRange);
         }
         let log_first = entries.first_offset();
-        let mut open = |start| StreamCursor::open_in(entries, &self.stream, start).map_err(|it| code_of(reads, &it));
-        let (cursor, begins) = open(StreamStart::Offset(self.offset))?;
-        let first = if log_first == 0 { self.stream.first_offset() } else { open(StreamStart::Beginning)?.1 };
+        let first = match StreamCursor::first_offset(entries, &self.stream) {
+            // A lower bound is enough for the response's log start offset.
+            Err(RecordReadError::Bucket(_)) if !self.is_of_deleted_topic => Ok(self.stream.first_offset()),
+            first => first,
+        };
+        let start = StreamStart::Offset(self.offset);
+        let (first, (cursor, begins)) =
+            match first.and_then(|first| Ok((first, StreamCursor::open_in(entries, &self.stream, start)?))) {
+                Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
+                opened => opened.map_err(|error| code_of(reads, &error))?,
+            };
         if self.offset < begins || self.is_of_deleted_topic && self.offset > first {
             return Err(Code::OffsetOutOfRange);
         }

@@ -105,7 +105,10 @@ async fn a_reader_returns_its_permit_and_tells_a_lost_object_from_a_lost_bucket(
     let bucket = client(&url, CredentialSource::Env, &[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]);
     let (objects, permits) =
         (ObjectReader::new(bucket, watch::channel(false).1), std::sync::Arc::new(Semaphore::new(1)));
-    assert!(matches!(objects.read("lost", 0..1, 1), Err(ObjectFault::Unavailable(_))), "a port's thread never waits");
+    let mut answers = objects.hangs.subscribe();
+    let first = objects.read("lost", 0..1, 1);
+    answers.changed().await.expect("the reader exists");
+    assert!(matches!(first, Err(ObjectFault::Pending | ObjectFault::Damaged(_))), "a port's thread only asks");
     let own = std::sync::Arc::clone(&permits);
     let read = move || (["lost", "no-bucket"].map(|key| objects.read(key, 0..1, 1)), own.available_permits());
     let found = with_permit(&permits, read).await.expect("runs");

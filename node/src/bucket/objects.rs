@@ -5,7 +5,7 @@
 //! the blocking pool, but holds no lock and no permit for the disk meanwhile.
 
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,8 +30,13 @@ const RANGES_MAX: usize = 1024;
 const UNUSED_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of readers that wait for the bucket, each on a thread. Further ones are refused.
 const WAITERS_MAX: usize = 128;
-/// The longest wait for one range. Its request goes on, so a retry may find it complete.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// The longest wait for one range. Its request goes on, so a retry may find it complete. Shorter
+/// than a client's default timeout, so that the client learns the cause.
+const WAIT_MAX: Duration = Duration::from_secs(8);
+/// The same for a [`Waiter::Hurried`].
+const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A reader that does not wait gets a request's failure for this long, instead of a new request.
+const FAILURE_KEPT: Duration = Duration::from_secs(1);
 /// After a failure, the archive thread leaves the bucket alone for this many times as long as it
 /// has waited. So a bucket that hangs leaves it time for steps.
 const REST_FACTOR: u32 = 5;
@@ -43,6 +48,9 @@ pub(crate) struct ObjectReader {
     pub(crate) bucket: Bucket,
     state: Mutex<State>,
     waiters: Semaphore,
+    /// Whether a wait has timed out since the last successful request. The end of every request
+    /// notifies the receivers.
+    pub(crate) hangs: watch::Sender<bool>,
     stopped: watch::Receiver<bool>,
 }
 
@@ -72,6 +80,7 @@ struct Request(AbortHandle);
 struct Answer {
     result: Mutex<Option<Result<Bytes, BucketError>>>,
     arrived: Condvar,
+    ended: OnceLock<Instant>,
 }
 
 impl ObjectReader {
@@ -94,7 +103,8 @@ impl ObjectReader {
     }
 
     pub(super) fn new(bucket: Bucket, stopped: watch::Receiver<bool>) -> ObjectReader {
-        ObjectReader { bucket, state: Mutex::default(), waiters: Semaphore::new(WAITERS_MAX), stopped }
+        let (waiters, hangs) = (Semaphore::new(WAITERS_MAX), watch::Sender::new(false));
+        ObjectReader { bucket, state: Mutex::default(), waiters, hangs, stopped }
     }
 
     /// Frees the ranges that nobody has used for a while.
@@ -103,18 +113,28 @@ impl ObjectReader {
     }
 
     /// Finds or requests the range that has the first byte of `wanted`. Returns its start too.
-    fn range_at(&self, key: &str, wanted: Range<u64>, limit: u64) -> Result<(u64, Arc<Answer>), ObjectFault> {
+    fn range_at(
+        &self,
+        key: &str,
+        wanted: Range<u64>,
+        limit: u64,
+        patience: Duration,
+    ) -> Result<(u64, Arc<Answer>), ObjectFault> {
         let mut state = lock(&self.state);
-        state.ranges.retain(|it| it.key != key || !it.has_failed());
+        let kept = if patience.is_zero() { FAILURE_KEPT } else { Duration::ZERO };
+        state.ranges.retain(|it| it.key != key || !it.has_failed_for(kept));
+        let may_request = !patience.is_zero() || !state.is_busy();
         let mut found = match state.position(key, wanted.start) {
             Some(at) => state.ranges.remove(at),
+            None if !may_request => return Err(ObjectFault::Pending),
             None => self.request(&mut state, key, wanted.clone(), limit).ok_or_else(too_many)?,
         };
         found.used = Instant::now();
         let (Range { start, end }, answer) = (found.range.clone(), Arc::clone(&found.answer));
         state.ranges.push(found);
         // A reader that has used a quarter of a range is likely to go on.
-        if wanted.start - start >= (end - start) / 4 && end < limit && state.position(key, end).is_none() {
+        let goes_on = wanted.start - start >= (end - start) / 4 && end < limit;
+        if goes_on && may_request && state.position(key, end).is_none() {
             let ahead = self.request(&mut state, key, end..end + 1, limit);
             state.ranges.extend(ahead);
         }
@@ -131,19 +151,34 @@ impl ObjectReader {
             bytes -= length(&state.ranges.remove(oldest).range);
         }
         let (answer, request) = (Arc::new(Answer::default()), self.bucket.get_range(key, range.clone()));
-        let for_task = Arc::downgrade(&answer);
+        let (for_task, hangs) = (Arc::downgrade(&answer), self.hangs.clone());
         let task = self.bucket.spawn(Box::pin(async move {
             let result = request.await;
+            let has_failed = result.is_err();
             if let Some(answer) = for_task.upgrade() {
+                answer.ended.get_or_init(Instant::now);
                 *lock(&answer.result) = Some(result);
                 answer.arrived.notify_all();
             }
+            hangs.send_modify(|hangs| *hangs &= has_failed);
         }));
         Some(Requested { key: key.to_owned(), range, used: Instant::now(), answer, request: Request(task) })
     }
 
-    fn wait(&self, answer: &Answer) -> Result<Bytes, ObjectFault> {
+    /// How long a reader waits for one range.
+    fn patience(&self, waiter: Waiter) -> Duration {
+        match waiter {
+            Waiter::Hurried if !*self.hangs.borrow() => HURRIED_WAIT_MAX,
+            Waiter::Hurried | Waiter::Port => Duration::ZERO,
+            Waiter::Reader | Waiter::Archive => WAIT_MAX,
+        }
+    }
+
+    fn wait(&self, answer: &Answer, patience: Duration) -> Result<Bytes, ObjectFault> {
         let (mut result, began) = (lock(&answer.result), Instant::now());
+        if result.is_none() && patience.is_zero() {
+            return Err(ObjectFault::Pending);
+        }
         let _waiting = result.is_none().then(|| self.waiters.try_acquire()).transpose().map_err(|_| too_many())?;
         loop {
             match &*result {
@@ -152,7 +187,8 @@ impl ObjectReader {
                     return Err(ObjectFault::Damaged(cause.to_string()));
                 }
                 Some(Err(cause)) => return Err(ObjectFault::Unavailable(cause.to_string())),
-                None if began.elapsed() > WAIT_MAX || *self.stopped.borrow() => {
+                None if began.elapsed() > patience || *self.stopped.borrow() => {
+                    self.hangs.send_replace(true);
                     return Err(ObjectFault::Unavailable(format!("{} does not answer", self.bucket.url())));
                 }
                 // Wakes up to notice that the node stops.
@@ -164,11 +200,11 @@ impl ObjectReader {
         }
     }
 
-    fn copy(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault> {
+    fn copy(&self, key: &str, range: Range<u64>, limit: u64, patience: Duration) -> Result<Vec<u8>, ObjectFault> {
         let (mut out, mut at) = (Vec::with_capacity(length(&range) as usize), range.start);
         while at < range.end {
-            let (start, answer) = self.range_at(key, at..range.end, limit.max(range.end))?;
-            let bytes = self.wait(&answer)?;
+            let (start, answer) = self.range_at(key, at..range.end, limit.max(range.end), patience)?;
+            let bytes = self.wait(&answer, patience)?;
             let end = range.end.min(start + bytes.len() as u64);
             out.extend_from_slice(&bytes[(at - start) as usize..(end - start) as usize]);
             at = end;
@@ -181,18 +217,16 @@ impl Objects for ObjectReader {
     fn read(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault> {
         let (waiter, began) = (release_permit(), Instant::now());
         match (waiter, &lock(&self.state).rest) {
-            // The record was archived after the caller had found it in memory.
-            (Waiter::Port, _) => return Err(ObjectFault::Unavailable("the records have moved; try again".to_owned())),
             (Waiter::Archive, Some((fault, until))) if began < *until => return Err(fault.clone()),
             _ => {}
         }
-        let read = self.copy(key, range, limit);
-        if let Err(fault) = &read {
+        let read = self.copy(key, range, limit, self.patience(waiter));
+        if let Some(fault) = read.as_ref().err().filter(|fault| **fault != ObjectFault::Pending) {
             let mut state = lock(&self.state);
             if waiter == Waiter::Archive && matches!(fault, ObjectFault::Unavailable(_)) {
                 state.rest = Some((fault.clone(), Instant::now() + began.elapsed() * REST_FACTOR));
             }
-            if waiter == Waiter::Reader && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            if waiter != Waiter::Archive && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 state.warned = Some(Instant::now());
                 warn!("a read of archived records has failed: {fault}");
             }
@@ -209,6 +243,14 @@ impl State {
     fn position(&self, key: &str, at: u64) -> Option<usize> {
         self.ranges.iter().position(|it| it.range.contains(&at) && it.key == key)
     }
+
+    /// Whether many requests are in flight. Readers that do not wait then start no request, which
+    /// could evict their earlier ones.
+    fn is_busy(&self) -> bool {
+        let in_flight = || self.ranges.iter().filter(|it| it.answer.ended.get().is_none());
+        in_flight().count() >= RANGES_MAX / 8
+            || in_flight().map(|it| length(&it.range)).sum::<u64>() >= MEMORY_BYTES_MAX / 2
+    }
 }
 
 impl Requested {
@@ -216,8 +258,9 @@ impl Requested {
         Arc::strong_count(&self.answer) > 1
     }
 
-    fn has_failed(&self) -> bool {
-        self.request.0.is_finished() && !matches!(*lock(&self.answer.result), Some(Ok(_)))
+    fn has_failed_for(&self, time: Duration) -> bool {
+        let has_failed = self.request.0.is_finished() && !matches!(*lock(&self.answer.result), Some(Ok(_)));
+        has_failed && self.answer.ended.get().is_none_or(|at| at.elapsed() >= time)
     }
 }
 

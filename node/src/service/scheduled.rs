@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use super::streams::feed::unread;
 use crate::ask::ask;
 use crate::context::NodeContext;
-use crate::disk_calls::with_permit;
+use crate::disk_calls::{Waiter, with_permit};
 
 /// Pause between two checks for due records, while any record is scheduled. A scheduled record may
 /// be delivered late by about this much.
@@ -64,7 +64,7 @@ impl Rounds {
             return Ok(PAUSE);
         }
         let (mut mover, reader) = (std::mem::take(&mut self.mover), context.records.clone());
-        let plan = move || (mover.plan(&reader, &survey), mover);
+        let plan = move || (Waiter::Hurried.run(|| mover.plan(&reader, &survey)), mover);
         let (Plan { moves, has_more, error }, mover) = with_permit(&context.disk_reads.recent, plan).await?;
         self.mover = mover;
         let leads = context.view.borrow().role == Role::Leader;

@@ -149,8 +149,8 @@ pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadErr
         RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
         RecordReadError::Log(cause) => return unreadable(cause),
         RecordReadError::Damaged { index } => *index,
-        RecordReadError::Bucket(ObjectFault::Unavailable(why)) => return Failure::refused(ErrorCode::Unavailable, why),
         RecordReadError::Bucket(ObjectFault::Damaged(why)) => return Failure::refused(ErrorCode::Damaged, why),
+        RecordReadError::Bucket(fault) => return Failure::refused(ErrorCode::Unavailable, fault.to_string()),
         RecordReadError::Missing { offset } => {
             let message = format!("this node lacks the archived records at offset {offset}; see `graven doctor`");
             return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);

@@ -12,6 +12,7 @@ use graven_net::tls::Access;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_replica::View;
 use graven_replica::archive::RecordReadError;
+use graven_replica::streams::directory::Entries;
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
 use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
-use crate::disk_calls::{DiskReads, ended, stopping, with_permit};
+use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
 use crate::service::rights::check_stream_id;
 use crate::service::subscriptions::{NodeFeed, read_failure};
 
@@ -126,12 +127,25 @@ pub(crate) async fn open(
 /// The first readable offset of a stream, considering both the stream's own trims and trims of the
 /// whole log.
 pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
-    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
-    if first_offset == 0 {
-        return Ok(stream.first_offset());
+    find_first(context, stream).await?.map_err(|error| unread(context, &error))
+}
+
+/// Like [`first_offset`], but a lower bound if only the bucket knows the offset and does not answer.
+pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+    let bound = stream.first_offset();
+    match find_first(context, stream).await? {
+        Err(RecordReadError::Bucket(_)) => Ok(bound),
+        found => found.map_err(|error| unread(context, &error)),
     }
-    let find = move || StreamCursor::open(&reader, &stream, first_offset, StreamStart::Beginning);
-    Ok(with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?.1)
+}
+
+async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result<u64, RecordReadError>, Failure> {
+    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
+    if log_first == 0 {
+        return Ok(Ok(stream.first_offset()));
+    }
+    let find = move || StreamCursor::first_offset(&mut Entries::new(&reader, log_first), &stream);
+    with_permit(&context.disk_reads.old, || Waiter::Hurried.run(find)).await
 }
 
 /// Computes the position at which a new fork branches off stream `id`. The position is `further`

@@ -19,7 +19,7 @@ use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
 use graven_replica::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Replica};
 
-use self::feed::first_offset;
+use self::feed::first_offset_or_less;
 use super::audit::describe_retention;
 use super::execute::{Change, Execute, Target};
 use super::rights::{check_create, check_stream_id, streams_of};
@@ -124,7 +124,7 @@ impl Execute for DescribeLocalStream {
         caller.check_stream(&self.0, Access::Read)?;
         let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
-        let first = first_offset(context, Arc::clone(&stream)).await?;
+        let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::feed::unread;
 use crate::context::NodeContext;
-use crate::disk_calls::{DiskReads, ended, with_permit};
+use crate::disk_calls::{DiskReads, Waiter, ended, with_permit};
 
 /// Access to the records of streams. This type does not check the caller's rights, because a read
 /// needs the `Stream` object, which only authorized callers obtain.
@@ -70,6 +70,27 @@ impl StreamReads {
         let permits = Arc::clone(if self.context.reader.age_at(log_offset) == Age::Old { old } else { recent });
         let reads = self.clone();
         Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
+    }
+
+    /// Runs `read`, which starts requests to the bucket but fails with `ObjectFault::Pending` instead
+    /// of waiting for them.
+    pub fn without_waiting<T>(&self, read: impl FnOnce() -> T) -> T {
+        Waiter::Port.run(read)
+    }
+
+    /// Runs `read`, which waits for the bucket only for a moment.
+    pub fn hurried<T>(&self, read: impl FnOnce() -> T) -> T {
+        Waiter::Hurried.run(read)
+    }
+
+    /// Completes when a request to the bucket ends after this call; never, without a bucket.
+    pub fn bucket_answered(&self) -> impl Future<Output = ()> + use<> {
+        let answers = self.context.objects.as_ref().map(|objects| objects.hangs.subscribe());
+        async move {
+            let Some(mut answers) = answers else { return std::future::pending().await };
+            // Cannot fail while a `StreamReads` exists.
+            let _ = answers.changed().await;
+        }
     }
 
     /// Converts a failed read of records to the error for the client. Also reports any log damage

@@ -23,7 +23,7 @@ use super::feed::unread;
 use crate::ask::{ask, look};
 use crate::context::NodeContext;
 use crate::context::log_front::{Append, Front};
-use crate::disk_calls::with_permit;
+use crate::disk_calls::{Waiter, with_permit};
 use crate::range::now_ms;
 use crate::service::audit::record_retention;
 use crate::service::subscriptions::NodeFeed;
@@ -79,7 +79,8 @@ async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(
         return Ok(());
     }
     let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
-    let (trims, error) = with_permit(&context.disk_reads.old, move || due.plan(&reader)).await?;
+    let plan = move || Waiter::Hurried.run(|| due.plan(&reader));
+    let (trims, error) = with_permit(&context.disk_reads.old, plan).await?;
     let deletes = trims.first_offsets().any(|(id, first)| firsts.get(&id) < Some(&first));
     if !trims.is_empty() {
         ask(context, move |replica, now, request| replica.submit(now, request, "", trims)).await?;

@@ -9,8 +9,8 @@ use graven_replica::archive::RecordReadError;
 use graven_replica::streams::table::Stream;
 
 use crate::context::NodeContext;
-use crate::context::work_positions::lock;
-use crate::disk_calls::with_permit;
+use crate::context::work_positions::{Position, lock};
+use crate::disk_calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
 
 /// The result of [`read`]. Each requested offset is in one of this struct's lists.
@@ -46,7 +46,12 @@ pub(super) async fn read(
     let read = move || -> Result<Records, RecordReadError> {
         let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
-            let frame = lock(&position).frame(&reader, &stream, log_first, first)?;
+            let frame_at = |position: &mut Position| position.frame(&reader, &stream, log_first, first);
+            let frame = match Waiter::Port.run(|| frame_at(&mut lock(&position))) {
+                // Other workers need the position, and a long wait would outlast the lease.
+                Err(RecordReadError::Bucket(_)) => Waiter::Hurried.run(|| frame_at(&mut Position::default()))?,
+                frame => frame?,
+            };
             let timestamp = frame.as_ref().map_or(0, |frame| frame.header().timestamp_ms);
             let mut offset = frame.as_ref().map_or(0, |frame| frame.header().base_offset);
             for group in frame.iter().flat_map(Frame::groups).map_while(Result::ok) {
