@@ -302,7 +302,7 @@ async fn follow(
     options.skip_trimmed = args.skip_trimmed;
     // For a single stream, only the first gap in the offsets is reported: gaps come from
     // compaction, and there may be many gaps.
-    printer.notes_gap = source.stream.is_some();
+    printer.notes_gap = source.stream.is_some() && !args.is_set();
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
     if let (From::Last(count), false) = (args.from, source.knows_first) {
         options.start = Start::Last(count);
@@ -408,6 +408,22 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     Ok(Some(Plan { start, until, trimmed }))
 }
 
+/// The offset and the time of the first of several reconnects without progress. A node that waits for
+/// its bucket sends heartbeats before it fails, so the subscription itself would retry forever.
+#[derive(Default)]
+struct Stall(Option<(u64, Instant)>);
+
+impl Stall {
+    /// Notes a reconnect at the offset `next`, which `notice` describes. Fails after `patience`.
+    fn check(&mut self, next: u64, patience: Option<Duration>, notice: &str) -> CliResult {
+        let (_, since) = *self.0.insert(self.0.filter(|(at, _)| *at == next).unwrap_or((next, Instant::now())));
+        if patience.is_some_and(|patience| since.elapsed() > patience) {
+            return Err(Failure::new(ErrorCode::Unavailable, format!("the read makes no progress: {notice}")));
+        }
+        Ok(())
+    }
+}
+
 /// Prints records up to `until`.
 ///
 /// # Cancel safety
@@ -420,13 +436,17 @@ async fn stream(
     watch: Option<&ClosedWatch>,
     global: &Global,
 ) -> CliResult {
+    let mut stall = Stall::default();
     while printer.left > 0 && until.is_none_or(|until| printer.next < until) {
         let item = match subscription.next().now_or_never() {
             Some(item) => item,
             None => {
                 printer.out.flush()?;
                 let item = wait(subscription.next(), patience, watch).await?;
-                subscription.take_notices().iter().for_each(|line| note(global, line));
+                for line in subscription.take_notices() {
+                    stall.check(printer.next, patience, &line)?;
+                    note(global, line);
+                }
                 item
             }
         };

@@ -97,6 +97,9 @@ fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
     dev.run(&["archive", "now"]).expect(0);
     assert_eq!(offsets(dev.run(&["read", "--format", "json", "--stream", "users"])), [1, 2]);
     assert_eq!(offsets(dev.run(&["read", "--format", "json", "--from", "2"])), Vec::from_iter(2..2003));
+    dev.run_with(&["append", "--stream", "prices"], b"1\n").expect(0);
+    dev.run_with(&["append"], b"plain\n").expect(0);
+    assert_eq!(dev.run(&["read", "--topic", "prices"]).expect(0).stderr, "", "other records in the log are no gaps");
     // The archive is whole from the offset 1 on.
     dev.put_snapshot("earlier", "1", b"state");
     assert!(dev.run(&["status"]).expect(0).text().contains("archive up to offset 2003"));

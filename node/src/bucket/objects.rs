@@ -33,6 +33,8 @@ const WAITERS_MAX: usize = 128;
 /// The longest wait for one range. Its request goes on, so a retry may find it complete. Shorter
 /// than a client's default timeout, so that the client learns the cause.
 const WAIT_MAX: Duration = Duration::from_secs(8);
+/// The same for opening a subscription, which a client abandons after five seconds.
+const OPENING_WAIT_MAX: Duration = Duration::from_secs(4);
 /// The same for a [`Waiter::Hurried`].
 const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A reader that does not wait gets a request's failure for this long, instead of a new request.
@@ -170,6 +172,7 @@ impl ObjectReader {
         match waiter {
             Waiter::Hurried if !*self.hangs.borrow() => HURRIED_WAIT_MAX,
             Waiter::Hurried | Waiter::Port => Duration::ZERO,
+            Waiter::Opening => OPENING_WAIT_MAX,
             Waiter::Reader | Waiter::Archive => WAIT_MAX,
         }
     }

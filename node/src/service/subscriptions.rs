@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::ask::read_index;
 use crate::context::NodeContext;
 use crate::damage::{DamageReports, intact};
-use crate::disk_calls::{DiskReads, ended, stopping, with_permit};
+use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
 use crate::refused::unreadable;
 
 /// Interval between progress messages to an idle subscriber.
@@ -125,7 +125,8 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
         Start::Offset(offset) => *offset,
         Start::Time(ms) => {
             let (reader, ms) = (context.records.clone(), *ms);
-            let found = with_permit(&context.disk_reads.old, move || reader.offset_of_time(ms, view.readable_index));
+            let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, view.readable_index));
+            let found = with_permit(&context.disk_reads.old, find);
             let found = found.await?.map_err(|cause| read_failure(&context.damage_reports, &cause))?;
             found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
         }

@@ -109,7 +109,7 @@ pub(crate) async fn open(
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
     }
     let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
-    let find = move || StreamCursor::open(&reader, &stream, first_offset, start);
+    let find = move || Waiter::Opening.run(|| StreamCursor::open(&reader, &stream, first_offset, start));
     let found = with_permit(&context.disk_reads.old, find).await?;
     let (cursor, begins) = found.map_err(|error| unread(context, &error))?;
     let from = cursor.next_offset();

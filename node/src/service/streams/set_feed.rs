@@ -22,7 +22,7 @@ use crate::ask::{look, read_index};
 use crate::budget::Charge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
-use crate::disk_calls::stopping;
+use crate::disk_calls::{Waiter, stopping};
 use crate::service::rights::streams_of;
 use crate::service::subscriptions::start_offset;
 
@@ -210,7 +210,7 @@ pub(crate) fn open<'a>(
 /// runs in steps, so that a long search shares the disk with other reads and can be cancelled.
 async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
     loop {
-        let step = move |reads: &StreamReads| (search.step(&mut reads.entries()), search);
+        let step = move |reads: &StreamReads| (Waiter::Opening.run(|| search.step(&mut reads.entries())), search);
         let found;
         (found, search) = reads.spawn(0, step).result().await?;
         if let Some(offset) = found.map_err(|error| reads.failure(&error))? {
@@ -332,7 +332,7 @@ impl SetFeed {
         let read = move |reads: &StreamReads| {
             let frames = match max_bytes {
                 Some(max_bytes) => cursor.read(&mut reads.entries(), horizon, max_bytes),
-                None => cursor.open(&mut reads.entries(), horizon).map(|()| Vec::new()),
+                None => Waiter::Opening.run(|| cursor.open(&mut reads.entries(), horizon)).map(|()| Vec::new()),
             };
             (cursor, frames.map_err(|error| reads.failure(&error)))
         };
