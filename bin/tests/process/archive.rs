@@ -32,7 +32,7 @@ fn junk_lines(count: usize) -> Vec<u8> {
 }
 
 /// Like [`lines`], but they shrink only by a fifth in the archive.
-fn noise(first: usize, count: usize) -> Vec<u8> {
+pub(crate) fn noise(first: usize, count: usize) -> Vec<u8> {
     let line = |number: usize| {
         let mut state = number as u64;
         let letters = std::iter::repeat_with(move || {

@@ -8,8 +8,9 @@ use bytes::{Buf as _, BufMut as _};
 use graven_node::bucket::BucketError;
 use rustix::process::Signal;
 
+use crate::archive::noise;
 use crate::backup::{TINY_SEGMENTS, restored};
-use crate::bare::lines;
+use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Dev, PATIENCE, finish, isolated, signal, wait_for};
 use crate::minio::{KEY, Minio, SECRET};
 
@@ -135,4 +136,31 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
     drop(dev);
     let (bare, _) = restored(&backup, 1);
     assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == lines(0, 2000));
+}
+
+#[test]
+fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket() {
+    const RECORDS: usize = 160_000;
+    let Some(minio) = Minio::start() else { return };
+    let settings = minio.settings(&[SMALL_SEGMENTS, "archive.local_bytes=0", "bucket.every=1s"]);
+    let mut bare = Bare::made(1, &Vec::from_iter(settings.iter().map(String::as_str)));
+    if let Err(why) = bare.mount(&[24]) {
+        return skipped(&why);
+    }
+    minio.set_secret("wrong");
+    bare.start_all();
+    let (text, mut stored) = (noise(0, RECORDS), 0);
+    let mut append = || {
+        let done = bare.run(&["append", "--stream", "events", "--batch", "500", "--json"], &text[200 * stored..]);
+        if done.code() == 0 {
+            return Some(());
+        }
+        assert_eq!(done.error()["code"], "disk_full", "{}", done.error());
+        stored += done.error()["details"]["acknowledged"]["records"].as_u64().unwrap_or(0) as usize;
+        None
+    };
+    assert_eq!(append(), None, "the records exceed the disk");
+    minio.set_secret(SECRET);
+    wait_for("room for all records", append);
+    assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == text);
 }

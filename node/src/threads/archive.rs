@@ -36,7 +36,8 @@ const IDLE: Duration = Duration::from_secs(1);
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
 /// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
-/// delay keeps slightly lagging readers of the whole log from seeing gaps.
+/// delay keeps slightly lagging readers of the whole log from seeing gaps. It does not apply while
+/// archiving is behind.
 const SETTLING: Duration = Duration::from_secs(3);
 /// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
 /// the scan's duration.
@@ -139,6 +140,9 @@ impl ArchiveThread<'_> {
         let converts = context.config.bucket.is_some();
         let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
         self.nodes.is_behind = self.keeper.is_behind(timing);
+        if self.nodes.is_behind {
+            self.settled = context.view.borrow().next_offset;
+        }
         let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
         let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();

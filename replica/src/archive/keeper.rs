@@ -21,7 +21,7 @@ use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::remote::has_intact_index;
-use super::steps::{Demand, Steps};
+use super::steps::{Demand, Steps, Timing};
 use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, FileList, Lane, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
