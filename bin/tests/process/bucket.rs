@@ -49,7 +49,7 @@ const STATUS: [&str; 3] = ["bucket", "status", "--json"];
 #[test]
 fn a_cluster_without_disks_comes_back_from_its_bucket_also_as_it_was_before_a_drop() {
     let Some(minio) = Minio::start() else { return };
-    let (dev, bucket) = (start(&minio, 3), minio.bucket());
+    let (dev, bucket) = (start(&minio, 1), minio.bucket());
     let names = |kind: &str| {
         let objects = bucket.wait(bucket.list("", None)).expect("listed").into_iter();
         objects.map(|object| object.name).filter(|name| name.contains(kind)).collect::<Vec<_>>()
