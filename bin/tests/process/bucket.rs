@@ -158,7 +158,7 @@ fn appends_and_elections_go_on_while_the_bucket_hangs_or_refuses_and_it_catches_
     says(&dev, &["bucket", "status"], "the leader has no [bucket]");
 }
 
-/// Checks that a verification finds a damaged or missing last log object, and that it is remembered.
+/// Checks that a verification finds a damaged or missing last log object, and that doctor agrees.
 fn check_lost_tail(minio: &Minio, dev: &Dev) {
     let bucket = minio.bucket();
     for word in ["damaged", "missing"] {
