@@ -49,7 +49,7 @@ const STATUS: [&str; 3] = ["bucket", "status", "--json"];
 #[test]
 fn a_cluster_without_disks_comes_back_from_its_bucket_also_as_it_was_before_a_drop() {
     let Some(minio) = Minio::start() else { return };
-    let (dev, bucket) = (start(&minio, 3), minio.bucket());
+    let (dev, bucket) = (start(&minio, 1), minio.bucket());
     let names = |kind: &str| {
         let objects = bucket.wait(bucket.list("", None)).expect("listed").into_iter();
         objects.map(|object| object.name).filter(|name| name.contains(kind)).collect::<Vec<_>>()
@@ -158,7 +158,7 @@ fn appends_and_elections_go_on_while_the_bucket_hangs_or_refuses_and_it_catches_
     says(&dev, &["bucket", "status"], "the leader has no [bucket]");
 }
 
-/// Checks that a verification finds a damaged or missing last log object, and that it is remembered.
+/// Checks that a verification finds a damaged or missing last log object, and that doctor agrees.
 fn check_lost_tail(minio: &Minio, dev: &Dev) {
     let bucket = minio.bucket();
     for word in ["damaged", "missing"] {
