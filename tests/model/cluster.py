@@ -19,6 +19,9 @@ SEGMENT_BYTES = 128 << 10
 HOST = "127.0.0.1"
 HTTP, KAFKA = 2, 3
 BUCKET_PORT = 9000
+RETENTION_BYTES = 6 << 20
+# The settings of regular archiving, by seed. With the defaults, a run archives only to free space or on request.
+ARCHIVING: tuple[list[str], ...] = ([], ["archive.after=4s"], [], ["archive.log_bytes=512K"], [])
 
 
 def port_of(node: str, protocol: int = 0) -> int:
@@ -26,8 +29,10 @@ def port_of(node: str, protocol: int = 0) -> int:
 
 
 class Cluster:
-    def __init__(self, program: Path, home: Path, retention_bytes: int | None, has_bucket: bool) -> None:
-        self.program, self.home, self.retention_bytes = program, home, retention_bytes
+    def __init__(self, program: Path, home: Path, seed: int, has_bucket: bool) -> None:
+        self.program, self.home = program, home
+        self.retention_bytes = RETENTION_BYTES if seed % 4 == 0 else None
+        self.archiving = ARCHIVING[seed % len(ARCHIVING)]
         self.dir = home / "cluster"
         self.bucket = s3.Server(home, BUCKET_PORT) if has_bucket else None
         self.running: dict[str, subprocess.Popen[bytes]] = {}
@@ -56,6 +61,7 @@ class Cluster:
         self.kill(*NODES)
         shutil.rmtree(self.dir, ignore_errors=True)
         settings = [f"wal.segment_bytes={SEGMENT_BYTES}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
+        settings += self.archiving
         if self.retention_bytes:
             settings.append(f"retention.bytes={self.retention_bytes}")
         if self.bucket:
@@ -71,7 +77,10 @@ class Cluster:
 
     def offline(self, *arguments: str | Path) -> None:
         """Runs a command that needs no cluster."""
-        done = subprocess.run([self.program, *arguments], capture_output=True, timeout=PATIENCE_S, check=False)
+        env = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+        env |= self.bucket.env() if self.bucket else {}
+        command = [self.program, *arguments]
+        done = subprocess.run(command, env=env, capture_output=True, timeout=PATIENCE_S, check=False)
         require(done.returncode == 0, Rule.ACCEPTED, f"graven {arguments[0]}: {done.stderr.decode()}")
 
     def start_all(self) -> None:

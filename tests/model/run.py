@@ -30,7 +30,6 @@ from world import EVENTS, Action, World
 ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
-RETENTION_BYTES = 6 << 20
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
 
@@ -111,7 +110,7 @@ def report(world: World, error: Exception, program: Path) -> str:
 def run_seed(program: Path, seed: int, has_bucket: bool, deadline: float, counts: Counter[str]) -> str | None:
     """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
     home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{seed}-")), None
-    cluster = Cluster(program.resolve(), home, RETENTION_BYTES if seed % 4 == 0 else None, has_bucket)
+    cluster = Cluster(program.resolve(), home, seed, has_bucket)
     world = World(seed, cluster, counts)
     try:
         play(world, deadline)

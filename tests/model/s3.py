@@ -1,11 +1,15 @@
 """A MinIO on loopback with one empty bucket. `.ci/run` installs it."""
 
+import contextlib
 import os
+import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 BUCKET, KEY, SECRET = "graven", "graven-test-key", "graven-test-secret"
+URL = f"s3://{BUCKET}/test"
 
 
 def program() -> Path | None:
@@ -16,7 +20,8 @@ def program() -> Path | None:
 
 def curl(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", f"-u{KEY}:{SECRET}", "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD"]
-    return subprocess.run(["curl", "-sf", "--noproxy", "*", *signed, *arguments, url], capture_output=True, check=False)
+    command = ["curl", "-sf", "--max-time", "60", "--noproxy", "*", *signed, *arguments, url]
+    return subprocess.run(command, capture_output=True, check=False)
 
 
 class Server:
@@ -42,6 +47,19 @@ class Server:
         self.process.kill()
         self.process.wait()
 
+    @contextlib.contextmanager
+    def hanging(self) -> Iterator[None]:
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
+    def env(self) -> dict[str, str]:
+        """The environment of `graven restore`."""
+        keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+        return keys | {"AWS_ENDPOINT_URL": self.endpoint, "AWS_REGION": "us-east-1"}
+
     def set_secret(self, secret: str) -> None:
         """Changes the secret with which nodes sign. The server refuses all but `SECRET`."""
         new = self.credentials.with_suffix(".new")
@@ -49,5 +67,5 @@ class Server:
         new.rename(self.credentials)
 
     def settings(self, endpoint: str | None = None) -> list[str]:
-        values = {"url": f"s3://{BUCKET}/test", "endpoint": endpoint or self.endpoint, "credentials": self.credentials}
+        values = {"url": URL, "endpoint": endpoint or self.endpoint, "credentials": self.credentials}
         return [f"bucket.{key}={value}" for key, value in values.items()]

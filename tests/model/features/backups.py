@@ -43,10 +43,16 @@ def restore(world: World) -> None:
         back_up(world)
     assert backup.model
     keeps_tokens = backup.restores == world.restores and world.random.random() < 0.5
-    world.model, world.victim = copy.deepcopy(backup.model), None
+    world.model = copy.deepcopy(backup.model)
+    replace_cluster(world, str(world.cluster.home / "backup"), *(["--keep-tokens"] if keeps_tokens else []))
+
+
+def replace_cluster(world: World, *source: str) -> None:
+    """Deletes all nodes, and restores a cluster that must match the model."""
+    world.victim = None
     world.restores += 1
     # The members belong to the old cluster.
     for name in CURSORS:
         forget_member(world, name)
-    world.create_cluster("restore", str(world.cluster.home / "backup"), *(["--keep-tokens"] if keeps_tokens else []))
+    world.create_cluster("restore", *source)
     world.audit()

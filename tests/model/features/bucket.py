@@ -1,9 +1,15 @@
 """Clusters with a bucket keep only the indexes of their archive, so every other feature reads from it."""
 
+import time
+
 import s3
+from checks import check_stream, describe
 from cluster import NODES
+from features.appends import append_http
+from features.backups import replace_cluster
 from model import ADMIN
-from rules import Rule, require
+from ports import Port
+from rules import Rule, patiently, require
 from world import World, event
 
 
@@ -20,3 +26,36 @@ def refuse_credentials(world: World) -> None:
     require(reply.is_done or reply.is_transient, Rule.ACCEPTED, f"archive now: {reply}")
     bucket.set_secret(s3.SECRET)
     world.audit()
+
+
+@event(2)
+def hang_bucket(world: World) -> None:
+    """Appends, descriptions and reads of new records go on while the bucket hangs."""
+    if not (bucket := world.cluster.bucket):
+        return
+    world.restart()
+    world.log("the bucket hangs")
+    with bucket.hanging():
+        for stream in world.model.streams():
+            start = stream.end
+            describe(world, stream.name)
+            if append_http(world, ADMIN, stream, world.new_records(1)[0]):
+                for port in [Port.CLI, Port.HTTP] + [Port.KAFKA] * ("/" not in stream.topic.name):
+                    check_stream(world, port, stream, start=start)
+    world.log("the bucket answers")
+    world.audit()
+
+
+@event(1)
+def restore_from_bucket(world: World) -> None:
+    """All machines are lost, after the recovery point has passed the last write. Nothing is missing."""
+    if not world.cluster.bucket:
+        return
+    world.restart()
+    written_ms = time.time() * 1000
+    for _ in patiently(Rule.LIVE, "the recovery point to pass the last write"):
+        reply = world.cli(ADMIN, "bucket", "status")
+        if reply.is_done and (reply.json()["recovery_point_ms"] or 0) > written_ms:
+            break
+    cluster_id = world.get("/v1/status").json()["cluster_id"]
+    replace_cluster(world, s3.URL, f"--cluster={cluster_id}", *world.random.choice(([], ["--keep-tokens"])))

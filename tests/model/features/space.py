@@ -13,6 +13,8 @@ from world import World, event
 # A node needs about twice its live records plus ten segments. The rest is for headers and dead letters.
 IDLE_BYTES = 10 * SEGMENT_BYTES + (2 << 20)
 ROOM_BYTES = DISK_BYTES - EMPTY_BYTES
+# With a bucket, the disks may never fill. An attempt to fill them ends after this much.
+WRITTEN_BYTES_MAX = 2 * ROOM_BYTES
 # The disk share is checked once a second.
 SHARE_DELAY_S = 1.1
 
@@ -67,7 +69,8 @@ def run_out_of_space(world: World) -> None:
     await_idle_size(world)
     if world.log_bytes()[-1] > IDLE_BYTES:
         return
-    if world.random.random() < 0.25:
+    # Shares do not limit what the bucket holds.
+    if world.random.random() < 0.25 and not world.cluster.bucket:
         exceed_share(world)
     else:
         recover(world, fill(world))
@@ -100,8 +103,11 @@ def fill(world: World) -> Stream:
         world.log("another program fills the disks")
         cluster.fill_disks()
     size = random.choice((SEGMENT_BYTES // 3, SEGMENT_BYTES * 3 // 4, SEGMENT_BYTES * 5))
-    while append_bulk(world, ADMIN, large, size):
-        pass
+    for written in range(0, WRITTEN_BYTES_MAX, size):
+        if cluster.bucket and written > ROOM_BYTES:
+            cluster.fill_disks()
+        if not append_bulk(world, ADMIN, large, size):
+            break
     return large
 
 
