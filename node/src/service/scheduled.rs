@@ -8,6 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use graven_net::server::Failure;
 use graven_raft::Role;
+use graven_replica::archive::RecordReadError;
+use graven_replica::archive::remote::ObjectFault;
 use graven_replica::scheduled::judge::Survey;
 use graven_replica::scheduled::mover::{Mover, Plan};
 use tokio::time::sleep;
@@ -68,7 +70,10 @@ impl Rounds {
         let (Plan { moves, has_more, error }, mover) = with_permit(&context.disk_reads.recent, plan).await?;
         self.mover = mover;
         let leads = context.view.borrow().role == Role::Leader;
-        let warning = error.map(|error| unread(context, &error).message).filter(|_| leads);
+        let warning = match error {
+            Some(RecordReadError::Bucket(ObjectFault::Pending)) => self.warning.clone(),
+            error => error.map(|error| unread(context, &error).message).filter(|_| leads),
+        };
         if let Some(warning) = warning.as_ref().filter(|_| warning != self.warning) {
             warn!("cannot read scheduled records: {warning}");
         }
