@@ -408,8 +408,8 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     Ok(Some(Plan { start, until, trimmed }))
 }
 
-/// The offset and the time of the first of several reconnects without progress. A node that waits for
-/// its bucket sends heartbeats before it fails, so the subscription itself would retry forever.
+/// The offset and the time of the first of several reconnects without progress. A node that waits
+/// for its bucket sends heartbeats before it fails, so the subscription itself would retry forever.
 #[derive(Default)]
 struct Stall(Option<(u64, Instant)>);
 

@@ -44,8 +44,8 @@ fn check_client(minio: &Minio) {
     });
 }
 
-/// Fetches one-partition topics from their offsets, with version 4 of Kafka's API. Returns the error
-/// code of each, and whether it has records.
+/// Fetches one-partition topics from their offsets, with version 4 of Kafka's API. Returns the
+/// error code of each, and whether it has records.
 fn fetch<const N: usize>(dev: &Dev, topics: [(&str, u64); N]) -> [(i16, bool); N] {
     // API 1, version 4, correlation id 0, no client id.
     let mut request = vec![0, 1, 0, 4, 0, 0, 0, 0, 0xFF, 0xFF];

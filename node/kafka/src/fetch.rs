@@ -320,8 +320,8 @@ async fn find(
 }
 
 /// Reads records for a fetch response. Stops when `min_bytes` are read, the response is full, a
-/// partition fails, or the wait time expires. A partition whose records the bucket has not delivered
-/// by then stays empty.
+/// partition fails, or the wait time expires. A partition whose records the bucket has not
+/// delivered by then stays empty.
 async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // If the response was prepared by a read-ahead, send it without adding records, so that the

@@ -43,8 +43,8 @@ impl RowPart {
     /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
     /// and before the log's first offset. Returns `None` unless the result includes the append at
     /// the log position `place`. Reads the row's block only if records must be omitted, and not if
-    /// the index shows that the row fails the monotonic predicate `is_wanted`. So a search for recent
-    /// records needs no bucket.
+    /// the index shows that the row fails the monotonic predicate `is_wanted`. So a search for
+    /// recent records needs no bucket.
     pub(super) fn part(
         entries: &Entries<'_>,
         (row, file): (Row, Arc<PackedFile>),

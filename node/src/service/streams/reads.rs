@@ -72,8 +72,8 @@ impl StreamReads {
         Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
     }
 
-    /// Runs `read`, which starts requests to the bucket but fails with `ObjectFault::Pending` instead
-    /// of waiting for them.
+    /// Runs `read`, which starts requests to the bucket but fails with `ObjectFault::Pending`
+    /// instead of waiting for them.
     pub fn without_waiting<T>(&self, read: impl FnOnce() -> T) -> T {
         Waiter::Port.run(read)
     }

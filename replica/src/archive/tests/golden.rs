@@ -1,5 +1,5 @@
-//! Golden files: a cluster's folder in a bucket at feature level 12, and a node's index files. Every
-//! later version must read them.
+//! Golden files: a cluster's folder in a bucket at feature level 12, and a node's index files.
+//! Every later version must read them.
 //!
 //! The cluster has the compacted stream `users`, the streams `events` and `filler`, and a plain
 //! record. The first base needs the whole log; the second has a checkpoint and archive files.
