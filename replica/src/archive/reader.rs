@@ -134,7 +134,7 @@ impl RecordReader {
         }
     }
 
-    /// Reads files of which this node has only the index from `objects`. Only the first call counts.
+    /// Reads from `objects` where this node has only a file's index. Only the first call counts.
     pub fn use_bucket(&self, objects: Arc<dyn Objects>) {
         let _ = self.shared.remote.objects.set(objects);
     }

@@ -69,8 +69,8 @@ impl<'a> LogWalk<'a> {
     /// Some verified entries that follow `at`; none at the end of the log.
     ///
     /// # Errors
-    /// [`BucketError::Missing`] or [`BucketError::Damaged`] if the log goes on, but no intact object
-    /// has the next entry.
+    /// [`BucketError::Missing`] or [`BucketError::Damaged`] if the log goes on, but no intact
+    /// object has the next entry.
     pub async fn next(&mut self, at: &LogBase) -> Result<Vec<Frame>, BucketError> {
         let (next, mut failure) = (at.index + 1, None);
         while let Some((name, _)) = self.left.front().copied().filter(|(name, _)| name.first <= next) {

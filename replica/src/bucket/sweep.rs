@@ -3,7 +3,7 @@
 //! | object | is needed |
 //! |---|---|
 //! | base | until a later, complete base is older than `keep` |
-//! | archive file | if the list, the offered step or a base names it, or its serial is not below the committed one |
+//! | archive file | if the list, the offer or a base names it, or it is not older than the list |
 //! | checkpoint | if a base names it, or it is not older than that of the newest complete base |
 //! | log | if it has an entry after the checkpoint of any base |
 //! | snapshot | if the table or a base names it, or it is not older than the oldest base |
@@ -201,12 +201,13 @@ impl<D: Disk> BucketKeeper<D> {
         if let Some(mut ledger) = self.ledger(task) {
             // Objects of other leaders are not added, because nobody may have read them back.
             let Ledger { objects, runs, fresh, newest, is_spoiled, lost, .. } = &mut *ledger;
-            let is_lost = |name: &Name, bytes: &mut u64| listing.0.get(name) != Some(bytes) && !fresh.contains(name);
-            for (name, _) in objects.0.extract_if(.., is_lost) {
-                if let Name::Log(log) = name {
-                    lost.insert(log);
+            objects.0.retain(|name, bytes| {
+                let is_there = listing.0.get(name) == Some(bytes) || fresh.contains(name);
+                if let (Name::Log(log), false) = (name, is_there) {
+                    lost.insert(*log);
                 }
-            }
+                is_there
+            });
             *runs = objects.runs();
             *is_spoiled = newest.as_ref().is_some_and(|base| {
                 !objects.0.contains_key(&Name::Base(base.name)) || objects.lacks(base, task.cluster).is_some()
@@ -267,7 +268,7 @@ impl<D: Disk> BucketKeeper<D> {
         Ok(())
     }
 
-    /// Deletes some of the objects that the last sweep has given up. Returns whether there were any.
+    /// Deletes some objects that the last sweep has given up. Returns whether there were any.
     pub(super) async fn delete_some(
         &self,
         lane: &mut FilesLane,
