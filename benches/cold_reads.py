@@ -34,7 +34,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("program", type=Path, help="the graven program")
     parser.add_argument("--megabytes", type=int, default=10_000, help="the size of all records")
-    parser.add_argument("--append-rate", type=float, default=25, help="MB/s while they are appended")
+    parser.add_argument("--append-rate", type=float, default=40, help="MB/s while they are appended")
     parser.add_argument("--streams", type=int, default=4)
     parser.add_argument("--local-bytes", default="128M")
     parser.add_argument("--log-bytes", default="128M")
@@ -192,10 +192,13 @@ class Bench:
             seconds = f"--seconds={self.options.seconds}"
             return json.loads(self.run("bench", "append", "--json", "--rate=500", "--batch=1", seconds))
 
-        alone = measure()
-        with self.reading_history():
-            beside = measure()
-        print(f"p99 of appends: {alone['p99_us']} us, beside a reader {beside['p99_us']} us")
+        os.sync()
+        alone, beside = [], []
+        for _ in range(3):
+            alone.append(measure()["p99_us"])
+            with self.reading_history():
+                beside.append(measure()["p99_us"])
+        print(f"p99 of appends: {sorted(alone)[1]} us, beside a reader {sorted(beside)[1]} us (of {alone}, {beside})")
 
     def new_node(self) -> None:
         def indexes(node: str) -> set[str]:

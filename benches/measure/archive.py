@@ -20,7 +20,7 @@ ROWS = [
     Row("an event, against its size", "bytes", "stored", "event"),
     Row("against Kafka with zstd", "bytes", "stored", "kafka stored"),
     Row("archiving, against bulk appends", "MB/s", "archiving", "bulk"),
-    Row("64 callers meanwhile, against before", "records/s", "rate meanwhile", "rate before"),
+    Row("64 callers meanwhile, against without", "records/s", "rate meanwhile", "rate before"),
     Row("their p99", "ms", "p99 meanwhile", "p99 before"),
     Row("reading the topic, against the log", "MB/s", "topic from archive", "topic from log"),
     Row("the same from the disk", "MB/s", "cold topic from archive", "cold topic from log"),
@@ -108,16 +108,21 @@ def expect_count(cluster: Cluster, read: str, records: int) -> None:
 
 
 def append_while_archiving(bench: Bench, cluster: Cluster, figures: Figures) -> None:
-    """The load has no warm-up, so that it begins and ends with the archiving."""
+    """The load has no warm-up, so that it begins and ends with the archiving.
+
+    It is compared with the better one of a run before and a run after, so that no slow start flatters it.
+    """
     load = f"{callers(64, 4)} --cold --seconds"
     before = cluster.measure(f"{load} {bench.size(3)}")
-    figures.add("rate before", before["records_per_second"])
-    figures.add("p99 before", before["p99_us"] / 1e3)
     cluster.wait_until_idle()
     with started(cluster.command(f"bench {load} 3600 --json")) as appending:
         cluster.run("archive now")
         appending.send_signal(signal.SIGINT)
         meanwhile = checked(finish(appending))
+    cluster.wait_until_idle()
+    after = cluster.measure(f"{load} {bench.size(3)}")
+    figures.add("rate before", max(it["records_per_second"] for it in (before, after)))
+    figures.add("p99 before", min(it["p99_us"] for it in (before, after)) / 1e3)
     figures.add("rate meanwhile", meanwhile["records_per_second"])
     figures.add("p99 meanwhile", meanwhile["p99_us"] / 1e3)
 

@@ -5,17 +5,19 @@ import sys
 from pathlib import Path
 
 from bench import Bench, free_ports, output
-from figures import Figures, Row, Skipped
+from figures import Figures, Row
 from peers import Peers
 
 SCRIPT = Path(__file__).resolve().parents[1] / "cold_reads.py"
 ROWS = [
     Row("first record from a bucket 50 ms away", "ms", "first"),
+    Row("one stream from there, against a download", "MB/s", "stream", "download"),
     Row("the log from there, against a download", "MB/s", "log", "download"),
-    Row("p99 of appends meanwhile, against before", "us", "p99 meanwhile", "p99 before"),
+    Row("p99 of appends meanwhile, against without", "us", "p99 meanwhile", "p99 before"),
 ]
 PATTERNS = {
     "first": r"first old record: (\d+) ms",
+    "stream": r"reading one stream: ([\d.]+) MB/s",
     "log": r"reading the whole log: ([\d.]+) MB/s",
     "download": r"plain download: ([\d.]+) MB/s",
     "p99 before": r"p99 of appends: (\d+) us",
@@ -25,9 +27,7 @@ PATTERNS = {
 
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     with figures.attempt(*PATTERNS):
-        if not SCRIPT.exists():
-            raise Skipped(f"{SCRIPT.name} is missing")
-        sizes = "--megabytes 1000 --seconds 4"
+        sizes = "--megabytes 1000 --seconds 3"
         if bench.is_tiny:
             sizes = "--megabytes 24 --seconds 1 --local-bytes 2M --log-bytes 2M --segment-bytes 1M"
         places = ["--dir", str(bench.scratch), "--base-port", str(free_ports(50))]
