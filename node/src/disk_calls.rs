@@ -58,8 +58,8 @@ pub(crate) enum Waiter {
     Reader,
     /// A reader that opens a subscription.
     Opening,
-    /// A reader that has other work, or an answer without the bucket. It waits only for a moment,
-    /// and not at all while the bucket is known to hang.
+    /// A reader that has other work to do, or a fallback result. It waits with a short timeout, and
+    /// not at all while the bucket is known to hang.
     Hurried,
     /// The archive thread.
     Archive,

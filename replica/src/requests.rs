@@ -337,7 +337,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// [`Replica::hold_log`] before the first input, so that a start deletes no such entries.
+    /// Like [`Replica::hold_log`], for use before the first input. It keeps a starting node from
+    /// deleting entries that are not uploaded.
     pub fn hold_log_from_start(&mut self, after: u64, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
     }

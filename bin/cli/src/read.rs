@@ -408,8 +408,9 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     Ok(Some(Plan { start, until, trimmed }))
 }
 
-/// The offset and the time of the first of several reconnects without progress. A node that waits
-/// for its bucket sends heartbeats before it fails, so the subscription itself would retry forever.
+/// Detects a read that reconnects without progress. Holds the offset and the time of the first such
+/// reconnect. The subscription alone would retry forever, because a node that waits for its bucket
+/// sends heartbeats before it fails.
 #[derive(Default)]
 struct Stall(Option<(u64, Instant)>);
 

@@ -82,7 +82,8 @@ fn fetch<const N: usize>(dev: &Dev, topics: [(&str, u64); N]) -> [(i16, bool); N
     })
 }
 
-/// A wait for the bucket would end in an error for the old records, or in a timeout.
+/// Checks that requests do not wait for a hanging bucket. A wait would end in an error for the old
+/// records, or in a timeout.
 fn check_hanging(dev: &mut Dev, minio: &Minio) {
     // The restart empties the caches.
     dev.stop();

@@ -40,7 +40,8 @@ pub(crate) async fn find(
             };
             search.step(entries, &stream, STEP_BYTES).map_err(unread).map(|has_ended| (search, has_ended))
         };
-        // Later requests of the connection wait for this one. The client repeats it after an error.
+        // Wait only briefly for the bucket, because this request blocks the connection's later
+        // ones. The client retries after an error.
         let mut reading = reads.spawn(0, |reads| reads.hurried(|| step(reads)));
         let (search, has_ended) = reading.result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {

@@ -251,8 +251,8 @@ fn classify(verb: &str, url: String, cause: &object_store::Error) -> BucketError
     }
 }
 
-/// Describes a failure with words of known origin only. The messages of `object_store` may quote
-/// an answer that has credentials.
+/// Describes a failure without the messages of `object_store`, which may quote a response that
+/// contains credentials.
 fn reason(error: &object_store::Error) -> String {
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(cause) = next {

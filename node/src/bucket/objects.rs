@@ -21,10 +21,10 @@ use crate::config::NodeConfig;
 use crate::disk_calls::{Waiter, release_permit};
 
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// The size of the first request for an object, and of any request.
+/// The size of the first request for an object, and the maximum size of a request.
 const REQUEST_BYTES_MIN: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
-/// A reader of one stream requests its next range when fewer bytes than this are requested.
+/// The read-ahead for one stream: this many bytes after the read position are kept requested.
 const AHEAD_BYTES: u64 = 4 << 20;
 /// Bounds the linear searches, and the number of requests in flight.
 const RANGES_MAX: usize = 1024;
@@ -32,17 +32,17 @@ const RANGES_MAX: usize = 1024;
 const UNUSED_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of readers that wait for the bucket, each on a thread. Further ones are refused.
 const WAITERS_MAX: usize = 128;
-/// The longest wait for one range. Its request goes on, so a retry may find it complete. Shorter
-/// than a client's default timeout, so that the client learns the cause.
+/// The timeout of a wait for one range. The request continues, so a retry may find it complete.
+/// Shorter than a client's default timeout, so that the client learns the cause.
 const WAIT_MAX: Duration = Duration::from_secs(8);
-/// The same for opening a subscription, which a client abandons after five seconds.
+/// The timeout while a subscription is opened. Clients give up on that after five seconds.
 const OPENING_WAIT_MAX: Duration = Duration::from_secs(4);
-/// The same for a [`Waiter::Hurried`].
+/// The timeout for a [`Waiter::Hurried`].
 const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A reader that does not wait gets a request's failure for this long, instead of a new request.
+/// A failed request is cached for this long, so that non-blocking readers see its error.
 const FAILURE_KEPT: Duration = Duration::from_secs(1);
-/// After a failure, the archive thread leaves the bucket alone for this many times as long as it
-/// has waited. So a bucket that hangs leaves it time for steps.
+/// After a failure, the archive thread backs off for this multiple of the time that it waited. It
+/// can thus go on archiving while the bucket hangs.
 const REST_FACTOR: u32 = 5;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
@@ -52,8 +52,8 @@ pub(crate) struct ObjectReader {
     pub(crate) bucket: Bucket,
     state: Mutex<State>,
     waiters: Semaphore,
-    /// Whether a wait has timed out since the last successful request. The end of every request
-    /// notifies the receivers.
+    /// Whether a wait has timed out since the last successful request. Receivers are also notified
+    /// whenever a request completes.
     pub(crate) hangs: watch::Sender<bool>,
     stopped: watch::Receiver<bool>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct ObjectReader {
 struct State {
     /// The least recently used first.
     ranges: Vec<Requested>,
-    /// The archive thread's last failure, and until when it is repeated without a request.
+    /// The archive thread's last error, and the end of the backoff during which reads return it.
     rest: Option<(ObjectFault, Instant)>,
     warned: Option<Instant>,
 }
@@ -239,7 +239,7 @@ impl Objects for ObjectReader {
         read
     }
 
-    /// Keeps [`AHEAD_BYTES`] requested. The first request is small, so that its records come soon.
+    /// Reads ahead by [`AHEAD_BYTES`]. The first request is small, to keep its latency low.
     fn announce(&self, key: &str, range: Range<u64>) {
         let (mut state, mut at) = (lock(&self.state), range.start);
         while range.end > range.start + REQUEST_BYTES_MIN && at < range.end.min(range.start + AHEAD_BYTES) {
@@ -264,8 +264,8 @@ impl State {
         self.ranges.iter().position(|it| it.range.contains(&at) && it.key == key)
     }
 
-    /// Whether many requests are in flight. Readers that do not wait then start no request, which
-    /// could evict their earlier ones.
+    /// Whether many requests are in flight. Non-blocking readers then start no new request, because
+    /// it could evict a range that they have not read yet.
     fn is_busy(&self) -> bool {
         let in_flight = || self.ranges.iter().filter(|it| it.answer.ended.get().is_none());
         in_flight().count() >= RANGES_MAX / 8
@@ -290,9 +290,9 @@ impl Drop for Request {
     }
 }
 
-/// The range to request for `wanted`, given the `known` ranges of the object. It is four times as
-/// long as one that it continues. It also doubles with each known range, because a reader of the
-/// whole log reads at one position for each stream.
+/// The range to request for `wanted`, given the `known` ranges of the object. A sequential read
+/// gets four times the length of the preceding range. The length also doubles with each known
+/// range, because a reader of the whole log reads at one position for each stream.
 fn next_range(known: &[Range<u64>], wanted: Range<u64>, limit: u64) -> Range<u64> {
     let continued = known.iter().find(|range| range.end == wanted.start).map_or(0, length);
     let bytes = (REQUEST_BYTES_MIN << known.len().min(5)).max(4 * continued).max(length(&wanted));

@@ -142,7 +142,7 @@ impl Source {
             Some(Until::Offset(offset)) => at.next_offset > offset,
             None => false,
         };
-        // An older base reaches the entries before a hole that this base needs.
+        // If the log has a gap before this base, an older base can still restore up to the gap.
         let has_older = self.listing.bases().first().is_some_and(|oldest| oldest.checkpoint < base.name.checkpoint);
         let broken = |cause, at: LogBase| {
             if at.index >= base.name.index || (has_older && at.next_offset < base.next_offset) {
@@ -218,8 +218,8 @@ impl Source {
         Ok(())
     }
 
-    /// The newest state that can be reached, which has the revocations after a restore's moment.
-    /// Also returns the lost object at which the log ends early.
+    /// Replays the log to its end, to find the revocations after the restored point in time. If a
+    /// lost log object ends the replay early, also returns its error.
     ///
     /// # Errors
     /// [`FetchError`].

@@ -12,8 +12,8 @@ use crate::range::now_ms;
 
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The progress, and since when this node reports it. Only the leader does, or each node with a
-    /// bucket if the leader has none.
+    /// The progress, and since when this node reports it. Normally only the leader reports. If the
+    /// leader has no bucket, every node with a bucket does.
     pub(crate) progress: watch::Sender<Option<(Progress, Instant)>>,
     /// The last known extent of the backup. It outlasts elections, also while the bucket is down.
     pub(crate) extent: watch::Sender<Option<Extent>>,
@@ -25,7 +25,7 @@ pub(crate) struct Uploads {
     pub(crate) needs_bucket: bool,
 }
 
-/// How far the backup in the bucket reaches. Ordered by age.
+/// How far the backup in the bucket reaches. A later recovery point compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Extent {
     pub(crate) recovery_point_ms: Option<u64>,

@@ -183,7 +183,8 @@ pub const FIELDS: &[StatusField] = &[
         name: BUCKET_NUMBERS[2],
         heading: None,
         read: |context| {
-            // The summary may be older than the last append, and callers wait for 0.
+            // The summary may predate the last append. Report 0 only if that append is uploaded,
+            // because callers poll for 0.
             let (summary, commit) = (context.uploads.summary()?, context.view.borrow().commit_index);
             let is_current =
                 context.uploads.extent().is_some_and(|it| it.recovery_point_ms.is_some() && it.uploaded >= commit);

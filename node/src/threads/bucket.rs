@@ -1,9 +1,9 @@
 //! The bucket thread: runs the two lanes of the [keeper](graven_replica::bucket) while this node
 //! leads, and the verification on demand.
 //!
-//! Uploads of the log write no entries, so followers ask the leader how far the backup reaches.
-//! They keep their log from there, and know the recovery point if they are elected during an
-//! outage.
+//! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
+//! They retain the entries that are not uploaded yet, and know the recovery point if they are
+//! elected during an outage.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -36,9 +36,9 @@ const IDLE: Duration = Duration::from_millis(200);
 const BUSY: Duration = Duration::from_millis(10);
 const FAILED: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
-/// Time for a reader or a restore to finish with an object that nothing names any more.
+/// The grace period in which a reader or a restore can finish with an unreferenced object.
 const GRACE_MS: u64 = 6 * HOUR_MS;
-/// Number of intervals of the log's uploads between two sweeps: an hour by default.
+/// The interval between sweeps, as a multiple of `bucket.every`: an hour by default.
 const SWEEP_INTERVALS: u64 = 360;
 /// Maximum size of the log that is kept only because it may not be uploaded.
 const HELD_BYTES_MAX: u64 = 256 << 20;
@@ -175,7 +175,7 @@ impl BucketThread<'_> {
         self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.reader.base().index)
     }
 
-    /// The progress to report; `None` while that is the task of another node.
+    /// The progress to report; `None` on a follower, unless its leader has no bucket.
     fn progress(&self) -> Option<Progress> {
         let (uploads, term) = (&self.context.uploads, self.own_term());
         if term.is_none() && !self.has_idle_leader.get() {
@@ -270,8 +270,8 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Verifies the folder. Only the leader's progress shows the loss of the last log objects, or
-    /// of all bases, because the rest looks complete.
+    /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a
+    /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
         let (cluster, progress) = (self.context.identity.cluster, self.keeper.progress(term));
         let mut found = verify(&self.bucket, cluster).await?;

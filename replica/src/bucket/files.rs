@@ -33,13 +33,13 @@ pub struct FilesLane {
     verified: BTreeSet<FileId>,
     /// The base that waits for its claim and its entries.
     planned: Option<(Base, Bytes)>,
-    /// The objects whose upload has failed since the last listing for a reason of their own. They
-    /// are skipped, so that they do not block the others.
+    /// The objects that were unreadable, missing or damaged since the last listing. They are
+    /// skipped, so that they do not block the others.
     skipped: BTreeSet<Name>,
-    /// The last such reason.
+    /// The error of the object that was skipped last.
     loss: Option<BucketError>,
-    /// The inherited files that the newest base of their home names; `None` until that is read
-    /// after a listing. They are copied last, because their home deletes the others first.
+    /// The inherited files that the newest base of their source cluster refers to; reset to `None`
+    /// by each listing. They are copied last, because that cluster deletes the other files first.
     lasting: Option<BTreeSet<FileId>>,
     /// Whether the last round has done something, so that the next should follow soon.
     pub is_busy: bool,
@@ -233,7 +233,7 @@ impl<D: Disk> BucketKeeper<D> {
         Ok(())
     }
 
-    /// Whether the next base is the first, and can stand for every moment since entry 1.
+    /// Whether the next base is the first, and can restore every point in time since entry 1.
     fn is_first_base(&self, ledger: &Ledger) -> bool {
         self.log.base().index == 0 && ledger.objects.bases().is_empty()
     }
@@ -257,8 +257,8 @@ impl<D: Disk> BucketKeeper<D> {
             || (!is_own(&base.list) && is_own(list))
     }
 
-    /// The size of the entries between the checkpoints of `base` and of `task`. They may be
-    /// deleted, so this assumes that they are like those in the log.
+    /// Estimates the size of the entries between the checkpoints of `base` and of `task`. Uses the
+    /// log's average entry size, because those entries may already be deleted.
     fn bytes_since(&self, base: &Base, task: &BucketTask) -> u64 {
         let entry_bytes = self.log.stats().bytes / task.at.index.saturating_sub(self.log.base().index).max(1);
         task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint).saturating_mul(entry_bytes)

@@ -24,7 +24,7 @@ pub struct Settings {
     pub base_ms: u64,
     /// A base is due when the checkpoint has advanced by about this size of entries.
     pub log_bytes: u64,
-    /// The interval between two sweeps. Of the bases in such an interval, a sweep keeps two.
+    /// The interval between two sweeps. A sweep keeps the first and last base of each interval.
     pub sweep_ms: u64,
     /// An object is deleted when it was unneeded in all sweeps for this long.
     pub grace_ms: u64,
@@ -35,11 +35,11 @@ pub struct Settings {
 pub struct Time {
     /// Milliseconds since 1970.
     pub wall_ms: u64,
-    /// Milliseconds of a clock that nobody sets.
+    /// Milliseconds of a monotonic clock.
     pub steady_ms: u64,
 }
 
-/// What a leader knows about its uploads.
+/// The state of a leader's uploads.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
     /// A restore has everything that was committed up to this time; `None` if that is unknown.
@@ -54,9 +54,9 @@ pub struct Progress {
     pub waiting_file_bytes: u64,
     /// Number of listed files that are only in another cluster's folder.
     pub inherited_files: u64,
-    /// What failed in the last round of the log's lane.
+    /// The error of the log lane's last round.
     pub log_problem: Option<BucketError>,
-    /// What failed in the other lane.
+    /// The error of the lane that uploads files.
     pub files_problem: Option<BucketError>,
 }
 

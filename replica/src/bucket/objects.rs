@@ -25,7 +25,7 @@ pub(super) const LOG_OBJECT_BYTES: u64 = 128 << 20;
 /// A log object also ends with the block that takes it to this size after compression.
 const LOG_STORED_BYTES: usize = 64 << 20;
 
-/// What a restore needs besides the log objects after the base's checkpoint.
+/// A backup manifest. A restore needs it and the log objects after its checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Base {
     /// The object's name.

@@ -18,7 +18,7 @@ use crate::snapshots::table::SnapshotMeta;
 
 /// Maximum number of log objects that are fetched at once.
 const AHEAD_MAX: usize = 16;
-/// No further object is fetched with them when they have this size.
+/// A batch of fetched log objects ends when it reaches this size.
 const AHEAD_BYTES: u64 = 64 << 20;
 
 impl Listing {

@@ -31,7 +31,7 @@ pub enum BucketError {
     /// No object has this key.
     #[error("the object {0} is missing")]
     Missing(String),
-    /// The object with this key has other bytes than its name stands for.
+    /// The content of the object with this key does not match its name.
     #[error("the object {0} is damaged")]
     Damaged(String),
     /// The object with this key does not fit this cluster's log.
@@ -45,7 +45,7 @@ pub enum BucketError {
 }
 
 impl BucketError {
-    /// Whether one object is at fault, and not the way to the bucket.
+    /// Whether the error concerns one object, rather than access to the bucket.
     #[must_use]
     pub fn is_loss(&self) -> bool {
         matches!(self, BucketError::Missing(_) | BucketError::Damaged(_))

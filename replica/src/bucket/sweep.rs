@@ -29,10 +29,11 @@ use crate::archive::table::Step;
 
 /// Maximum number of objects that one round deletes.
 const DELETES_MAX: usize = 16;
-/// After this many failed uploads in a row, the bucket may be another one when it returns.
+/// After this many consecutive failed uploads, the bucket is listed again, because it may have been
+/// replaced during the outage.
 const FAILURES_MAX: u32 = 3;
-/// While something is wrong, the bucket is listed after this many intervals of the log's uploads.
-/// The pause doubles with each listing, until the next sweep.
+/// After an error, the bucket is listed again after this multiple of [`Settings::every_ms`]. The
+/// delay doubles with each listing, until the next sweep.
 const RETRY_INTERVALS: u64 = 3;
 
 #[derive(Debug, Default)]
@@ -47,7 +48,7 @@ pub(super) struct Sweeps {
     retries: u32,
     /// An object that a base needs, and that the last sweep has found missing or damaged.
     pub(super) loss: Option<BucketError>,
-    /// A listing that waits for a task that is newer than itself.
+    /// A listing that the next round evaluates, against a state that is newer than the listing.
     listing: Option<Listing>,
     /// An object that does not fit this cluster's log.
     pub(super) foreign: Option<Name>,
@@ -78,7 +79,7 @@ impl Sweeps {
     }
 }
 
-/// What the bases in a listing need.
+/// The objects that the bases in a listing refer to.
 #[derive(Debug, Default)]
 struct Needs {
     named: BTreeSet<Name>,
@@ -96,8 +97,8 @@ impl Needs {
         self.snapshots.extend(&base.snapshots);
     }
 
-    /// The complete bases between the first and the last one of an interval, if the log objects
-    /// lead to them from the base before.
+    /// The redundant bases: complete bases that are neither the first nor the last in their
+    /// interval, and that a replay from the previous base reaches without a gap.
     fn surplus(&self, runs: &Runs, interval_ms: u64) -> BTreeSet<BaseName> {
         let interval = |base: BaseName| base.timestamp_ms / interval_ms.max(1);
         let is_surplus =
@@ -131,7 +132,7 @@ impl Needs {
 }
 
 impl<D: Disk> BucketKeeper<D> {
-    /// Lists the bucket if that is due, or judges the last round's listing. Returns whether it did.
+    /// Lists the bucket if due, or evaluates the last round's listing. Returns whether it did.
     pub(super) async fn survey(
         &self,
         lane: &mut FilesLane,
@@ -268,7 +269,7 @@ impl<D: Disk> BucketKeeper<D> {
         Ok(())
     }
 
-    /// Deletes some objects that the last sweep has given up. Returns whether there were any.
+    /// Deletes some objects whose grace period has expired. Returns whether there were any.
     pub(super) async fn delete_some(
         &self,
         lane: &mut FilesLane,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::names::BaseName;
 use crate::archive::table::{ArchiveFile, FileId, FileList};
 
-/// Number of bases that the table remembers. A copy of the cluster is told by the newest ones.
+/// Number of bases that the table remembers. The newest suffice to detect a copy of the cluster.
 const CLAIMS_MAX: usize = 16;
 
 /// A change that needs [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).

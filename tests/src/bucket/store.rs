@@ -51,8 +51,8 @@ struct State {
 impl State {
     fn write(&mut self, key: String, mut bytes: Bytes) {
         let is_new = !self.objects.contains_key(&key);
-        // Only a first write is damaged. Nothing but the server protects an object that was read
-        // back.
+        // Damage only an object's first write. Once it was read back, its integrity is up to the
+        // server.
         let is_damaged = is_new && !self.is_healed && self.rng.chance(40);
         if is_damaged {
             bytes = self.damage(&bytes);

@@ -130,8 +130,7 @@ pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> 
     find_first(context, stream).await?.map_err(|error| unread(context, &error))
 }
 
-/// Like [`first_offset`], but a lower bound if only the bucket knows the offset and does not
-/// answer.
+/// Like [`first_offset`], but returns a lower bound if a necessary read from the bucket fails.
 pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
     let bound = stream.first_offset();
     match find_first(context, stream).await? {

@@ -48,7 +48,8 @@ pub(super) async fn read(
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
             let frame_at = |position: &mut Position| position.frame(&reader, &stream, log_first, first);
             let frame = match Waiter::Port.run(|| frame_at(&mut lock(&position))) {
-                // Other workers need the position, and a long wait would outlast the lease.
+                // Wait without the position's lock, which other workers need. Wait only briefly, so
+                // that the lease does not expire.
                 Err(RecordReadError::Bucket(_)) => Waiter::Hurried.run(|| frame_at(&mut Position::default()))?,
                 frame => frame?,
             };

@@ -39,8 +39,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.placement = Some(placement);
     }
 
-    /// Adapts the schedule to a node that drops files: its log gets at most a third of the space
-    /// that it could take. The rest is for bursts, and for files that wait for their upload.
+    /// On a node that drops uploaded files, limits the log to a third of its size plus the free
+    /// space. The rest is for bursts, and for files that wait for their upload.
     pub(super) fn fit(&self, timing: Timing) -> Timing {
         if self.placement.is_none_or(|it| it.local_bytes == u64::MAX) {
             return timing;
@@ -122,7 +122,8 @@ impl<D: Disk> ArchiveKeeper<D> {
     /// Fetches a whole file from the bucket, if it leaves room for the log and the reserve.
     fn maybe_warm(&mut self, task: &ArchiveTask, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
         let (list, mut spare) = (task.archive.list(), SPARE_SEGMENTS * self.segment_bytes);
-        // Without a limit, a restored history may exceed the disk, and no file is dropped again.
+        // Without `local_bytes`, a fetched file is never dropped, and a restored archive may exceed
+        // the disk. So leave room for the log to grow.
         if self.placement.is_some_and(|it| it.local_bytes == u64::MAX) {
             spare += task.timing.log_bytes.saturating_sub(self.records.log().stats().bytes).min(list.bytes());
         }

@@ -161,7 +161,7 @@ impl PackedFile {
         Some(self.row_before(cache, stream, place)?.filter(|row| place <= row.last))
     }
 
-    /// Announces that the stream of `row` will be read from there on. A stream's blocks adjoin.
+    /// Starts a read-ahead of the stream's blocks, which are contiguous, from `row` on.
     pub(crate) fn read_ahead(&self, cache: &Cache, row: &Row) {
         if let Some(announce) = self.announce.as_ref().filter(|_| row.records > 0)
             && let Some(Some(last)) = self.row_before(cache, row.stream, u64::MAX)
