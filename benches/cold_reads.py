@@ -110,7 +110,7 @@ class Bench:
             file.truncate(self.options.disk_megabytes * MB)
         subprocess.run(["mkfs.ext4", "-q", "-m0", "-d", data, image], check=True)
         subprocess.run(["mount", "-o", "loop", image, data], check=True)
-        self.stack.callback(subprocess.run, ["umount", data], check=True)
+        self.stack.callback(lambda: subprocess.run(["umount", data], check=True))
         (data / "lost+found").rmdir()
 
     def start(self, node: str) -> None:

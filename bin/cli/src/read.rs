@@ -445,7 +445,9 @@ async fn stream(
                 printer.out.flush()?;
                 let item = wait(subscription.next(), patience, watch).await?;
                 for line in subscription.take_notices() {
-                    stall.check(printer.next, patience, &line)?;
+                    if !matches!(item, Some(Ok(Item::Records(_)))) {
+                        stall.check(printer.next, patience, &line)?;
+                    }
                     note(global, line);
                 }
                 item

@@ -125,8 +125,10 @@ fn appends_and_elections_go_on_while_the_bucket_hangs_or_refuses_and_it_catches_
     dev.run_with(&["append", "--stream", "events", "--batch", "100"], &lines(0, 4000)).expect(0);
     let appended = now_ms();
     dev.run(&["archive", "now"]).expect(0);
-    lead(&dev, "n2");
-    wait_for("the new leader's report", || dev.status()["nodes"][1]["bucket_lag_ms"].as_u64());
+    wait_for("the new leader's report", || {
+        lead(&dev, "n2");
+        dev.status()["nodes"][1]["bucket_lag_ms"].as_u64()
+    });
     let status = json(dev.run(&STATUS));
     let is_old = status["recovery_point_ms"].as_u64().is_some_and(|point| point < appended);
     assert!(is_old && status["waiting_bytes"].as_u64() > Some(4000), "{status}");
@@ -154,8 +156,10 @@ fn appends_and_elections_go_on_while_the_bucket_hangs_or_refuses_and_it_catches_
     dev.kill("n1");
     remove_bucket(&dev.config("n1"));
     dev.start_node("n1");
-    lead(&dev, "n1");
-    says(&dev, &["bucket", "status"], "the leader has no [bucket]");
+    wait_for("the follower's complaint", || {
+        lead(&dev, "n1");
+        dev.run(&["bucket", "status"]).text().contains("the leader has no [bucket]").then_some(())
+    });
 }
 
 /// Checks that a verification finds a damaged or missing last log object, and that doctor agrees.

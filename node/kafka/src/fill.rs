@@ -346,16 +346,18 @@ impl PartitionReader {
         let log_first = entries.first_offset();
         let first = match StreamCursor::first_offset(entries, &self.stream) {
             // A lower bound is enough for the response's log start offset.
-            Err(RecordReadError::Bucket(_)) if !self.is_of_deleted_topic => Ok(self.stream.first_offset()),
-            first => first,
+            Err(RecordReadError::Bucket(_)) => self.stream.first_offset(),
+            first => first.map_err(|error| code_of(reads, &error))?,
         };
-        let start = StreamStart::Offset(self.offset);
-        let (first, (cursor, begins)) =
-            match first.and_then(|first| Ok((first, StreamCursor::open_in(entries, &self.stream, start)?))) {
-                Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
-                opened => opened.map_err(|error| code_of(reads, &error))?,
-            };
-        if self.offset < begins || self.is_of_deleted_topic && self.offset > first {
+        // This check must not wait for the bucket, because the reader may not outlive this fetch.
+        if self.is_of_deleted_topic && self.offset > first {
+            return Err(Code::OffsetOutOfRange);
+        }
+        let (cursor, begins) = match StreamCursor::open_in(entries, &self.stream, StreamStart::Offset(self.offset)) {
+            Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
+            opened => opened.map_err(|error| code_of(reads, &error))?,
+        };
+        if self.offset < begins {
             return Err(Code::OffsetOutOfRange);
         }
         (self.cursor, self.first_offsets) = (Some(cursor), (log_first, first));

@@ -77,6 +77,7 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         busy_until: now,
         settled: 0,
         settling: (0, now),
+        least_log_bytes: u64::MAX,
         next_survey: now,
         next_scrub: (0, now),
         next_warning: None,
@@ -118,6 +119,8 @@ struct ArchiveThread<'a> {
     /// The log's end offset at a recent instant, and that instant. This offset becomes the next
     /// value of `settled`.
     settling: (u64, Instant),
+    /// The smallest size of the log since the start.
+    least_log_bytes: u64,
     next_survey: Instant,
     /// The index of the next archive file to verify, and when to verify it.
     next_scrub: (usize, Instant),
@@ -139,7 +142,7 @@ impl ArchiveThread<'_> {
         // Only packed files are uploaded, so a bucket needs the conversion of older ones.
         let converts = context.config.bucket.is_some();
         let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
-        self.nodes.is_behind = self.keeper.is_behind(timing);
+        self.nodes.is_behind = self.is_behind(timing);
         if self.nodes.is_behind {
             self.settled = context.view.borrow().next_offset;
         }
@@ -172,6 +175,15 @@ impl ArchiveThread<'_> {
             objects.evict_unused();
         }
         Some(if (now < self.busy_until || demand.is_some()) && round.problem.is_none() { BUSY } else { IDLE })
+    }
+
+    /// Whether archiving stops yielding to appends. A log that was too large from the start, as
+    /// after an upgrade, counts only if it grows further or the disk has a limit.
+    fn is_behind(&mut self, timing: Timing) -> bool {
+        let context = self.nodes.context;
+        self.least_log_bytes = self.least_log_bytes.min(context.reader.stats().bytes);
+        let backlog = if context.config.archive.local_bytes.is_some() { 0 } else { self.least_log_bytes };
+        self.keeper.is_behind(Timing { log_bytes: timing.log_bytes.max(backlog), ..timing })
     }
 
     fn publish(&self, list: &FileList, round: &Round) {

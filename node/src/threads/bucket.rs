@@ -228,8 +228,8 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Adopts the extent that a node reports, if it is newer. Returns whether that node has a
-    /// bucket; `None` if it does not answer.
+    /// Adopts the extent that the leader reports, or a newer one from another node. Returns whether
+    /// that node has a bucket; `None` if it does not answer.
     async fn ask(&self, node: u64) -> Option<bool> {
         let answer = Box::pin(ask_member(self.context, node, Request::NodeValues)).await;
         let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
@@ -239,7 +239,10 @@ impl BucketThread<'_> {
         if let Some(uploaded) = number(BUCKET_UPLOADED).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
-            self.context.uploads.extent.send_modify(|extent| *extent = reported.max(*extent));
+            // The leader's recovery point may fall, when it finds an object missing.
+            let leads = self.context.view.borrow().leader.is_some_and(|leader| leader.0 == node);
+            let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
+            self.context.uploads.extent.send_modify(adopt);
         }
         Some(field(BUCKET_URL).is_some())
     }

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from checks import check_first, check_tail, describe, read_lines, seen_in
+from checks import check_described_first, check_tail, read_lines, seen_in
 from model import ADMIN, Record, Stream
 from rules import Rule, equal, require
 from world import World, request
@@ -65,7 +65,7 @@ def resume(world: World) -> None:
         # Only ids are promised to tell a restored stream from its original.
         return
     got = read_from(world, stream, position)
-    check_first(stream, describe(world, stream.name)["first_offset"])
+    check_described_first(world, stream)
     what = f"the reader of {stream.name} at {position.text}"
     if got is None:
         is_intact = position.topic_serial == stream.topic.serial and not is_restored

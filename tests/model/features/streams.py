@@ -1,6 +1,6 @@
 """Streams and topics: creation, forks, partitions, retention, trims, closing and drops."""
 
-from checks import check_first, describe
+from checks import check_described_first, describe
 from model import ADMIN, CALLERS, COMPACTED, Caller, Retention, Stream, Topic
 from ports import Port, Reply, wire
 from rules import Rule, equal
@@ -211,4 +211,4 @@ def streams_are_as_described(world: World) -> None:
     check_list(world, Port.HTTP, ADMIN)
     for stream in world.model.streams():
         equal(retention_of(world, stream.name), stream.topic.retention, Rule.SAME, f"the retention of {stream.name}")
-        check_first(stream, describe(world, stream.name)["first_offset"])
+        check_described_first(world, stream)
