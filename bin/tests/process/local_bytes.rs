@@ -141,7 +141,7 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
 
 #[test]
 fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket() {
-    const RECORDS: usize = 160_000;
+    const RECORDS: usize = 40_000;
     let Some(minio) = Minio::start() else { return };
     let settings = minio.settings(&[SMALL_SEGMENTS, "archive.local_bytes=0", "bucket.every=1s"]);
     let mut bare = Bare::made(1, &Vec::from_iter(settings.iter().map(String::as_str)));
@@ -160,7 +160,7 @@ fn a_small_disk_that_filled_up_during_an_outage_empties_itself_into_the_bucket()
         stored += done.error()["details"]["acknowledged"]["records"].as_u64().unwrap_or(0) as usize;
         None
     };
-    assert_eq!(append(), None, "the records exceed the disk");
+    assert_eq!(append(), None, "an empty node leaves only 5 MiB");
     minio.set_secret(SECRET);
     wait_for("room for all records", append);
     assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == text);

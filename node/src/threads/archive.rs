@@ -166,6 +166,10 @@ impl ArchiveThread<'_> {
         } else if until.is_some() && task.archive.offered().is_none() {
             self.next_survey = now + (now - began) * SURVEY_REST;
         }
+        // A dropped file makes room for a step that did not fit.
+        if round.placed > 0 {
+            self.next_survey = now;
+        }
         if now >= self.busy_until || round.problem.is_some() {
             self.nodes.clients.clear();
         }

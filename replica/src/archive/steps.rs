@@ -92,8 +92,8 @@ impl Steps {
         let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
         // On a full disk, save the reserve files for steps that are known to free space.
         if !survey.has_room && timing.demand.is_none() {
-            let target = if timing.drops_files { regular_target(planner, timing, u64::MAX)? } else { 0 };
-            return packer.advance(target.min(survey.until), pace);
+            let frees_space = timing.drops_files && timing.after_ms.is_some();
+            return if frees_space { packer.advance(survey.until, pace) } else { Ok(None) };
         }
         if !(std::mem::take(&mut self.has_advanced) && self.is_compacting()) {
             let demanded = timing.demand.map_or(0, |demand| demand.until.min(survey.end));

@@ -76,8 +76,14 @@ impl Secured {
     pub(super) fn curl(&self, node: u16, args: &[&str]) -> Reply {
         let url = format!("https://127.0.0.1:{}/v1/log", self.base_port + 10 * (node - 1) + 2);
         let ca = self.path("ca.crt").display().to_string();
-        curl(&[&[&url, "--cacert", &ca], args].concat())
+        with_leader(&[&[&url, "--cacert", &ca], args].concat())
     }
+}
+
+/// Repeats a request while the node refuses it because it knows no leader.
+fn with_leader(args: &[&str]) -> Reply {
+    let is_leaderless = |reply: &Reply| reply.status == 503 && reply.body.contains("without a leader");
+    wait_for("a node with a leader", || Some(curl(args)).filter(|reply| !is_leaderless(reply)))
 }
 
 impl Drop for Secured {
@@ -149,7 +155,7 @@ fn a_session_is_for_the_caller_that_began_it() {
     });
     let call = |token: &str, method: &str, path: &str| {
         let url = format!("https://127.0.0.1:{}/v1/{path}", cluster.base_port + 2);
-        curl(&["--cacert", &ca, "-H", token, "-X", method, &url])
+        with_leader(&["--cacert", &ca, "-H", token, "-X", method, &url])
     };
     let held = call(&owner, "POST", "locks/job").expect(200).json();
     let session = format!("sessions/{}", held["session"]);
