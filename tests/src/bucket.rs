@@ -147,10 +147,14 @@ impl Cluster {
     /// Runs until the recovery point has reached the entry `index`. Returns false if it need not.
     fn await_recovery_point(&mut self, index: u64) -> Result<bool, Violation> {
         let began = self.now_us;
+        let entry_ms = self.checkers.log()[..index as usize].last().map_or(0, |entry| entry.header().timestamp_ms);
         loop {
             let process = self.leader().and_then(|leader| self.node(leader).process.as_ref());
             let progress = process.map(|it| it.bucket.keeper.progress(it.replica.view().term.0)).unwrap_or_default();
-            if progress.recovery_point_ms.is_some() && progress.uploaded >= Some(index) {
+            // After a gap, the recovery point stays behind the uploads until the next base. A
+            // leader's clock may be behind the log's.
+            let wanted_ms = process.map_or(0, |it| it.clock.now(began).wall_ms).min(entry_ms.saturating_sub(1));
+            if progress.recovery_point_ms >= Some(wanted_ms) && progress.uploaded >= Some(index) {
                 return Ok(true);
             }
             // Not all simulated nodes convert files of format 1, and no base names one.
