@@ -87,7 +87,8 @@ async fn wait_for_known(client: &Client, node: &str, mut wanted: [u32; 2]) {
             let health = client.node_health(node).await.expect("answers");
             let mut known: Vec<u32> = health.peers.iter().map(|peer| peer.feature_level).collect();
             known.sort_unstable();
-            if known == wanted {
+            // A link has the level after its first lane, the replica only when the link is up.
+            if known == wanted && health.peers.iter().all(|peer| peer.up) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
