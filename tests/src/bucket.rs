@@ -157,7 +157,7 @@ impl Cluster {
             if progress.recovery_point_ms >= Some(wanted_ms) && progress.uploaded >= Some(index) {
                 return Ok(true);
             }
-            // Not all simulated nodes convert files of format 1, and no base names one.
+            // Files of format 1 are never uploaded, and some simulated nodes never convert them.
             if process.is_some_and(|it| it.replica.archive().files.iter().any(|file| file.packed.is_none())) {
                 return Ok(false);
             }

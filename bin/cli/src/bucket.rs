@@ -92,7 +92,7 @@ impl Uploads {
         }
     }
 
-    /// The line of `graven status`.
+    /// Formats the bucket's state as one line for `graven status`.
     pub(crate) fn line(&self) -> String {
         let problem = self.problem.as_ref().map(|problem| format!("; {problem}")).unwrap_or_default();
         format!("bucket {}: {}{problem}", self.url, self.age())

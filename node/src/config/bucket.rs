@@ -44,7 +44,7 @@ pub enum CredentialSource {
 }
 
 impl CredentialSource {
-    /// Parses the setting. The path of a file has a slash, and is relative to `dir`.
+    /// Parses `bucket.credentials`. A relative path of a file is resolved against `dir`.
     ///
     /// # Errors
     /// The end of an error message. It does not repeat `text`, which may be a secret.

@@ -42,7 +42,7 @@ const GRACE_MS: u64 = 6 * HOUR_MS;
 const SWEEP_INTERVALS: u64 = 360;
 /// Maximum size of the log that is kept only because it may not be uploaded.
 const HELD_BYTES_MAX: u64 = 256 << 20;
-/// Interval at which a follower asks the leader for the extent of the backup.
+/// Interval at which a follower asks the leader how much of the log is uploaded.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
