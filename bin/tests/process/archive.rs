@@ -16,7 +16,11 @@ use crate::member::new_node;
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 /// The streams that stay live.
 const LIVE: [&str; 2] = ["orders", "settings"];
-/// The size of a log after its dead records are gone: a few entries, each of up to 200 KB.
+/// The manual allows a node this many segments besides its live records. How many it really keeps
+/// depends on how appends were batched into entries.
+const SPARE_SEGMENTS: u64 = 10;
+/// The size of a log with tiny segments after its dead records are gone: a few entries, each of up
+/// to 200 KB.
 const SMALL: u64 = 700_000;
 
 /// Runs a client command of some cluster, with this input.
@@ -306,7 +310,7 @@ fn a_full_disk_gets_room_again() {
 
     run(&["stream", "drop", "traces"], b"").expect(0);
     let before = records(&run, "n1");
-    wait_for_space(&run, "n1", 8 << 20);
+    wait_for_space(&run, "n1", SPARE_SEGMENTS << 20);
     assert!(records(&run, "n1") == before);
     wait_for("appends to be accepted", || (run(&["append"], b"again\n").code() == 0).then_some(()));
 }
@@ -325,8 +329,11 @@ fn a_disk_that_is_full_of_archive_files_gets_room_again() {
         run(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(1500)).expect(0);
     }
     run(&["stream", "drop", "traces"], b"").expect(0);
-    // The log is too short for a reserve of its own.
-    wait_for_space(&run, "n1", SMALL);
+    wait_for_space(&run, "n1", SPARE_SEGMENTS * (256 << 10));
+    // Automatic steps may leave a few segments. Without those, only archive files can make room,
+    // and the log is too short for a reserve of its own.
+    run(&["archive", "now"], b"").expect(0);
+    wait_for_space(&run, "n1", 4 * (256 << 10));
     wait_for("the reserve", || bare.path(1, "data/archive.reserve-3").exists().then_some(()));
     bare.fill(1, u64::MAX);
     wait_for("a full disk", || (run(&["append"], &lines(0, 200)).code() == 4).then_some(()));

@@ -20,11 +20,17 @@ const BALLAST: u64 = 32 << 20;
 /// A running cluster led by n1, whose small nodes have little free space. Returns `None`, and
 /// prints the reason, if that is impossible.
 fn cluster(sizes: &[u32]) -> Option<Bare> {
-    cluster_with(sizes, &[SMALL_SEGMENTS])
+    cluster_with(sizes, &[])
 }
 
-fn cluster_with(sizes: &[u32], settings: &[&str]) -> Option<Bare> {
-    let mut bare = Bare::made(sizes.len() as u16, settings);
+fn cluster_with(sizes: &[u32], more_settings: &[&str]) -> Option<Bare> {
+    let mut settings = [&[SMALL_SEGMENTS], more_settings].concat();
+    if sizes.len() > 1 {
+        // These tests depend on which node leads, so a busy machine must not cause elections.
+        settings.push("raft.election_ms=3000");
+    }
+
+    let mut bare = Bare::made(sizes.len() as u16, &settings);
     if let Err(why) = bare.mount(sizes) {
         skipped(&why);
         return None;
@@ -57,11 +63,19 @@ fn refused_as_full(done: Done) -> u64 {
     error["details"]["acknowledged"]["records"].as_u64().unwrap_or(0)
 }
 
+/// Checks that an append of many batches ended at full disks, and returns the number of records
+/// that were acknowledged. More may be stored: if the client had to send a batch again, for example
+/// after an election, then the outcome is rightly unknown.
+#[track_caller]
+fn ended_as_full(done: Done) -> u64 {
+    let error = done.expect(4).error();
+    assert_eq!(error["code"], "disk_full", "{error}");
+    error["details"]["acknowledged"]["records"].as_u64().unwrap_or(0)
+}
+
 #[test]
 fn one_full_follower_stops_nobody_and_catches_up_when_it_has_room() {
-    // A long timeout prevents elections on a busy machine.
-    let settings = [SMALL_SEGMENTS, "raft.election_ms=3000"];
-    let Some(mut bare) = cluster_with(&[LARGE, LARGE, SMALL], &settings) else { return };
+    let Some(mut bare) = cluster(&[LARGE, LARGE, SMALL]) else { return };
     let before = pids(&bare, 3);
     let term = bare.says(1, "term");
     let text = lines(0, TOO_MANY);
@@ -98,8 +112,7 @@ fn one_full_follower_stops_nobody_and_catches_up_when_it_has_room() {
 /// Continuous appends must not prevent the node from checking its free space.
 #[test]
 fn a_full_follower_sees_that_it_has_room_while_small_appends_go_on() {
-    let settings = [SMALL_SEGMENTS, "raft.election_ms=3000", "http.plain=true"];
-    let Some(bare) = cluster_with(&[LARGE, LARGE, SMALL], &settings) else { return };
+    let Some(bare) = cluster_with(&[LARGE, LARGE, SMALL], &["http.plain=true"]) else { return };
     let address = bare.says(3, "http_address");
     let address = address.as_str().expect("an address");
     let reader = has_curl().then(|| Follower::start(&[&format!("http://{address}/v1/log?live=sse")]));
@@ -143,9 +156,7 @@ fn a_full_leader_hands_over_to_a_node_with_room() {
 
 #[test]
 fn a_full_majority_refuses_appends_reads_on_and_resumes_without_a_restart() {
-    // On a busy machine, an append during an election may have the outcome unknown.
-    let settings = [SMALL_SEGMENTS, "raft.election_ms=3000"];
-    let Some(bare) = cluster_with(&[LARGE, SMALL, SMALL], &settings) else { return };
+    let Some(bare) = cluster(&[LARGE, SMALL, SMALL]) else { return };
     let before = pids(&bare, 3);
     let text = lines(0, TOO_MANY);
     let acknowledged = refused_as_full(bare.run(&["append", "--json", "--batch", "500"], &text));
@@ -169,7 +180,7 @@ fn a_trim_is_taken_by_full_disks_and_makes_room() {
     let Some(bare) = cluster(&[LARGE, SMALL, SMALL]) else { return };
     let before = pids(&bare, 3);
     let text = lines(0, TOO_MANY);
-    let acknowledged = refused_as_full(bare.run(&["append", "--json", "--batch", "500"], &text));
+    let acknowledged = ended_as_full(bare.run(&["append", "--json", "--batch", "500"], &text));
     // Other files take the rest of the disk.
     bare.fill_more(2, "rest");
     bare.fill_more(3, "rest");
@@ -193,7 +204,7 @@ fn trims_and_drops_of_streams_make_room_on_full_disks() {
     let Some(bare) = cluster(&[LARGE, SMALL, SMALL]) else { return };
     bare.run(&["append", "--stream", "old"], b"first\n").expect(0);
     let append = ["append", "--json", "--batch", "500", "--stream", "bulk"];
-    let acknowledged = refused_as_full(bare.run(&append, &lines(0, TOO_MANY)));
+    let acknowledged = ended_as_full(bare.run(&append, &lines(0, TOO_MANY)));
     bare.fill_more(2, "rest");
     bare.fill_more(3, "rest");
     bare.run(&["stream", "create", "new"], b"").expect(4);
@@ -201,8 +212,11 @@ fn trims_and_drops_of_streams_make_room_on_full_disks() {
     bare.run(&["stream", "trim", "bulk", "--before", "10"], b"").expect(0);
     bare.run(&["stream", "set", "bulk", "--keep-bytes", "199000"], b"").expect(0);
     wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
-    let read = bare.run(&["read", "--stream", "bulk", "--linearizable"], b"").expect(0).stdout;
-    assert!(read == lines(acknowledged as usize - 1000, 1000), "the newest records are kept");
+
+    let read = |from| bare.run(&["read", "--stream", "bulk", "--linearizable", "--from", from], b"");
+    let last: usize = read("-1").expect(0).text()[..8].parse().expect("a numbered line");
+    assert!(last + 1 >= acknowledged as usize, "acknowledged records are stored");
+    wait_for("only the newest records to be kept", || (read("-2000").stdout == lines(last - 999, 1000)).then_some(()));
 }
 
 /// The log cannot be trimmed past the older record, so the space comes back through the archive.
@@ -212,7 +226,7 @@ fn a_stream_behind_an_older_record_makes_room_on_a_full_disk() {
     bare.run(&["stream", "create", "settings", "--keep", "forever"], b"").expect(0);
     bare.run(&["append", "--stream", "settings"], b"first\n").expect(0);
     bare.run(&["stream", "create", "bulk", "--keep", "7d"], b"").expect(0);
-    refused_as_full(bare.run(&["append", "--json", "--batch", "500", "--stream", "bulk"], &lines(0, TOO_MANY)));
+    ended_as_full(bare.run(&["append", "--json", "--batch", "500", "--stream", "bulk"], &lines(0, TOO_MANY)));
     bare.run(&["stream", "set", "bulk", "--keep-bytes", "199000"], b"").expect(0);
     wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
     assert_eq!(bare.run(&["read", "--stream", "settings"], b"").expect(0).text(), "first\n");
@@ -239,7 +253,7 @@ fn a_disk_that_changes_of_a_key_have_filled_takes_a_revocation_and_gets_room_aga
 /// The append is larger than a segment and than the free space, but not than the spare segments.
 #[test]
 fn a_large_last_append_does_not_block_the_log() {
-    let Some(bare) = cluster_with(&[SMALL], &[SMALL_SEGMENTS, "limits.max_record_bytes=8M"]) else { return };
+    let Some(bare) = cluster_with(&[SMALL], &["limits.max_record_bytes=8M"]) else { return };
     bare.run(&["append"], b"first\n").expect(0);
     wait_for("the spare segments", || bare.path(1, "data/0000000000000013.seg").exists().then_some(()));
     bare.fill_more(1, "rest");
@@ -274,8 +288,7 @@ fn a_restricted_caller_cannot_take_the_last_quarter_of_the_disk() {
 /// which it has no space either.
 #[test]
 fn a_full_follower_makes_room_when_what_it_lacks_is_trimmed() {
-    let settings = [SMALL_SEGMENTS, "raft.election_ms=3000"];
-    let Some(bare) = cluster_with(&[LARGE, LARGE, SMALL], &settings) else { return };
+    let Some(bare) = cluster(&[LARGE, LARGE, SMALL]) else { return };
     let before = pids(&bare, 3);
     bare.run(&["append", "--batch", "500"], &lines(0, TOO_MANY)).expect(0);
     wait_for("the node to be full", || is_full(&bare, 3).then_some(()));

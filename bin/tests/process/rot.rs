@@ -53,8 +53,14 @@ fn forge(dir: &Path, behind: usize, more: u64) -> u64 {
     }
     for _ in 0..more {
         let before = LogBase::after(frames[frames.len() - 1].header());
-        let (index, base_offset) = (before.index + 1, before.next_offset);
-        let spec = HeaderSpec { kind: Kind::Noop, index, base_offset, count: 0, ..spec };
+        let spec = HeaderSpec {
+            kind: Kind::Noop,
+            term: before.term,
+            index: before.index + 1,
+            base_offset: before.next_offset,
+            count: 0,
+            timestamp_ms: before.timestamp_ms,
+        };
         frames.push(Frame::seal(spec, before.chain, graven_frame::Body::default(), 0));
     }
     wal.close().expect("no fault");
@@ -111,7 +117,9 @@ fn a_node_whose_log_differs_says_so_and_serves_nothing_more() {
 #[test]
 fn a_leader_whose_log_differs_is_left_by_the_others_and_stops() {
     let (mut dev, mut all) = cluster(3);
-    let odd = dev.leader();
+    // The log ends in a later term than the forged entry has, as after any unplanned election.
+    let odd = follower(&dev);
+    wait_for("the leadership to move", || (dev.run(&["transfer", &odd]).code() == 0).then_some(()));
     let others: Vec<String> = ["n1", "n2", "n3"].map(str::to_owned).into_iter().filter(|it| *it != odd).collect();
     for other in &others {
         wait_for("the others to follow", || (dev.run(&["read", "--node", other]).stdout == all).then_some(()));
