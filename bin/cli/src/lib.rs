@@ -1,8 +1,8 @@
 //! The commands of the program `graven`.
 //!
-//! To add a subcommand, add a file and a line in [`Command`]. The doc comments of its arguments
-//! become its help. stdout is for data, stderr for notes and errors. Only this module and `error`
-//! decide how errors are printed and which exit status they get.
+//! To add a subcommand, add a file, a line in `Command`, and its name to a group in `help`. The doc
+//! comments of its arguments become its help. stdout is for data, stderr for notes and errors. Only
+//! this module and `error` decide how errors are printed and which exit status they get.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -58,6 +58,7 @@ mod doctor;
 mod error;
 mod fence;
 mod guard;
+mod help;
 mod init;
 mod input;
 mod keys;
@@ -88,7 +89,7 @@ mod wal;
 mod work;
 
 subcommands! {
-    /// All commands, in the order of `graven --help`.
+    /// All commands, in the order of the manual page.
     Command {
         Dev(dev::Dev),
         Init(init::Init),
@@ -194,11 +195,11 @@ pub fn main(commit: &Commit, daemon: Daemon) -> ExitCode {
 fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
     let text = error.render().to_string();
     match error.kind() {
-        ClapKind::DisplayHelp => out::print(&text).map(Termination::report),
+        ClapKind::DisplayHelp => out::print(&help::with_headings(&text)).map(Termination::report),
         ClapKind::DisplayVersion => out::print(&commit.add_to(&text)).map(Termination::report),
         ClapKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             use std::io::Write;
-            let _ = std::io::stderr().write_all(text.as_bytes());
+            let _ = std::io::stderr().write_all(help::with_headings(&text).as_bytes());
             Ok(ExitCode::from(2))
         }
         _ => {

@@ -114,6 +114,7 @@ fn help_and_version_are_data_and_survive_a_closed_pipe() {
         let help = run([command, "--help"]).expect(0).text();
         assert!(help.contains("Usage: graven"), "{help}");
     }
+    assert!(run(["--help"]).expect(0).text().contains("\nRun nodes:\n  dev "));
     assert_eq!(run(["help", "read"]).expect(0).text(), run(["read", "--help"]).expect(0).text());
     for args in [&["--help"][..], &["--version"], &["completions", "bash"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
