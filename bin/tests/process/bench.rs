@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
+use crate::bare::skipped;
 use crate::common::{PATIENCE, finish, graven, run, signal, wait_for, wait_for_exit};
 
 fn fsync(dir: &Path, options: &[&str]) -> Vec<String> {
@@ -28,6 +29,7 @@ fn check_row(row: &Value) {
     assert!([512.0, 4096.0, 65_536.0, 1_048_576.0].contains(&number("batch_bytes")), "{row}");
     let times = ["p50_us", "p99_us", "p999_us", "max_us"].map(number);
     assert!(times[0] >= 1.0 && times.is_sorted(), "{row}");
+    assert!(number("spread") >= 0.0, "{row}");
     let syncs = number("syncs_per_second");
     let expected = syncs * number("batch_bytes") / 1e6;
     assert!(syncs > 0.0 && (number("mb_per_second") - expected).abs() <= expected * 0.1 + 0.001, "{row}");
@@ -98,6 +100,7 @@ fn fsync_is_tables_and_histograms_for_people() {
     assert!(text.lines().any(|line| line.starts_with("log pwrite+fdatasync") && line.contains('|')), "{text}");
     let (tables, verdict) = text.split_once("\nverdict\n").expect("a verdict");
     assert!(tables.contains("\nWAL.SYNC ") && verdict.contains("synced appends a second"), "{text}");
+    assert!(tables.contains("\nSPREAD ") && verdict.contains("than the default, with a spread of"), "{text}");
     let names = |setting| verdict.contains(&format!("wal.sync = \"{setting}\""));
     assert!(["fdatasync", "dsync", "direct"].into_iter().any(names), "{text}");
 }
@@ -106,8 +109,9 @@ fn fsync_is_tables_and_histograms_for_people() {
 fn fsync_says_plainly_that_memory_is_no_disk() {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let in_memory = mounts.lines().any(|line| line.contains(" /dev/shm ") && line.contains(" - tmpfs "));
-    // Not every system has a tmpfs at a known path.
-    let Some(temp) = in_memory.then(|| tempfile::tempdir_in("/dev/shm").ok()).flatten() else { return };
+    let Some(temp) = in_memory.then(|| tempfile::tempdir_in("/dev/shm").ok()).flatten() else {
+        return skipped("/dev/shm is no writable tmpfs");
+    };
     let done = run(fsync(temp.path(), &["--json"])).expect(0);
     let report: Value = serde_json::from_slice(&done.stdout).expect("JSON");
     assert_eq!(report["filesystem"], "tmpfs");

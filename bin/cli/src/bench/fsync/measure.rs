@@ -1,5 +1,4 @@
-//! Measures write latency in short time slices. The log and a raw file can thus be measured
-//! alternately, so that other load on the machine affects both equally.
+//! Measures the latency and the rate of synced writes in short time slices.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +45,7 @@ pub(super) trait Target {
 pub(super) struct Figures {
     pub(super) latencies: Latencies,
     /// Syncs per second, one value for each measured time slice.
-    rates: Vec<f64>,
+    pub(super) rates: Vec<f64>,
 }
 
 impl Figures {
@@ -64,11 +63,16 @@ impl Figures {
         median(self.rates.clone())
     }
 
+    /// How much the sync rate varies between time slices, as a fraction of its median.
+    pub(super) fn spread(&self) -> f64 {
+        Quartiles::of(self.rates.clone()).spread()
+    }
+
     /// Measures one time slice: writes until the writes have taken `time`, or `most` batches are
-    /// written.
-    pub(super) fn slice(&mut self, target: &mut impl Target, time: Duration, most: u64, stop: &Stop) -> CliResult {
+    /// written, but at least once.
+    pub(super) fn slice(&mut self, target: &mut dyn Target, time: Duration, most: u64, stop: &Stop) -> CliResult {
         let (mut spent, mut done) = (Duration::ZERO, 0_u64);
-        while spent < time && done < most {
+        while done == 0 || (spent < time && done < most) {
             stop.check()?;
             if !target.ready()? && done > 0 {
                 break;
@@ -82,6 +86,30 @@ impl Figures {
         }
         self.rates.push(done as f64 / spent.as_secs_f64().max(1e-9));
         target.rest()
+    }
+}
+
+/// The median of some measurements, and the bounds of their middle half.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Quartiles {
+    pub(super) low: f64,
+    pub(super) median: f64,
+    pub(super) high: f64,
+}
+
+impl Quartiles {
+    /// All zero if there are no values.
+    pub(super) fn of(mut values: Vec<f64>) -> Quartiles {
+        values.sort_by(f64::total_cmp);
+        let outside = values.len().saturating_sub(1) / 4;
+        let low = values.get(outside).copied().unwrap_or_default();
+        let high = values.iter().nth_back(outside).copied().unwrap_or_default();
+        Quartiles { low, median: median(values), high }
+    }
+
+    /// The interquartile range as a fraction of the median.
+    pub(super) fn spread(self) -> f64 {
+        if self.median > 0.0 { (self.high - self.low) / self.median } else { 0.0 }
     }
 }
 

@@ -2,8 +2,9 @@
 //! results with graven's log.
 //!
 //! All files are in a new directory under `--dir`, which is removed afterwards unless the process
-//! is killed. The log and a raw file take turns in short time slices, so that other load on the
-//! machine affects both alike. The reported rates are medians over the slices.
+//! is killed. The logs and raw files of all values of `wal.sync` take turns in short time slices,
+//! so that other load on the machine affects all alike. The reported rates are medians over the
+//! slices.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use graven_net::task;
-use graven_wal::{Disk, RealDisk};
+use graven_wal::{Disk, RealDisk, SyncMethod};
 
 use self::log::LogTarget;
 use self::measure::{Figures, Stop, interrupted};
@@ -19,6 +20,7 @@ use self::place::Place;
 pub(super) use self::place::busy;
 use self::raw::{Method, Prepared, RawFile};
 use self::show::{Pair, Report, Row};
+use self::turns::{Player, take_turns};
 use self::verdict::TOO_GOOD;
 use crate::context::Signals;
 use crate::error::{CliResult, ErrorCode, Failure};
@@ -32,12 +34,13 @@ mod measure;
 mod place;
 mod raw;
 mod show;
+mod turns;
 mod verdict;
 
 /// Measure the syncs of this disk, raw and through graven's log
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe files are new and are removed afterwards."
+    after_help = "Example: graven bench fsync --dir /var/lib/graven\n\nWithout --full: the methods of wal.sync, on a zero-filled file and in graven's log, in less than 20 s.\nThe output ends with a verdict: synced appends a second, the wal.sync to choose, and whether the syncs seem real.\nThe methods take turns, and a change is advised only if its gain exceeds both 15 % and the spread between rounds.\nThe files are new, take up to 1.4 GiB by default, and are removed afterwards."
 )]
 pub(super) struct Fsync {
     /// A directory on the disk to measure
@@ -53,7 +56,7 @@ pub(super) struct Fsync {
     /// zero-filled files, raw only
     #[arg(long, value_name = "N", conflicts_with = "full", value_parser = clap::value_parser!(u32).range(1..=64))]
     writers: Option<u32>,
-    /// The size of the written file
+    /// The total size of the raw files that are written in turns
     #[arg(long, value_name = "BYTES", default_value = "256M", value_parser = graven_node::config::parse_size)]
     size: u64,
     /// Seconds for each method and batch size; without --full limited to 20 s in total
@@ -69,16 +72,13 @@ const MIN_SIZE_BYTES: u64 = 4 << 20;
 /// Segment size of the measured log, which equals a node's default. A small `--size` reduces the
 /// segment size.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Number of segments for which the measured log needs disk space: the active segment, the segments
-/// written in one time slice, and the preallocated spare segments.
+/// Number of segments for which each measured log needs disk space: the active segment, the
+/// segments written in one time slice, and the preallocated spare segments.
 const LOG_SEGMENTS: u64 = 6;
 /// Duration of a run without `--full`, including the preparation and removal of files.
 const QUICK: Duration = Duration::from_secs(16);
-/// Length of a time slice. The raw file and the log are measured in alternating slices, which are
-/// short so that both see the same load on the machine.
+/// Length of a time slice with `--writers`.
 const SLICE: Duration = Duration::from_millis(100);
-/// Minimum number of time slices per measurement. The median of fewer slices would be unreliable.
-const MIN_SLICES: usize = 3;
 
 impl Fsync {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -128,9 +128,10 @@ struct Session {
     deadline: Instant,
     warnings: Vec<String>,
     stop: Stop,
-    plan: Vec<(Method, Prepared)>,
+    /// The cases of each inner list take turns.
+    plan: Vec<Vec<Case>>,
     progress: Progress,
-    /// The total amount of work, in the units of [`weight()`]. Scales the progress bar.
+    /// The total amount of work, in the units of [`Case::weight`]. Scales the progress bar.
     weight: u32,
     weight_left: u32,
 }
@@ -145,7 +146,7 @@ impl Session {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
         }
         let free = RealDisk::open(&dir).free_bytes().map_err(|error| Failure::io("read the free space", &error))?;
-        let need = |size| size + LOG_SEGMENTS * segment_bytes(size);
+        let need = |size| size + Method::OF_LOG.len() as u64 * LOG_SEGMENTS * segment_bytes(size);
         let wished = size;
         while need(size) > free && size > MIN_SIZE_BYTES {
             size = (size / 2).next_multiple_of(MIN_SIZE_BYTES);
@@ -167,12 +168,13 @@ impl Session {
                 human_size(size)
             ));
         }
-        let plan = if bench.full {
-            Method::ALL.iter().flat_map(|method| Prepared::ALL.map(|prepared| (*method, prepared))).collect()
-        } else {
-            [Method::Fdatasync, Method::Dsync, Method::DirectDsync].map(|method| (method, Prepared::ZeroFill)).to_vec()
-        };
-        let weight = plan.iter().map(|cell| weight(*cell)).sum::<u32>() * BATCHES.len() as u32;
+
+        let mut plan = vec![Vec::from_iter(Case::all().filter(|case| case.log_sync().is_some()))];
+        if bench.full {
+            plan.extend(Case::all().filter(|case| case.log_sync().is_none()).map(|case| vec![case]));
+        }
+        let weight = plan.iter().flatten().map(|case| case.weight()).sum::<u32>() * BATCHES.len() as u32;
+
         Ok(Session {
             dir,
             place,
@@ -196,52 +198,96 @@ impl Session {
             let raw = self.together(writers)?;
             return Ok(Report { place: self.place, warnings: self.warnings, raw, wal: Vec::new() });
         }
-        let (mut raw, mut wal) = (Vec::new(), Vec::new());
-        for (method, prepared) in std::mem::take(&mut self.plan) {
-            self.measure_method(method, prepared, &mut raw, &mut wal)?;
+
+        let mut results = Vec::new();
+        for cases in std::mem::take(&mut self.plan) {
+            results.extend(self.compare(&cases)?);
+            self.clear()?;
+        }
+        results.sort_by_key(|result| (result.raw.method, result.raw.prepared));
+
+        let mut raw = Vec::new();
+        let mut wal = Vec::new();
+        for result in results {
+            wal.extend(result.log.map(|log| Pair { log, raw_row: raw.len() }));
+            raw.push(result.raw);
         }
         self.warn_too_fast(&raw);
         Ok(Report { place: self.place, warnings: self.warnings, raw, wal })
     }
 
-    fn measure_method(
-        &mut self,
-        method: Method,
-        prepared: Prepared,
-        raw_rows: &mut Vec<Row>,
-        pairs: &mut Vec<Pair>,
-    ) -> CliResult {
-        let share = weight((method, prepared));
-        self.show(method, prepared, "preparing");
-        let Some(mut raw) = RawFile::make(self.dir.clone(), method, prepared, self.size, &self.stop)? else {
-            let filesystem = &self.place.filesystem;
-            self.warn(format!("{} is not supported by this file system ({filesystem})", method.name()));
-            self.weight_left -= share * BATCHES.len() as u32;
-            return Ok(());
-        };
-        let mut log = self.log(method, prepared)?;
-        for batch_bytes in BATCHES {
-            self.show(method, prepared, &human_size(batch_bytes as u64));
-            let time = self.time_for(if log.is_some() { 2 } else { 1 });
-            raw.begin(batch_bytes)?;
-            let written_bytes = raw.written_bytes();
-            if written_bytes != batch_bytes {
-                let rounded = format!("a batch of {batch_bytes} bytes is rounded up to {written_bytes}");
-                self.warn(format!("{} writes whole blocks here: {rounded}", method.name()));
-            }
-            let row = |figures| Row { method, prepared, batch_bytes, figures };
-            let (of_raw, of_log) = self.in_turns(&mut raw, log.as_mut(), batch_bytes, time)?;
-            pairs.extend(of_log.map(|of_log| Pair { log: row(of_log), raw_row: raw_rows.len() }));
-            raw_rows.push(row(of_raw));
-            self.weight_left -= share;
+    /// Measures these cases in turns, at each batch size.
+    fn compare(&mut self, cases: &[Case]) -> CliResult<Vec<Measured>> {
+        let file_bytes = (self.size / cases.len() as u64).next_multiple_of(LARGEST_BATCH as u64);
+        let mut subjects = Vec::new();
+        for case in cases {
+            self.show(&[*case], "preparing");
+            subjects.extend(self.prepare(*case, file_bytes)?);
         }
-        drop((raw, log));
-        self.clear()
+
+        let share = cases.iter().map(|case| case.weight()).sum();
+        let mut results = Vec::new();
+        for batch_bytes in BATCHES {
+            self.show(cases, &human_size(batch_bytes as u64));
+            let mut measured =
+                subjects.iter_mut().map(|subject| self.begin(subject, batch_bytes)).collect::<CliResult<Vec<_>>>()?;
+
+            let mut players = Vec::new();
+            for (subject, rows) in subjects.iter_mut().zip(&mut measured) {
+                players.push(Player { target: &mut subject.raw, figures: &mut rows.raw.figures });
+                if let (Some(log), Some(row)) = (&mut subject.log, &mut rows.log) {
+                    players.push(Player { target: log, figures: &mut row.figures });
+                }
+            }
+
+            // Limits a turn to half a segment, so that a log writes only to prepared segments.
+            let max_batches = self.segment_bytes / 2 / batch_bytes as u64;
+            take_turns(players, self.time_for(share), max_batches, &self.stop)?;
+            self.weight_left -= share;
+            results.extend(measured);
+        }
+        Ok(results)
     }
 
-    fn show(&self, method: Method, prepared: Prepared, step: &str) {
-        let text = format_args!("{} on {}: {step}", method.name(), prepared.name());
-        self.progress.show(u64::from(self.weight - self.weight_left), text);
+    /// Creates the files of a case. Warns and returns `None` if the file system lacks its method.
+    fn prepare(&mut self, case: Case, file_bytes: u64) -> CliResult<Option<Subject>> {
+        let name = case.method.name();
+        let dir = self.subdirectory(&format!("raw-{name}"))?;
+        let Some(raw) = RawFile::make(dir, case.method, case.prepared, file_bytes, &self.stop)? else {
+            self.warn(format!("{name} is not supported by this file system ({})", self.place.filesystem));
+            return Ok(None);
+        };
+
+        let Some(sync) = case.log_sync() else { return Ok(Some(Subject { case, raw, log: None })) };
+        let dir = self.subdirectory(&format!("log-{name}"))?;
+        let log = LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)?;
+        Ok(Some(Subject { case, raw, log }))
+    }
+
+    /// Sets the batch size of a subject, and returns empty rows for its figures.
+    fn begin(&mut self, subject: &mut Subject, batch_bytes: usize) -> CliResult<Measured> {
+        let Case { method, prepared } = subject.case;
+        subject.raw.begin(batch_bytes)?;
+        if let Some(log) = &mut subject.log {
+            log.begin(batch_bytes)?;
+        }
+
+        let written_bytes = subject.raw.written_bytes();
+        if written_bytes != batch_bytes {
+            let rounded = format!("a batch of {batch_bytes} bytes is rounded up to {written_bytes}");
+            self.warn(format!("{} writes whole blocks here: {rounded}", method.name()));
+        }
+
+        let row = || Figures::new().map(|figures| Row { method, prepared, batch_bytes, figures });
+        Ok(Measured { raw: row()?, log: subject.log.is_some().then(row).transpose()? })
+    }
+
+    fn show(&self, cases: &[Case], step: &str) {
+        let what = match cases {
+            [case] => format!("{} on {}", case.method.name(), case.prepared.name()),
+            _ => "the methods of wal.sync".to_owned(),
+        };
+        self.progress.show(u64::from(self.weight - self.weight_left), format_args!("{what}: {step}"));
     }
 
     fn warn(&mut self, line: String) {
@@ -250,13 +296,10 @@ impl Session {
         }
     }
 
-    /// Creates the log that is compared with a raw file. Returns `None` unless the raw file is
-    /// zero-filled and the log supports the sync method.
-    fn log(&self, method: Method, prepared: Prepared) -> CliResult<Option<LogTarget>> {
-        let (Some(sync), Prepared::ZeroFill) = (log::sync_method(method), prepared) else { return Ok(None) };
-        let dir = self.dir.join("log");
+    fn subdirectory(&self, name: &str) -> CliResult<PathBuf> {
+        let dir = self.dir.join(name);
         std::fs::create_dir(&dir).map_err(|error| Failure::io(format_args!("create {}", dir.display()), &error))?;
-        LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)
+        Ok(dir)
     }
 
     /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, the
@@ -274,8 +317,7 @@ impl Session {
     fn together(&self, writers: u32) -> CliResult<Vec<Row>> {
         let (method, prepared) = (Method::Fdatasync, Prepared::ZeroFill);
         let make = |writer| {
-            let dir = self.dir.join(format!("writer-{writer}"));
-            std::fs::create_dir(&dir).map_err(|error| Failure::io(format_args!("create {}", dir.display()), &error))?;
+            let dir = self.subdirectory(&format!("writer-{writer}"))?;
             RawFile::make(dir, method, prepared, self.size / u64::from(writers), &self.stop)
         };
         let mut files = (0..writers).filter_map(|writer| make(writer).transpose()).collect::<CliResult<Vec<_>>>()?;
@@ -302,40 +344,6 @@ impl Session {
             rows.push(Row { method, prepared, batch_bytes, figures });
         }
         Ok(rows)
-    }
-
-    /// Measures a raw file and the log in alternating time slices. Returns the figures of each.
-    fn in_turns(
-        &self,
-        raw: &mut RawFile,
-        mut log: Option<&mut LogTarget>,
-        batch_bytes: usize,
-        time: Duration,
-    ) -> CliResult<(Figures, Option<Figures>)> {
-        let (mut of_raw, mut of_log) = (Figures::new()?, Figures::new()?);
-        // Limits a time slice to half a segment, so that the log writes only to prepared segments.
-        let most = (self.segment_bytes / 2 / batch_bytes as u64).max(1);
-        let slice = SLICE.min(time / (2 * MIN_SLICES as u32));
-        if let Some(log) = &mut log {
-            log.begin(batch_bytes)?;
-        }
-        let begin = Instant::now();
-        for done in 0.. {
-            if done >= MIN_SLICES && begin.elapsed() >= time {
-                break;
-            }
-            // The raw file goes first in even rounds, and the log in odd rounds.
-            if done % 2 == 0 {
-                of_raw.slice(raw, slice, most, &self.stop)?;
-            }
-            if let Some(log) = &mut log {
-                of_log.slice(*log, slice, most, &self.stop)?;
-            }
-            if done % 2 == 1 {
-                of_raw.slice(raw, slice, most, &self.stop)?;
-            }
-        }
-        Ok((of_raw, log.map(|_| of_log)))
     }
 
     /// Warns if the sync rate at 4 KiB is higher than a real disk can reach.
@@ -365,8 +373,38 @@ fn segment_bytes(size: u64) -> u64 {
     (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
-/// The relative measuring time of a sync method: 2 if both the log and the raw file are measured,
-/// otherwise 1.
-fn weight((method, prepared): (Method, Prepared)) -> u32 {
-    if prepared == Prepared::ZeroFill && log::sync_method(method).is_some() { 2 } else { 1 }
+/// A sync method on a file that was prepared in a certain way.
+#[derive(Clone, Copy)]
+struct Case {
+    method: Method,
+    prepared: Prepared,
+}
+
+impl Case {
+    fn all() -> impl Iterator<Item = Case> {
+        Method::ALL.into_iter().flat_map(|method| Prepared::ALL.map(|prepared| Case { method, prepared }))
+    }
+
+    /// The setting with which the log writes like this case, if there is one.
+    fn log_sync(self) -> Option<SyncMethod> {
+        log::sync_method(self.method).filter(|_| self.prepared == Prepared::ZeroFill)
+    }
+
+    /// The relative measuring time: 2 if a log is measured besides the raw file, otherwise 1.
+    fn weight(self) -> u32 {
+        if self.log_sync().is_some() { 2 } else { 1 }
+    }
+}
+
+/// The open files of a case.
+struct Subject {
+    case: Case,
+    raw: RawFile,
+    log: Option<LogTarget>,
+}
+
+/// The results of a case at one batch size.
+struct Measured {
+    raw: Row,
+    log: Option<Row>,
 }

@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 use super::measure::{Stop, Target};
 use crate::error::{CliResult, Failure};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Method {
     Fdatasync,
     Dsync,
@@ -23,6 +23,9 @@ pub(super) enum Method {
 
 impl Method {
     pub(super) const ALL: [Method; 4] = [Method::Fdatasync, Method::Dsync, Method::DirectDsync, Method::Msync];
+
+    /// The methods that `wal.sync` can select, the default first.
+    pub(super) const OF_LOG: [Method; 3] = [Method::Fdatasync, Method::Dsync, Method::DirectDsync];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -46,7 +49,7 @@ impl Method {
 }
 
 /// The state of the file before the measurement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Prepared {
     /// The file starts empty and grows. For msync it is a sparse file, because a memory map needs a
     /// length.

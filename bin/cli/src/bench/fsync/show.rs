@@ -42,6 +42,7 @@ impl Row {
             "prepared": self.prepared.name(),
             "batch_bytes": self.batch_bytes,
             "syncs_per_second": rounded(self.figures.syncs_per_second(), 10.0),
+            "spread": rounded(self.figures.spread(), 1000.0),
             "mb_per_second": rounded(self.mb_per_second(), 1000.0),
         });
         self.figures.latencies.add_to(&mut row);
@@ -54,6 +55,7 @@ impl Row {
             self.prepared.name().to_owned(),
             human_size(self.batch_bytes as u64),
             format!("{:.0}", self.figures.syncs_per_second()),
+            format!("{:.0}%", self.figures.spread() * 100.0),
             format!("{:.1}", self.mb_per_second()),
         ];
         cells.extend([0.5, 0.99, 0.999, 1.0].map(|quantile| self.figures.latencies.quantile_us(quantile).to_string()));
@@ -61,7 +63,7 @@ impl Row {
     }
 }
 
-fn rounded(value: f64, places: f64) -> f64 {
+pub(super) fn rounded(value: f64, places: f64) -> f64 {
     (value * places).round() / places
 }
 
@@ -75,11 +77,8 @@ impl Report {
     /// The benchmark's conclusion; `None` with `--writers`, because the log is not measured in that
     /// mode.
     fn verdict(&self) -> Option<Verdict> {
-        let sample = |row: &Row| Sample {
-            method: row.method,
-            batch_bytes: row.batch_bytes,
-            syncs_per_second: row.figures.syncs_per_second(),
-        };
+        let sample =
+            |row: &Row| Sample { method: row.method, batch_bytes: row.batch_bytes, rates: row.figures.rates.clone() };
         let log: Vec<Sample> = self.wal.iter().map(|pair| sample(&pair.log)).collect();
         let raw: Vec<Sample> = self.raw.iter().map(sample).collect();
         Verdict::of(&self.place, &log, &raw)
@@ -114,7 +113,7 @@ impl Report {
         text.push_str(&table(&HEAD, 2.., self.raw.iter().map(Row::cells)));
         if !self.wal.is_empty() {
             text.push_str(
-                "\ngraven's log, one frame and one sync a batch, measured alternately with the same raw method\n",
+                "\ngraven's log, one frame and one sync a batch, all methods in turns with their raw files\n",
             );
             let rows = self.wal.iter().map(|pair| {
                 let mut cells = pair.log.cells();
@@ -168,13 +167,14 @@ impl Report {
     }
 }
 
-const HEAD: [&str; 9] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "MB/S", "P50", "P99", "P99.9", "MAX"];
+const HEAD: [&str; 10] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "SPREAD", "MB/S", "P50", "P99", "P99.9", "MAX"];
 const COLUMNS: &str = "
 METHOD       the system calls that write and sync a batch
 WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 PREPARED     what was done to the file beforehand; a node zero-fills its segments
 BATCH        bytes written for each sync
 SYNCS/S      batches a second, one after the other; MB/S is the same in bytes
+SPREAD       how much SYNCS/S varies between rounds: the range of their middle half
 P50 .. MAX   microseconds to write and sync a batch: median, percentiles and the longest
 RAW SYNCS/S  SYNCS/S of a plain file; SHARE is the log's rate relative to that
 ";

@@ -3,32 +3,97 @@
 
 use serde_json::{Value, json};
 
+use super::measure::Quartiles;
 use super::place::Place;
 use super::raw::Method;
+use super::show::rounded;
+use crate::bench::median;
 
 /// A sync rate (per second) that is too high for any disk that really makes writes durable.
 pub(super) const TOO_GOOD: f64 = 100_000.0;
 /// A sync rate (per second) that an SSD reaches only if its write cache does not have to be
 /// flushed.
 const CACHED: f64 = 5_000.0;
-/// The minimum speed-up over the default sync method for which another method is recommended. A
-/// smaller gain may be measurement noise.
-const CLEAR_GAIN: f64 = 1.15;
+/// The smallest gain for which another sync method is recommended, however steady the disk is.
+const MIN_GAIN: f64 = 0.15;
 
-/// The measured sync rate of one sync method at one batch size.
-#[derive(Debug, Clone, Copy)]
+/// The measured sync rates of one sync method at one batch size.
+#[derive(Debug, Clone)]
 pub(super) struct Sample {
     pub(super) method: Method,
     pub(super) batch_bytes: usize,
-    pub(super) syncs_per_second: f64,
+    /// Syncs per second in each round.
+    pub(super) rates: Vec<f64>,
+}
+
+impl Sample {
+    fn syncs_per_second(&self) -> f64 {
+        median(self.rates.clone())
+    }
+}
+
+/// The log's speed with one sync method, relative to another method in the same rounds.
+#[derive(Debug)]
+struct Comparison {
+    method: Method,
+    /// 0.2 means 20 % faster: the median of the rounds, as a geometric mean over all batch sizes.
+    gain: f64,
+    /// The interquartile range of the gain, averaged in the same way.
+    spread: f64,
+    /// Whether the smallest batch was slower in at least three rounds of four.
+    slows_single_appends: bool,
+}
+
+impl Comparison {
+    /// `None` unless both methods were measured.
+    fn of(log: &[Sample], method: Method, baseline: Method) -> Option<Comparison> {
+        let samples = |method| log.iter().filter(move |sample| sample.method == method);
+        let mut by_batch = Vec::new();
+        for (own, other) in samples(method).zip(samples(baseline)) {
+            let ratios = own.rates.iter().zip(&other.rates).map(|(own, other)| own / other);
+            by_batch.push(Quartiles::of(ratios.collect()));
+        }
+
+        let single = by_batch.first()?;
+        let mean =
+            |pick: fn(&Quartiles) -> f64| by_batch.iter().map(pick).product::<f64>().powf(1.0 / by_batch.len() as f64);
+        Some(Comparison {
+            method,
+            gain: mean(|ratios| ratios.median) - 1.0,
+            spread: mean(|ratios| ratios.high) - mean(|ratios| ratios.low),
+            slows_single_appends: single.high < 1.0,
+        })
+    }
+
+    fn is_clear_win(&self) -> bool {
+        self.gain > self.spread.max(MIN_GAIN) && !self.slows_single_appends
+    }
+
+    fn json(&self) -> Value {
+        json!({
+            "wal_sync": self.method.setting(),
+            "gain": rounded(self.gain, 1000.0),
+            "spread": rounded(self.spread, 1000.0),
+        })
+    }
+
+    fn line(&self) -> String {
+        format!(
+            "  \"{}\" is {:.0} % {} than the default, with a spread of {:.0} %{}.\n",
+            self.method.setting().unwrap_or_default(),
+            self.gain.abs() * 100.0,
+            if self.gain < 0.0 { "slower" } else { "faster" },
+            self.spread * 100.0,
+            if self.gain > 0.0 && self.slows_single_appends { ", but slower for single appends" } else { "" },
+        )
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Verdict {
     method: Method,
-    /// The speed-up of the recommended sync method over the default method, as the geometric mean
-    /// over all batch sizes.
-    gain: f64,
+    /// The other sync methods against the default.
+    alternatives: Vec<Comparison>,
     /// The recommended sync method's measurements at the smallest and the largest batch size.
     single: Sample,
     bulk: Sample,
@@ -50,51 +115,51 @@ impl Verdict {
     /// Derives the benchmark's conclusion; `None` unless `log` has measurements of the default sync
     /// method.
     pub(super) fn of(place: &Place, log: &[Sample], raw: &[Sample]) -> Option<Verdict> {
-        let samples = |method| log.iter().copied().filter(move |sample| sample.method == method);
-        let (mut method, mut gain) = (Method::Fdatasync, 1.0);
-        for other in [Method::Dsync, Method::DirectDsync] {
-            let pairs = samples(other).zip(samples(Method::Fdatasync));
-            let ratios: Vec<f64> =
-                pairs.map(|(own, default)| own.syncs_per_second / default.syncs_per_second).collect();
-            let mean = ratios.iter().product::<f64>().powf(1.0 / ratios.len().max(1) as f64);
-            // Do not recommend a method that is faster for large batches but slower for single
-            // appends (the first batch size).
-            if mean >= CLEAR_GAIN && mean > gain && ratios[0] >= 1.0 {
-                (method, gain) = (other, mean);
+        let [default, others @ ..] = Method::OF_LOG;
+        let alternatives = Vec::from_iter(others.into_iter().filter_map(|other| Comparison::of(log, other, default)));
+
+        // A method must also clearly beat the best one so far, or noise would choose between two
+        // equally good ones.
+        let mut method = default;
+        for winner in alternatives.iter().filter(|alternative| alternative.is_clear_win()) {
+            if Comparison::of(log, winner.method, method)?.is_clear_win() {
+                method = winner.method;
             }
         }
-        let fastest = raw.iter().map(|sample| sample.syncs_per_second).fold(0.0, f64::max);
-        let (single, bulk) = (samples(method).next()?, samples(method).next_back()?);
-        Some(Verdict { method, gain, single, bulk, durability: Durability::of(place, fastest) })
+
+        let single = log.iter().find(|sample| sample.method == method)?.clone();
+        let bulk = log.iter().rfind(|sample| sample.method == method)?.clone();
+        let fastest = raw.iter().map(Sample::syncs_per_second).fold(0.0, f64::max);
+        Some(Verdict { method, alternatives, single, bulk, durability: Durability::of(place, fastest) })
     }
 
     fn bulk_mb_per_second(&self) -> f64 {
-        self.bulk.syncs_per_second * self.bulk.batch_bytes as f64 / 1e6
+        self.bulk.syncs_per_second() * self.bulk.batch_bytes as f64 / 1e6
     }
 
     pub(super) fn json(&self) -> Value {
         json!({
-            "synced_appends_per_second": self.single.syncs_per_second.round(),
+            "synced_appends_per_second": self.single.syncs_per_second().round(),
             "bulk_mb_per_second": (self.bulk_mb_per_second() * 10.0).round() / 10.0,
             "wal_sync": self.method.setting(),
+            "alternatives": Vec::from_iter(self.alternatives.iter().map(Comparison::json)),
             "durability": self.durability.name_and_text().0,
         })
     }
 
     pub(super) fn text(&self) -> String {
-        let percent = (self.gain - 1.0) * 100.0;
+        let alternatives: String = self.alternatives.iter().map(Comparison::line).collect();
         let reason = match self.method {
-            Method::Fdatasync => "the default; no other value is clearly faster".to_owned(),
-            Method::DirectDsync => {
-                format!("{percent:.0} % faster than the default, but recent records bypass the page cache")
-            }
-            _ => format!("{percent:.0} % faster than the default"),
+            Method::Fdatasync => "the default; no other value is clearly faster",
+            Method::DirectDsync => "its gain exceeds the spread, but recent records bypass the page cache",
+            _ => "its gain exceeds the spread",
         };
+
         format!(
             "\nverdict\n  This disk allows {:.0} synced appends a second, one after the other.\n  \
-             Concurrent appends share their syncs, up to {:.0} MB/s.\n  \
+             Concurrent appends share their syncs, up to {:.0} MB/s.\n{alternatives}  \
              Choose wal.sync = \"{}\": {reason}.\n  {}.\n",
-            self.single.syncs_per_second,
+            self.single.syncs_per_second(),
             self.bulk_mb_per_second(),
             self.method.setting().unwrap_or_default(),
             self.durability.name_and_text().1,
@@ -143,28 +208,58 @@ mod tests {
         Place { filesystem: filesystem.to_owned(), device, mount_options: options.to_owned(), write_cache }
     }
 
-    /// Returns the verdict if direct I/O reaches the sync rates `direct` for small and large
-    /// batches, while the default method reaches 1,000 and 100 syncs per second.
-    fn verdict(direct: [f64; 2]) -> Value {
-        let samples = |method, [single, bulk]: [f64; 2]| {
-            [(512, single), (1_000_000, bulk)].map(|(batch_bytes, syncs_per_second)| Sample {
-                method,
-                batch_bytes,
-                syncs_per_second,
-            })
-        };
-        let log = [samples(Method::Fdatasync, [1000.0, 100.0]), samples(Method::DirectDsync, direct)].concat();
+    /// A method with these rates for single appends, and a tenth of them for large batches.
+    fn samples(method: Method, rates: [f64; 5]) -> Vec<Sample> {
+        vec![
+            Sample { method, batch_bytes: 512, rates: rates.to_vec() },
+            Sample { method, batch_bytes: 1_000_000, rates: rates.map(|rate| rate / 10.0).to_vec() },
+        ]
+    }
+
+    /// The verdict if the default method makes 1,000 single appends a second in every round.
+    fn verdict(others: &[Vec<Sample>]) -> Value {
+        let log = [samples(Method::Fdatasync, [1000.0; 5]), others.concat()].concat();
         Verdict::of(&place("ext4", "rw"), &log, &log).expect("a verdict").json()
     }
 
     #[test]
-    fn the_default_stays_unless_another_method_is_clearly_faster() {
-        assert_eq!(verdict([1090.0, 109.0])["wal_sync"], "fdatasync");
-        assert_eq!(verdict([900.0, 300.0])["wal_sync"], "fdatasync");
+    fn a_gain_counts_only_if_it_exceeds_the_spread() {
+        let noisy = samples(Method::DirectDsync, [900.0, 1100.0, 1300.0, 1500.0, 1700.0]);
+        assert_eq!(verdict(&[noisy])["wal_sync"], "fdatasync");
+
+        let steady = samples(Method::DirectDsync, [100.0, 1250.0, 1300.0, 1350.0, 1700.0]);
         let expected = json!({
-            "wal_sync": "direct", "synced_appends_per_second": 1200.0, "bulk_mb_per_second": 130.0, "durability": "plausible",
+            "wal_sync": "direct",
+            "synced_appends_per_second": 1300.0,
+            "bulk_mb_per_second": 130.0,
+            "alternatives": [{"wal_sync": "direct", "gain": 0.3, "spread": 0.1}],
+            "durability": "plausible",
         });
-        assert_eq!(verdict([1200.0, 130.0]), expected);
+        assert_eq!(verdict(&[steady]), expected);
+    }
+
+    #[test]
+    fn the_default_stays_if_the_gain_is_small_or_single_appends_lose() {
+        assert_eq!(verdict(&[samples(Method::Dsync, [1090.0; 5])])["wal_sync"], "fdatasync");
+
+        let mut only_bulk = samples(Method::Dsync, [3000.0; 5]);
+        only_bulk[0].rates.fill(900.0);
+        assert_eq!(verdict(&[only_bulk])["wal_sync"], "fdatasync");
+    }
+
+    #[test]
+    fn a_slowdown_that_all_methods_share_hides_no_gain() {
+        let disk = [100.0, 2000.0, 400.0, 1000.0, 3000.0];
+        let log = [samples(Method::Fdatasync, disk), samples(Method::Dsync, disk.map(|rate| rate * 1.3))].concat();
+        assert!(Comparison::of(&log, Method::Dsync, Method::Fdatasync).expect("both").is_clear_win());
+    }
+
+    #[test]
+    fn the_second_of_two_winners_must_clearly_beat_the_first() {
+        for (direct, expected) in [(1450.0, "dsync"), (1550.0, "dsync"), (2000.0, "direct")] {
+            let others = [samples(Method::Dsync, [1500.0; 5]), samples(Method::DirectDsync, [direct; 5])];
+            assert_eq!(verdict(&others)["wal_sync"], expected);
+        }
     }
 
     #[test]

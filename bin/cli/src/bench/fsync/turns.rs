@@ -1,0 +1,77 @@
+//! Measures several files and logs in turns, so that a disk whose speed varies affects all alike.
+
+use std::time::{Duration, Instant};
+
+use rand::seq::SliceRandom;
+
+use super::measure::{Figures, Stop, Target};
+use crate::error::CliResult;
+
+/// The longest turn. Short turns give many rounds, within each of which the disk changes little.
+const TURN: Duration = Duration::from_millis(10);
+/// The median of fewer rounds would be unreliable, and their spread too small.
+const MIN_ROUNDS: u32 = 3;
+
+/// A file or log, and the figures that its turns add to.
+pub(super) struct Player<'a> {
+    pub(super) target: &'a mut dyn Target,
+    pub(super) figures: &'a mut Figures,
+}
+
+/// Runs whole rounds for about `time`. In a round, each player writes for one turn of at most
+/// `max_batches`. The rates at one position in all figures are therefore from the same round.
+pub(super) fn take_turns(mut players: Vec<Player<'_>>, time: Duration, max_batches: u64, stop: &Stop) -> CliResult {
+    let Some(turn) = time.checked_div(MIN_ROUNDS * players.len() as u32) else { return Ok(()) };
+
+    let begin = Instant::now();
+    let mut rounds = 0;
+    while rounds < MIN_ROUNDS || begin.elapsed() < time {
+        // In a fixed order, one player would always inherit the work that another left to the disk.
+        players.shuffle(&mut rand::rng());
+        for player in &mut players {
+            player.figures.slice(player.target, turn.min(TURN), max_batches, stop)?;
+        }
+        rounds += 1;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    struct Named<'a> {
+        name: char,
+        writes: &'a RefCell<Vec<char>>,
+    }
+
+    impl Target for Named<'_> {
+        fn ready(&mut self) -> CliResult<bool> {
+            Ok(true)
+        }
+
+        fn write_synced(&mut self) -> CliResult {
+            self.writes.borrow_mut().push(self.name);
+            Ok(())
+        }
+
+        fn rest(&mut self) -> CliResult {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn each_round_measures_every_player_even_when_no_time_is_left() {
+        let writes = RefCell::default();
+        let mut all = ['a', 'b', 'c'].map(|name| (Named { name, writes: &writes }, Figures::new().expect("bounds")));
+        let players = all.iter_mut().map(|(target, figures)| Player { target, figures }).collect();
+
+        take_turns(players, Duration::ZERO, 9, &Stop::default()).expect("measured");
+
+        let mut writes = writes.take();
+        writes.chunks_mut(3).for_each(<[char]>::sort_unstable);
+        assert_eq!(String::from_iter(writes), "abc".repeat(MIN_ROUNDS as usize));
+    }
+}
