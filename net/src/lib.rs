@@ -1,5 +1,6 @@
-//! graven over QUIC: TLS identities, connections between nodes, the client protocol and the client
-//! library.
+#![doc = include_str!("../README.md")]
+//!
+//! # Modules
 //!
 //! | module | content |
 //! |---|---|
@@ -13,8 +14,7 @@
 //! | [`wire`] | encoding of control messages |
 //! | `raw` (feature `peer`) | plain QUIC for measurements |
 //!
-//! The bytes are described in `PROTOCOL.md`. No public function or type outside of [`tls`] and
-//! [`transport`] exposes a type of quinn.
+//! No public function or type outside of [`tls`] and [`transport`] exposes a type of quinn.
 
 #[macro_use]
 mod debug;

@@ -1,10 +1,4 @@
-//! Raft as a pure state machine: no I/O, no clock, no threads, no randomness except from a seed.
-//!
-//! A [`Core`] runs the protocol of one node. Inputs (a message, a proposal, a disk report) change
-//! its state; the driver fetches the resulting actions with [`Core::poll`] and performs them. The
-//! core knows term, kind and size of each entry; the driver keeps the bytes. The same inputs at the
-//! same ticks always give the same outputs, which makes whole clusters reproducible in the
-//! simulator.
+#![doc = include_str!("../README.md")]
 //!
 //! # The driver's duties, in order
 //!

@@ -124,7 +124,7 @@ pub enum CreateError {
 }
 
 /// Why a log could not be opened. Nothing was changed or deleted, unless the error is
-/// [`OpenError::Io`].
+/// [`OpenError::Io`] or [`OpenError::Create`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -228,6 +228,9 @@ pub enum OpenError {
         /// The requirement that the value violates, such as "at most 64 GiB".
         why: &'static str,
     },
+    /// [`crate::Wal::open_or_create`] found no log, and could not create one.
+    #[error(transparent)]
+    Create(CreateError),
     /// A disk error. Opening may be retried.
     #[error("cannot {operation} {}", Location::of(*segment, *at))]
     Io {
@@ -301,6 +304,15 @@ pub enum AppendError {
         /// Which field does not match, such as "its term is lower".
         what: &'static str,
     },
+    /// The bytes given to [`crate::Wal::append_bytes`] do not fit into one entry. Nothing was
+    /// written.
+    #[error("an entry of {size} bytes is larger than the limit of {limit}; split it")]
+    TooLarge {
+        /// Number of bytes that were refused.
+        size: usize,
+        /// The largest size in bytes: 16 MiB.
+        limit: usize,
+    },
     /// The append would leave a gap after the log's last entry. Nothing was written.
     #[error("entry {index} cannot follow entry {last}")]
     Gap {
@@ -372,6 +384,12 @@ pub enum ReadError {
     /// The entry, or data needed to find it, is damaged.
     #[error("damaged: {0}")]
     Damaged(Damage),
+    /// [`crate::LogReader::bytes`] found a control entry, or an entry with several records.
+    #[error("entry {index} does not hold exactly one record; read it as a frame")]
+    NotOneRecord {
+        /// The index that the caller asked for.
+        index: u64,
+    },
     /// The segment could not be opened. This does not indicate damage: the system may lack memory
     /// or file descriptors.
     #[error("segment {segment} cannot be read now: {cause}")]

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use bytes::Bytes;
 use graven_frame::{Frame, Header, Kind};
 
 use crate::disk::Lease;
@@ -171,6 +172,29 @@ impl LogReader {
         let located = self.locate_near(index)?;
         let met = walk(&located, |met| met.header.index >= index)?;
         frame_of(&located.source, &met)
+    }
+
+    /// Reads the bytes that [`crate::Wal::append_bytes`] stored at `index`, and verifies their
+    /// checksum. They are not copied: the result keeps its segment mapped, even after the segment
+    /// is released.
+    ///
+    /// # Errors
+    /// If the log does not have the entry, the entry is damaged, or it is not a single record.
+    pub fn bytes(&self, index: u64) -> Result<Bytes, ReadError> {
+        let located = self.locate_near(index)?;
+        let met = walk(&located, |met| met.header.index >= index)?;
+        let frame = frame_of(&located.source, &met)?;
+
+        if frame.verify(None).is_err() {
+            let range = met.frame_at..met.frame_at + frame.encoded_len() as u64;
+            let damage = Damage::new(located.source.view.id, range, index..=index, "frame body is damaged");
+            return Err(ReadError::Damaged(damage));
+        }
+
+        match frame.records().next() {
+            Some(Ok((_, record))) if frame.header().count == 1 => Ok(record.payload()),
+            _ => Err(ReadError::NotOneRecord { index }),
+        }
     }
 
     /// Reads only the header of an entry; cheaper than [`LogReader::frame`].

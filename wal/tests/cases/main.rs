@@ -12,4 +12,5 @@ mod recycle;
 mod repair;
 mod running;
 mod salvage;
+mod standalone;
 mod torn_tail;

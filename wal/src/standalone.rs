@@ -1,0 +1,86 @@
+//! A log without Raft, whose entries are the caller's bytes.
+//!
+//! Such a log has the same format as a node's. Each entry is a frame with one record, and the log
+//! belongs to a fixed identity, so that a node's directory is never opened by mistake.
+
+use std::io;
+use std::path::Path;
+
+use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, MAX_RECORD_BYTES};
+
+use crate::disk::{Disk, RealDisk};
+use crate::error::{AppendError, CreateError, OpenError};
+use crate::log::Wal;
+use crate::types::{Identity, Options};
+
+/// The ids of real clusters are random.
+const STANDALONE: Identity = Identity { cluster: u128::from_be_bytes(*b"a standalone log"), node: 1, incarnation: 1 };
+
+impl Wal<RealDisk> {
+    /// Opens and recovers the standalone log in `dir`, or creates one if `dir` is empty or missing.
+    /// The parent of `dir` must exist.
+    ///
+    /// To tell several logs apart, give each its own [`Options::expect_cluster`]. A new log gets
+    /// that id, and a log with another id is refused.
+    ///
+    /// # Errors
+    /// As [`Wal::open`], with [`OpenError::WrongCluster`] for the directory of a graven node.
+    /// [`OpenError::Create`] if a new log cannot be created.
+    pub fn open_or_create(dir: impl AsRef<Path>, mut options: Options) -> Result<Wal<RealDisk>, OpenError> {
+        let disk = RealDisk::open(dir.as_ref());
+        let identity = Identity {
+            cluster: *options.expect_cluster.get_or_insert(STANDALONE.cluster),
+            node: *options.expect_node.get_or_insert(STANDALONE.node),
+            ..STANDALONE
+        };
+
+        match Wal::open(disk.clone(), options.clone()) {
+            Err(OpenError::Missing | OpenError::Empty) => {}
+            opened => return opened.map(|(wal, _)| wal),
+        }
+
+        create_directory(disk.path())
+            .map_err(|cause| OpenError::Create(CreateError::Io { operation: "create the log", cause }))?;
+        Wal::create(disk.clone(), identity, options.clone(), &[]).map_err(OpenError::Create)?;
+        Wal::open(disk, options).map(|(wal, _)| wal)
+    }
+}
+
+impl<D: Disk> Wal<D> {
+    /// Appends 0 to 16 MiB as one entry, and returns its index. The first entry has index 1.
+    ///
+    /// [`crate::LogReader::bytes`] can read the entry at once. It is durable after the next
+    /// [`Wal::sync`]; a crash before that leaves it whole or absent.
+    ///
+    /// # Errors
+    /// [`AppendError::TooLarge`] or [`AppendError::DiskFull`], and nothing was written.
+    /// [`AppendError::Closed`] after a disk error.
+    pub fn append_bytes(&mut self, bytes: &[u8]) -> Result<u64, AppendError> {
+        let mut builder = GroupBuilder::new();
+        builder.push(&[], bytes).map_err(|_| AppendError::TooLarge { size: bytes.len(), limit: MAX_RECORD_BYTES })?;
+        let group = builder.finish(GroupHeaderSpec::default());
+
+        let tail = self.tail();
+        let spec = HeaderSpec {
+            kind: Kind::Records,
+            term: tail.term.max(1),
+            index: tail.index + 1,
+            base_offset: tail.next_offset,
+            count: 1,
+            timestamp_ms: tail.timestamp_ms,
+        };
+        self.append(&[Frame::seal(spec, tail.chain, group.body().clone(), group.crc())])?;
+        Ok(spec.index)
+    }
+}
+
+fn create_directory(dir: &Path) -> io::Result<()> {
+    match std::fs::create_dir(dir) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+
+    // Without this sync, a power failure could lose the directory's name and so the whole log. The
+    // name of an existing directory may be unsynced too.
+    RealDisk::open(dir.join("..")).sync_dir()
+}
