@@ -3,6 +3,8 @@
 
 #[path = "common/child.rs"]
 mod child;
+#[path = "common/skip.rs"]
+mod skip;
 #[path = "common/watchdog.rs"]
 mod watchdog;
 
@@ -49,6 +51,9 @@ fn run(arguments: &[&str]) -> (bool, Value) {
     let report: Value = serde_json::from_str(line.trim_end()).expect("one line of JSON");
     assert_eq!(report["violations"], serde_json::json!([]));
     assert_eq!(temp.path().read_dir().expect("directory exists").count(), 0, "nothing is left");
+    for (_, why) in told.lines().filter_map(|line| line.split_once("SKIPPED ")) {
+        skip::skipped(why);
+    }
     (told.contains("SKIPPED"), report)
 }
 
@@ -130,8 +135,8 @@ impl Running {
                 assert!(skipped && child.wait().expect("child exits").success(), "the run ended early");
                 return None;
             }
-            if line.contains("SKIPPED") {
-                eprintln!("{line}");
+            if let Some((_, why)) = line.split_once("SKIPPED ") {
+                skip::skipped(why.trim_end());
                 skipped = true;
             }
         }

@@ -1,6 +1,8 @@
 //! The deliberate bugs in `tests/mutants` still fit the sources. With `GRAVEN_LONG=1`, each is also
 //! built and must be found by its command.
 
+#[path = "common/skip.rs"]
+mod skip;
 #[path = "common/watchdog.rs"]
 mod watchdog;
 
@@ -23,5 +25,7 @@ fn every_mutant_applies() {
 fn in_a_long_run_every_mutant_is_found() {
     if std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1") {
         mutants("--all");
+    } else {
+        skip::skipped_as_long();
     }
 }

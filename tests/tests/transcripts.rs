@@ -1,6 +1,9 @@
 //! Runs the transcripts of this tree and, if one is given, of another folder, and proves that the
 //! comparison can fail.
 
+#[path = "common/skip.rs"]
+mod skip;
+
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -26,9 +29,7 @@ fn own_folder() -> PathBuf {
 #[test]
 fn transcripts_of_a_folder_from_outside_hold() {
     let Some(folder) = env::var_os("GRAVEN_TRANSCRIPTS") else {
-        println!("SKIPPED: GRAVEN_TRANSCRIPTS names no folder of transcripts");
-        assert_ne!(env::var("GRAVEN_NO_SKIP").as_deref(), Ok("1"), "GRAVEN_NO_SKIP=1: nothing may be skipped");
-        return;
+        return skip::skipped("GRAVEN_TRANSCRIPTS names no folder of transcripts");
     };
     let report = run_folder(Path::new(&folder)).expect("GRAVEN_TRANSCRIPTS names a readable directory");
     show(&report);

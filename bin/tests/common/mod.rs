@@ -3,6 +3,8 @@
 
 #[path = "../../../tests/tests/common/child.rs"]
 mod child;
+#[path = "../../../tests/tests/common/skip.rs"]
+pub(crate) mod skip;
 #[path = "../../../tests/tests/common/watchdog.rs"]
 pub(crate) mod watchdog;
 

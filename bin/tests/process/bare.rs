@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub(crate) use crate::common::skip::skipped;
 use crate::common::{self, Done, finish, graven, is_running, isolated, signal, wait_for, wait_for_exit};
 
 /// Overhead of ext4 in MiB, including 4 for the journal.
@@ -279,12 +280,6 @@ fn show_tail(path: &Path) {
     let lines: Vec<_> = text.lines().collect();
     eprintln!("--- {}", path.display());
     lines.iter().skip(lines.len().saturating_sub(30)).for_each(|line| eprintln!("{line}"));
-}
-
-/// Reports why a test is skipped. With `GRAVEN_NO_SKIP=1` that is a failure.
-pub(crate) fn skipped(why: &str) {
-    assert!(std::env::var_os("GRAVEN_NO_SKIP").is_none(), "SKIPPED: {why}");
-    eprintln!("SKIPPED: {why}");
 }
 
 /// Whether a command succeeds on this machine.

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::bare::{Bare, skipped, works};
+use crate::common::skip::skipped_as_long;
 use crate::common::watchdog::watch;
 use crate::common::{Done, finish, isolated, run};
 
@@ -71,7 +72,7 @@ fn the_version_names_the_commit_of_the_checkout() {
 #[test]
 fn cargo_installs_the_program_from_a_git_url() {
     if std::env::var_os("GRAVEN_LONG").is_none() {
-        return;
+        return skipped_as_long();
     }
     let temp = tempfile::tempdir().expect("a directory");
     let mut install = Command::new(env!("CARGO"));

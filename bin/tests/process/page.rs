@@ -4,6 +4,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
+use crate::common::skip::skipped;
 use crate::common::{Dev, Done, finish, isolated, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/operations.md");
@@ -76,7 +77,7 @@ fn the_example_of_a_wiped_directory_does_what_the_page_says() {
 #[test]
 fn the_example_of_rot_does_what_the_page_says() {
     if !Path::new("/etc/services").exists() {
-        eprintln!("SKIPPED: this machine has no /etc/services, which the example appends");
+        skipped("this machine has no /etc/services, which the example appends");
         return;
     }
     let mut terminal = Terminal::open();

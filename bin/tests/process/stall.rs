@@ -15,6 +15,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::common::skip::skipped_as_long;
 use crate::common::{PATIENCE, isolated, signal, wait_for, wait_for_exit};
 
 /// A leader transfers its leadership when its oldest write is this old (`disk_stall_ms`). The
@@ -271,8 +272,7 @@ fn a_node_whose_disk_hangs_can_be_stopped() {
 #[test]
 fn a_node_whose_disk_hangs_for_a_minute_ends() {
     if !is_long() {
-        eprintln!("SKIPPED: takes a minute; GRAVEN_LONG=1 runs it");
-        return;
+        return skipped_as_long();
     }
     let mut bare = cluster();
     let feeding = Feeding::start(&bare);

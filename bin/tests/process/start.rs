@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common::finish;
+use crate::common::skip::skipped_as_long;
 use crate::page::Terminal;
 
 /// The code blocks of a page in this language.
@@ -47,7 +48,7 @@ fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
 #[test]
 fn the_page_for_rust_after_that_for_the_shell() {
     if std::env::var_os("GRAVEN_LONG").is_none() {
-        return;
+        return skipped_as_long();
     }
     let mut terminal = Terminal::open();
     follow(&mut terminal, SHELL);

@@ -1,6 +1,8 @@
 //! Certificates of a test cluster, and peer planes that use them.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
+#[path = "../../../tests/tests/common/skip.rs"]
+pub(crate) mod skip;
 #[path = "../../../tests/tests/common/watchdog.rs"]
 pub(crate) mod watchdog;
 

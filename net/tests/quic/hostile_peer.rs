@@ -16,6 +16,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use tokio::time::timeout;
 
 use crate::attacker::{self, Attacker, crypto, host};
+use crate::common::skip::skipped_as_long;
 use crate::common::{CLUSTER, House, Node, config, entry, frame, head, incarnation, message, name, roster};
 use crate::is_long;
 use crate::long_path::until;
@@ -210,7 +211,7 @@ fn append_of(frame: &Frame) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incomplete_message_ends_the_lane() {
     if !is_long() {
-        println!("SKIPPED waiting ten seconds for a stalled message: only with GRAVEN_LONG=1");
+        skipped_as_long();
         return;
     }
     let house = House::new();

@@ -1,5 +1,6 @@
 //! Scrubbing and repair of sealed segments while the log is open.
 
+use crate::common::skip::skipped;
 use crate::common::{IDENTITY, first, grow, new_log, options, read_all};
 use graven_frame::Frame;
 use graven_wal::repair::{LogRepair, RepairError, RepairStep, SegmentRepair};
@@ -225,7 +226,7 @@ fn sealed_segment_is_repaired_on_a_real_disk() {
         let options = graven_wal::Options { sync, ..options() };
         match Wal::create(disk.clone(), IDENTITY, options.clone(), &[first()]) {
             Err(graven_wal::CreateError::Config { .. }) => {
-                println!("SKIPPED {sync:?}: this file system cannot");
+                skipped(&format!("this file system lacks {sync:?}"));
                 continue;
             }
             created => created.expect("empty"),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::common::skip::skipped;
 use crate::common::{IDENTITY, base, control, first, grow, new_log, options, read_all, records};
 use graven_frame::Kind;
 use graven_wal::sim::SimDisk;
@@ -106,9 +107,7 @@ fn temporary_files_are_on_a_disk() -> bool {
     match Wal::create(RealDisk::open(dir.path()), IDENTITY, options, &[first()]) {
         Ok(()) => true,
         Err(error) => {
-            println!("SKIPPED direct: {}: {error}", dir.path().display());
-            let strict = std::env::var_os("GRAVEN_NO_SKIP").is_some_and(|value| value == "1");
-            assert!(!strict, "must run here: {error}");
+            skipped(&format!("no direct I/O in {}: {error}", dir.path().display()));
             false
         }
     }
@@ -132,7 +131,7 @@ fn direct_is_refused_in_a_sentence_where_the_file_system_cannot() {
     assert!(matches!(refused, Err(OpenError::Config { setting: "sync", why }) if why.contains(DIRECT)), "{refused:?}");
     // A file system in memory, if there is one.
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
-        println!("SKIPPED the real one: no /dev/shm here");
+        skipped("there is no /dev/shm");
         return;
     };
     let refused = Wal::create(RealDisk::open(dir.path()), IDENTITY, options, &[first()]);

@@ -133,7 +133,7 @@ fn claimed_lengths_take_no_memory() {
         .output();
     match limited {
         Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout)),
-        Err(error) => skipped("claimed_lengths_take_no_memory", &format!("no shell to limit memory with: {error}")),
+        Err(error) => skipped(&format!("no shell to limit memory with: {error}")),
     }
 }
 

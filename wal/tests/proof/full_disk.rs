@@ -34,16 +34,15 @@ fn full_file_system_refuses_records_and_keeps_going() {
         .args(["--exact", "full_disk::full_file_system_refuses_records_and_keeps_going", "--nocapture"])
         .env(INSIDE, dir.path())
         .output();
-    let test = "full_file_system_refuses_records_and_keeps_going";
     match output {
-        Err(error) => skipped(test, &format!("no unshare: {error}")),
+        Err(error) => skipped(&format!("no unshare: {error}")),
         Ok(output) => {
             let said =
                 format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
             // A signal, such as SIGBUS from a write through a memory map, would leave no exit code.
             match output.status.code() {
                 Some(0) => print!("{said}"),
-                Some(77 | 1) if !said.contains("panicked") => skipped(test, said.trim()),
+                Some(77 | 1) if !said.contains("panicked") => skipped(said.trim()),
                 code => panic!("exit {code:?}: {said}"),
             }
         }

@@ -20,13 +20,9 @@ mod rows;
 mod script;
 mod stale;
 
+use common::skip::skipped;
+
 /// Whether to run with the full sizes.
 pub(crate) fn long() -> bool {
     std::env::var_os("GRAVEN_LONG").is_some_and(|value| value == "1")
-}
-
-/// Reports a skipped test, or fails if skipping is not allowed.
-pub(crate) fn skipped(test: &str, why: &str) {
-    println!("SKIPPED {test}: {why}");
-    assert!(std::env::var_os("GRAVEN_NO_SKIP").is_none_or(|value| value != "1"), "{test} must run here: {why}");
 }

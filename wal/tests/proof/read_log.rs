@@ -58,7 +58,7 @@ fn reader_written_from_the_format_alone_reads_the_same() {
     let (mut wal, _) = Wal::open(disk, options()).expect("just created");
     let check = |wal: &Wal<RealDisk>| compare(dir.path(), &read_all(&wal.reader()), wal.hard_state());
     if !check(&wal) {
-        return skipped("reader_written_from_the_format_alone_reads_the_same", "no python3");
+        return skipped("no python3");
     }
     grow(&mut wal, 5, 700);
     wal.set_hard_state(HardState { term: 5, vote: Some(3) }).expect("free space");
@@ -92,7 +92,7 @@ fn reader_written_from_the_format_alone_reads_the_same() {
 fn reader_written_from_the_format_alone_reads_the_golden_log() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/golden-v1");
     let Some(said) = other_reader(&golden) else {
-        return skipped("reader_written_from_the_format_alone_reads_the_golden_log", "no python3");
+        return skipped("no python3");
     };
     let said = said.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(said.len(), 6 + 4 * 3 + 1, "{said:#?}");

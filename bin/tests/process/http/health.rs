@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::process::Stdio;
 
 use super::{AT_ONCE, curl, has_curl, wait_for_status};
+use crate::common::skip::skipped;
 use crate::common::{Dev, isolated, wait_for};
 
 #[test]
@@ -94,7 +95,7 @@ fn metrics_are_valid_for_prometheus() {
     let Ok(mut promtool) =
         isolated("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()
     else {
-        return println!("SKIPPED in part: there is no promtool");
+        return skipped("promtool is not installed");
     };
     promtool.stdin.take().expect("piped").write_all(text.as_bytes()).expect("promtool reads its input");
     let done = promtool.wait_with_output().expect("promtool exits");

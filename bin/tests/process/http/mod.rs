@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::common::skip::skipped;
 use crate::common::{Dev, PATIENCE, finish, isolated, wait_for};
 
 #[derive(Debug)]
@@ -73,7 +74,7 @@ fn curl(args: &[&str]) -> Reply {
 pub(crate) fn has_curl() -> bool {
     let found = isolated("curl").arg("--version").output().is_ok_and(|output| output.status.success());
     if !found {
-        println!("SKIPPED: there is no curl");
+        skipped("curl is not installed");
     }
     found
 }

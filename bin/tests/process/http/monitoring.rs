@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::page::has;
+use crate::common::skip::skipped;
 use crate::common::{finish, isolated};
 
 /// The quick scenarios, in two runs with a time limit each, because `files` is slow on a busy
@@ -16,7 +17,7 @@ fn alerts_fire_for_their_causes_only() {
         return;
     }
     if !rustix::process::geteuid().is_root() {
-        return println!("SKIPPED: only root may make the causes");
+        return skipped("only root can provoke the faults");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/monitoring/alerts.sh");
     let runs: &[&[&str]] = if std::env::var_os("GRAVEN_LONG").is_some() { &[&[]] } else { &QUICK };

@@ -7,13 +7,14 @@ use serde_json::json;
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
+use crate::common::skip::skipped;
 use crate::common::{Dev, finish, isolated, wait_for};
 
 /// Whether a program is installed. If not, reports the test as skipped.
 pub(super) fn has(program: &str) -> bool {
     let found = isolated(program).arg(if program == "openssl" { "version" } else { "--version" }).output().is_ok();
     if !found {
-        println!("SKIPPED: there is no {program}");
+        skipped(&format!("{program} is not installed"));
     }
     found
 }
