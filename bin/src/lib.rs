@@ -5,7 +5,7 @@
 //! are three ways to use this crate:
 //!
 //! - [`Client`] appends to a cluster and follows its records (feature `client`);
-//! - [`Node`](node::Node) embeds a node with a state machine of your own (feature `node`);
+//! - [`Node`] embeds a node with a state machine of your own (feature `node`);
 //! - the `graven` command (feature `cli`, the default).
 //!
 //! ```no_run

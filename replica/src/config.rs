@@ -12,7 +12,7 @@ pub struct ReplicaConfig {
     /// Size limit of the in-memory cache of recent log entries, from which followers are served.
     pub ring_bytes: usize,
     /// Whether the node has an embedded state machine, which reports its progress through
-    /// [`Replica::applied`]. Without a state machine, an entry counts as applied once it is
+    /// [`crate::Replica::applied`]. Without a state machine, an entry counts as applied once it is
     /// committed and durable on this node.
     pub state_machine: bool,
     /// The cluster's id; checkpoints of other clusters are refused.

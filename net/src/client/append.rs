@@ -38,7 +38,7 @@ impl Client {
     /// Appends `records` as one batch: all or none are stored, with consecutive offsets.
     ///
     /// Returns when the batch is committed and fsynced on a majority. Records may be empty. Each
-    /// has at most [`ClientConfig::max_record_bytes`], and the batch at most 16 MiB. Calls on
+    /// has at most `ClientConfig::max_record_bytes`, and the batch at most 16 MiB. Calls on
     /// clones of one client are pipelined in their order. After a leader change the batch is sent
     /// again, and stored once.
     ///

@@ -7,7 +7,7 @@
 //! The table of keys is a deterministic function of the log, and the leader checks appends against
 //! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are
 //! valid, new keys are refused; no key expires early. Outages of the cluster do not count towards a
-//! key's lifetime ([`crate::idle_time`]).
+//! key's lifetime (`crate::idle_time`).
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,15 +1,15 @@
 //! The archive: files that hold the live records of the oldest part of the log, so that the oldest
-//! segments can be deleted. The files are [`packed`]: sorted by stream, and compressed.
+//! segments can be deleted. The files are `packed`: sorted by stream, and compressed.
 //!
 //! The archive changes in *steps*. The *front* is the log offset up to which the log is archived. A
 //! step has four stages:
 //!
 //! 1. The leader finds that enough records are dead ([`plan`]), that the log is old or large
-//!    ([`steps`]), or that a file needs [`compaction`]. It copies the live records of a range into
-//!    a new [`file`] ([`packer`]), and announces the step in the log.
+//!    (`steps`), or that a file needs `compaction`. It copies the live records of a range into
+//!    a new [`mod@file`] (`packer`), and announces the step in the log.
 //! 2. Every node fetches the file ([`keeper`]), and reports to the leader which files it has.
 //! 3. When a majority of the voters has all files, the leader completes the step in the log
-//!    ([`holders`]).
+//!    (`holders`).
 //! 4. Each node that has all files deletes its segments before the front, and the replaced files.
 //!
 //! Invariants:

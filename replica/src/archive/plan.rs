@@ -1,5 +1,5 @@
 //! Finds dead records on the leader, and builds format 1 files until all nodes support
-//! [packed](super::packer) files.
+//! packed files.
 //!
 //! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
 //! evenly spaced byte positions, so that a survey costs the same for a log of any size.

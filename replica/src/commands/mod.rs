@@ -2,8 +2,8 @@
 //! its queue of commands, their validation, and their errors.
 //!
 //! Commands of one feature that arrive while the leader's last write is in flight share one entry.
-//! To add a feature, implement [`Command`] and [`Queue`] in its folder, and list the queue in
-//! [`Queues::default`]. Results are [`Answer::of`](crate::Answer::of) any type, errors
+//! To add a feature, implement [`Command`] and `Queue` in its folder, and list the queue in
+//! `Queues::default`. Results are [`Answer::of`](crate::Answer::of) any type, errors
 //! [`Rejection::refused`](crate::Rejection::refused).
 
 pub(crate) mod queue;

@@ -22,7 +22,7 @@ pub trait Command: Send + 'static {
     fn level(&self) -> u32;
 
     /// Whether the command can free disk space. Such a command is accepted on a full disk, so
-    /// [`Queue::drain_without_room`] must leave the command in the queue.
+    /// `Queue::drain_without_room` must leave the command in the queue.
     fn frees_space(&self) -> bool {
         false
     }

@@ -3,7 +3,7 @@
 //! name, so groups and cursors share one table.
 //!
 //! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
-//! [`GroupBatch`] in bincode's standard encoding.
+//! `GroupBatch` in bincode's standard encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -42,7 +42,7 @@ const HAS_OWNER: u8 = 128;
 pub const KEY_BYTES_MAX: usize = 512;
 /// Maximum size of one key's value: 1 MiB.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Maximum total size of the key-value table, counting [`KEY_COST_BYTES`] of overhead for each key.
+/// Maximum total size of the key-value table, counting `KEY_COST_BYTES` of overhead for each key.
 /// It is limited because every checkpoint contains the whole table.
 pub const TOTAL_BYTES_MAX: usize = 32 << 20;
 /// Bytes that each key-value pair counts towards the table's size limit, on top of its contents.

@@ -1,6 +1,6 @@
 //! Leases, locks and elections.
 //!
-//! A client keeps a lease by renewing it; otherwise the leader ends it ([`super::leases`]). With a
+//! A client keeps a lease by renewing it; otherwise the leader ends it (`super::leases`). With a
 //! lease, the client can claim locks. The claims of a lock form a queue: the first one holds the
 //! lock, and the others wait. When the first claim is removed, the same entry grants the lock to
 //! the next one. An election is a lock whose holder publishes a value.
@@ -39,8 +39,8 @@ use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 3;
-/// Maximum total size of all leases and lock claims, counting an overhead of [`LEASE_BYTES`] per
-/// lease and [`CLAIM_BYTES`] per claim. It is limited because every checkpoint contains them all.
+/// Maximum total size of all leases and lock claims, counting an overhead of `LEASE_BYTES` per
+/// lease and `CLAIM_BYTES` per claim. It is limited because every checkpoint contains them all.
 pub const LOCKS_BYTES_MAX: usize = 8 << 20;
 const LEASE_BYTES: usize = 64;
 const CLAIM_BYTES: usize = 96;

@@ -2,9 +2,9 @@
 //! they are due.
 //!
 //! A stream's hidden stream is created when records are first scheduled for it, and the two streams
-//! are dropped together. Each request becomes one append to the hidden stream, a [`parcel`]. The
+//! are dropped together. Each request becomes one append to the hidden stream, a `parcel`. The
 //! hidden stream's row has the
-//! [`Schedule`]: totals, and the [`Key`] of the last parcel that was moved. Every node keeps a heap
+//! [`Schedule`]: totals, and the `Key` of the last parcel that was moved. Every node keeps a heap
 //! of the waiting parcels, which it builds by reading that stream ([`mover`]).
 //!
 //! The leader works in rounds. A survey sets a *fence*, a time that a majority of the clocks has
@@ -13,7 +13,7 @@
 //!
 //! Invariants:
 //!
-//! - A parcel waits if it is not trimmed and its key is above [`Schedule::moved`].
+//! - A parcel waits if it is not trimmed and its key is above `Schedule::moved`.
 //! - A parcel that is admitted after a survey has a higher key than any parcel that is moved on the
 //!   basis of that survey.
 //! - The hidden stream keeps its records forever, so retention and the archive spare the parcels.

@@ -3,8 +3,8 @@
 //!
 //! A `Staged` entry takes no offsets, so no reader sees it. The [`table`] has a row for each
 //! transactional id, which links to the staged entries of its open transaction. The leader judges
-//! each request against that row ([`judge`]), and aborts a transaction at its deadline
-//! ([`deadlines`]). The commit is a [transaction](crate::transactions) with the staged records and
+//! each request against that row (`judge`), and aborts a transaction at its deadline
+//! (`deadlines`). The commit is a [transaction](crate::transactions) with the staged records and
 //! the offsets of consumer groups; a large commit takes several entries ([`copy`]).
 //!
 //! Invariants:

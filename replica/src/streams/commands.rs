@@ -1,7 +1,7 @@
 //! Requests to create, change, trim and drop [streams](super::table), and expiry of idle
 //! ones.
 //!
-//! Appends to streams are handled like any other append: see [`crate::append::proposals`].
+//! Appends to streams are handled like any other append: see `crate::append::proposals`.
 
 use std::collections::HashSet;
 

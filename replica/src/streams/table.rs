@@ -10,7 +10,7 @@
 //! table exists in two versions: at the end of the log, and at the last readable entry. The two
 //! versions share unchanged rows.
 //!
-//! Commands: [`super::entry`]. Checkpoint format: `snapshot/FORMAT.md`.
+//! Commands: `super::entry`. Checkpoint format: `snapshot/FORMAT.md`.
 
 mod append;
 mod hidden;

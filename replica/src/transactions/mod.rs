@@ -3,7 +3,7 @@
 //! Two adjacent log entries are not atomic, because a new leader may have only the first entry. So
 //! a transaction is a single entry, which holds its appends and then its commands ([`entry`]). A
 //! transaction waits in the same fair queue as appends. The leader validates every step against the
-//! tables, including uncommitted changes, and logs either all steps or none ([`judge`]).
+//! tables, including uncommitted changes, and logs either all steps or none (`judge`).
 
 pub mod entry;
 pub(crate) mod judge;

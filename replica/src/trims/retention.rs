@@ -3,7 +3,7 @@
 //! The leader decides what to trim and proposes a regular trim entry, so all nodes agree. Every
 //! node keeps waypoints of its readable log ([`Waypoint`]: offset, bytes before it, latest
 //! timestamp before it), so that a new leader can decide without reading the log. There are at most
-//! [`PLACES_MAX`]; a restart loads them from the segments' indexes.
+//! `PLACES_MAX`; a restart loads them from the segments' indexes.
 //!
 //! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
 //! bytes in the log and the archive. This does not depend on clocks.
@@ -12,13 +12,13 @@
 //! time: the highest time that the clocks of a majority of the voters have reached.
 //!
 //! - An entry's timestamp is the leader's time, clamped to between the cluster time and
-//!   [`CLOCKS_APART_MS`] above it.
+//!   `CLOCKS_APART_MS` above it.
 //! - A record is trimmed only if it is too old by the leader's clock and by the cluster time, and a
-//!   majority of the clocks is within [`CLOCKS_APART_MS`] of the leader's. One trim removes at most
+//!   majority of the clocks is within `CLOCKS_APART_MS` of the leader's. One trim removes at most
 //!   a configured share of the records, followed by a pause.
 //!
 //! A new leader writes no records until it has received the clocks of a majority, one round trip
-//! after its election ([`cluster_time`]). Otherwise a clock that is an hour ahead would make
+//! after its election (`cluster_time`). Otherwise a clock that is an hour ahead would make
 //! everything that depends on the log's time expire early.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its

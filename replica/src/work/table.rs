@@ -1,7 +1,7 @@
 //! The cursors of all streams; each is a [`WorkQueue`].
 //!
 //! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
-//! [`Batch`] in bincode's standard encoding. An entry that drops a stream removes its cursors.
+//! `Batch` in bincode's standard encoding. An entry that drops a stream removes its cursors.
 //! Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ const LARGE_ONE_IN: u64 = 256;
 const LARGE_BYTES: u64 = 128 << 10;
 const SMALL_BYTES: u64 = 200;
 /// An append of this many records or more belongs to a burst of large appends; all its records have
-/// [`FLOOD_BYTES`].
+/// `FLOOD_BYTES`.
 pub const FLOOD_PARTS: u32 = 32;
 const FLOOD_BYTES: u64 = 32 << 10;
 /// One record in this many has metadata.

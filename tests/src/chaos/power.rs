@@ -13,7 +13,7 @@
 //!    the same bytes as before the cut, and the history of all calls since the cluster was made
 //!    must hold.
 //!
-//! A cluster gets [`CUTS`] such cuts, each on the disks that the last one left. Then its nodes end,
+//! A cluster gets `CUTS` such cuts, each on the disks that the last one left. Then its nodes end,
 //! and their files are compared.
 
 use std::path::{Path, PathBuf};
