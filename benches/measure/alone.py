@@ -22,6 +22,8 @@ LIMIT_ROWS = [
     Row("a throttled follower catches up", "MB/s", "catch up", "quic"),
     Row("from a killed leader to the next append", "ms", "failover", "election"),
 ]
+# The figures of the README.
+HEADLINE_ROWS = [row for row in LIMIT_ROWS if row.figure != "catch up"]
 
 
 def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:

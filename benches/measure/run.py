@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the figures of docs/performance.md, and rewrites its tables and the README's chart.
+"""Measures the figures of docs/performance.md, and rewrites its tables and the README's figures.
 
 Needs Linux, Python 3.11, and about 10 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
 and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
@@ -30,6 +30,7 @@ import archive  # noqa: E402
 import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
+import disk  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
 from peers import Peers  # noqa: E402
@@ -37,6 +38,7 @@ from peers import Peers  # noqa: E402
 ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
 PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/measure/results.json"
+README = "README.md"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
     "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline"
@@ -46,6 +48,7 @@ BUILD = (
 # Each section's measurement, and the peers that it needs.
 SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable[[Peers], object]]]] = {
     "archive": (archive.measure, [Peers.client, Peers.jars]),
+    "disk": (disk.measure, []),
     "leader": (alone.measure_leader, []),
     "features": (alone.measure_features, []),
     "limits": (alone.measure_limits, []),
@@ -113,6 +116,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
     builds = len({section["build"] for section in results.values()})
     return {
         "machine": "; ".join(machines) + (f"; {builds} different builds" if builds > 1 else ""),
+        "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
         "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
@@ -122,20 +126,38 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def write(results: dict[str, Any], into: Path) -> None:
-    page = (ROOT / PAGE).read_text()
-    for name, block in blocks(results).items():
+def readme_blocks(results: dict[str, Any]) -> dict[str, str]:
+    limits = figures_of(results, "limits")
+    excerpt = results.get("disk", {}).get("excerpt") or "not measured\n"
+    return {
+        "disk": f"```text\n{excerpt}```\n",
+        "limits": table(["", "measured"], [row.cells(limits)[:2] for row in alone.HEADLINE_ROWS]),
+    }
+
+
+def filled(path: str, parts: dict[str, str], results: dict[str, Any]) -> str:
+    """The text of a page with these parts between their markers."""
+    page = (ROOT / path).read_text()
+    for name, block in parts.items():
         before, marker, rest = page.partition(f"<!--{name}-->")
         if not marker or "<!--end-->" not in rest:
-            sys.exit(f"{PAGE} lacks the markers of {name}")
-        page = before + marker + ("\n" if "\n" in block else "") + block + rest[rest.index("<!--end-->") :]
+            sys.exit(f"{path} lacks the markers of {name}")
+
+        note = "\nThese figures are from a debug build.\n" if results.get(name, {}).get("is_debug") else ""
+        page = before + marker + ("\n" if "\n" in block else "") + block + note + rest[rest.index("<!--end-->") :]
+    return page
+
+
+def write(results: dict[str, Any], into: Path) -> None:
+    page = filled(PAGE, blocks(results), results)
+    readme = filled(README, readme_blocks(results), results)
     peers = [
         ("Against NATS JetStream that syncs each append", beside.NATS_ROWS, figures_of(results, "nats")),
         ("Against Kafka that does not sync", beside.KAFKA_ROWS, figures_of(results, "kafka")),
     ]
     # Each list of samples gets one line.
     kept = re.sub(r"\[[^]]*]", lambda it: "".join(it[0].split()), json.dumps(results, indent=1, sort_keys=True))
-    for name, text in ((PAGE, page), (CHART, chart.draw(peers)), (RESULTS, kept + "\n")):
+    for name, text in ((PAGE, page), (README, readme), (CHART, chart.draw(peers)), (RESULTS, kept + "\n")):
         (into / name).parent.mkdir(parents=True, exist_ok=True)
         (into / name).write_text(text)
 
@@ -166,7 +188,8 @@ def main() -> None:
         with tempfile.TemporaryDirectory(dir=options.work) as scratch:
             bench = Bench(programs, Path(scratch), 1 if options.tiny else options.rounds, options.tiny)
             SECTIONS[name][0](bench, peers, figures)
-        results[name] = {"machine": machine(options.work), "build": build} | vars(figures)
+        origin = {"machine": machine(options.work), "build": build, "is_debug": programs.name == "debug"}
+        results[name] = origin | vars(figures)
         write(results, into)
         print(f"{name} took {time.monotonic() - begun:.0f} s", file=sys.stderr)
         print(blocks(results)["archive" if name in OPTIONAL else name], flush=True)

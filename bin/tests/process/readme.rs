@@ -1,4 +1,4 @@
-//! Runs the commands of the README's quick start as they are printed, apart from those of cargo.
+//! Runs the README's commands for a local cluster as they are printed, apart from those of cargo.
 //!
 //! They name fixed ports, so they run in a network namespace. Their output depends on the files in
 //! `/etc` and on the election, so it is checked only for what the README says about it.
@@ -31,17 +31,23 @@ follow() {
     until grep -q "$1" followed; do kill -0 $! && eval "$2" >/dev/null; sleep 0.1; done
     cat followed
 }
+# Waits until the consumer has copied the given number of bytes, as it has when a person types.
+copied() {
+    until [ -e copy ] && [ "$(wc -c <copy)" -ge "$1" ]; do kill -0 $!; sleep 0.1; done
+}
 "#;
 
-/// The commands of code blocks and of sentences, in their order.
+fn section(title: &str) -> &'static str {
+    let (_, rest) = README.split_once(&format!("## {title}\n")).expect("the section");
+    rest.split("\n## ").next().expect("a section")
+}
+
+/// The commands that use the cluster of `graven dev`, in their order.
 fn commands() -> Vec<&'static str> {
-    let (_, rest) = README.split_once("## Quick start\n").expect("a quick start");
-    let section = rest.split("\n## ").next().expect("a section");
-    let typed = blocks(section, "console").into_iter().flat_map(str::lines).filter_map(|line| line.strip_prefix("$ "));
-    let listed = blocks(section, "sh").into_iter().flat_map(str::lines);
-    let quoted = section.split("```").step_by(2).flat_map(|prose| prose.split('`').skip(1).step_by(2));
-    let quoted = quoted.filter(|code| code.starts_with("graven ") || code.contains("kcat "));
-    typed.chain(listed).chain(quoted).filter(|line| !line.starts_with("cargo ")).collect()
+    let transcript = blocks(section("Quick start"), "console").into_iter().flat_map(str::lines);
+    let typed = transcript.filter_map(|line| line.strip_prefix("$ "));
+    let listed = blocks(section("Built on the log"), "sh").into_iter().flat_map(str::lines);
+    typed.chain(listed).filter(|line| !line.starts_with("cargo ")).collect()
 }
 
 #[test]
@@ -58,6 +64,10 @@ fn the_quick_start_works_as_printed() {
             format!("follow live 'echo live | graven append' {quoted}")
         } else if command.starts_with("graven work") {
             format!("follow 'billed hello' : {quoted}")
+        } else if command.starts_with("kill ") {
+            format!("copied $(wc -c </etc/services)\n{command}")
+        } else if command.contains("| cmp ") {
+            format!("copied $(cat /etc/services /etc/hosts | wc -c)\n{command}")
         } else if command.contains("kcat ") && !has("kcat") {
             eprintln!("kcat is not installed: graven appends in its place");
             "echo hello | graven append --stream orders".to_owned()
@@ -87,10 +97,8 @@ fn check(transcript: &str, services: &[&str]) {
     let hosts = std::fs::read_to_string("/etc/hosts").expect("a file").lines().count();
     let end = services.len() + hosts;
     assert_eq!(printed("append /etc/services"), format!("0..{}\n", services.len() - 1));
-    assert_eq!(Vec::from_iter(printed("read --from -3").lines()), services[services.len() - 3..]);
     assert_eq!(printed("append /etc/hosts"), format!("{}..{}\n", services.len(), end - 1));
+    assert_eq!(printed("| cmp "), "identical\n");
     assert!(printed("graven status").contains("unreachable"), "{transcript}");
     assert_eq!(printed("-d 'hello'").trim(), format!(r#"{{"first":{end},"last":{end}}}"#));
-    assert!(printed("x-ndjson").contains(&format!(r#""first":{}"#, end + 1)), "{transcript}");
-    assert_eq!(printed("from=-2").lines().filter(|line| line.contains(r#""offset":"#)).count(), 2, "{transcript}");
 }
