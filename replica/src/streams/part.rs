@@ -97,13 +97,16 @@ impl Part {
         let listed = &directory.appends[all.clone()];
         let trimmed = listed.partition_point(|append| append.log_offsets().end <= first_offset);
         let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
-        let (&Listed { place: first, number, previous, jump, .. }, last) = (kept.first()?, kept.last()?);
+        let (&Listed { place: first, number, previous, .. }, last) = (kept.first()?, kept.last()?);
         let (offsets, last) = (number..end.min(last.number + u64::from(last.count)), last.place);
         // The append at `place` itself may be trimmed. Accept that, because forks created by older
         // releases reach the entry's later appends only through that append.
         if place > last {
             return None;
         }
+        // Use the longest link of all appends. The first append alone rarely has a long one, so a
+        // search would visit nearly every entry of a stream with concurrent writers.
+        let jump = kept.iter().map(|append| append.jump).filter(|jump| (1..first).contains(jump)).min().unwrap_or(0);
         // Clear the back links if earlier appends are trimmed; following the links could lead back
         // to this same entry.
         let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };

@@ -530,20 +530,56 @@ mod tests {
         assert!(matches!(node.answers.last(), Some(Ok(_))), "{:?}", node.answers);
     }
 
-    #[test]
-    fn an_old_fork_keeps_its_records_when_the_log_is_trimmed_past_its_link() {
-        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
-        create(&mut node, "source", None);
-        for _ in 0..3 {
+    /// Writes one entry with `count` appends to the first stream, which is called `source`.
+    fn append_together(node: &mut TestNode, count: u32) {
+        for _ in 0..count {
             let mut builder = GroupBuilder::new();
             let head = StreamHead { name: "source".to_owned(), ..StreamHead::default() };
             builder.push(&head.encode(), b"a").expect("small");
             let spec = GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() };
             node.replica.append(RequestId(2), builder.finish(spec));
         }
+
         node.replica.flush(node.now);
         node.settle();
-        assert_eq!(node.written.last().map(|entry| entry.count), Some(3), "the appends share an entry");
+        node.pass(20);
+        assert_eq!(node.written.last().map(|entry| entry.count), Some(count), "the appends share an entry");
+    }
+
+    #[test]
+    fn a_seek_reads_few_entries_however_many_appends_share_each() {
+        const ENTRIES: usize = 1024;
+        // Each of the ten levels of the skip list costs at most ten links.
+        const VERIFIED_MAX: usize = 100;
+
+        for appends_per_entry in [&[1][..], &[4], &[3, 1, 8, 2, 28, 5, 1]] {
+            let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+            create(&mut node, "source", None);
+            for &count in appends_per_entry.iter().cycle().take(ENTRIES) {
+                append_together(&mut node, count);
+            }
+
+            let stream = node.replica.streams().named("source").expect("created");
+            for offset in (0..stream.info.next_offset).step_by(211) {
+                // A new reader has an empty cache.
+                let reader = RecordReader::without_archive(node.wal.reader());
+                let entries = &mut Entries::new(&reader, 0);
+                let (mut cursor, _) =
+                    StreamCursor::open_in(entries, stream, StreamStart::Offset(offset)).expect("readable");
+                assert_eq!(cursor.next_place(), Some(offset + 1));
+                cursor.read_on(entries, stream, 1).expect("readable");
+
+                let verified = entries.verified;
+                assert!(verified <= VERIFIED_MAX, "{verified} entries for offset {offset} of {appends_per_entry:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_old_fork_keeps_its_records_when_the_log_is_trimmed_past_its_link() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        create(&mut node, "source", None);
+        append_together(&mut node, 3);
         create(&mut node, "fork", Some(StreamSource { id: 1, offset: 3, bytes: 0, place: 1 }));
 
         let reader = RecordReader::without_archive(node.wal.reader());
