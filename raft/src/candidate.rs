@@ -150,11 +150,11 @@ impl Core {
     }
 
     /// Whether this node has a live leader (thesis 4.2.3, 6.2). A follower must have heard from the
-    /// leader within the minimum election timeout; a leader must have heard from a quorum.
+    /// leader within [`Core::leader_lease_us`]; a leader must have heard from a quorum.
     fn hears_leader(&self) -> bool {
         match self.role {
             Role::Leader => !self.quorum_lost(),
-            _ => self.heard_leader.is_some_and(|heard| self.now.since(heard) < self.config.election_us),
+            _ => self.heard_leader.is_some_and(|heard| self.now.since(heard) < self.leader_lease_us()),
         }
     }
 

@@ -87,11 +87,11 @@ impl Core {
         if node == self.config.id {
             return !self.space.full;
         }
-        let (now, timeout) = (self.now, self.config.election_us);
+        let timeout_us = self.peer_timeout_us(node);
         self.progress.iter().find(|follower| follower.node == node).is_some_and(|follower| {
             let lacks = self.commit.0.saturating_sub(follower.counted().0);
-            let advances = follower.inflight.is_empty() || now.since(follower.advanced_at) < timeout;
-            lacks < FAR_ENTRIES && advances && !follower.full && now.since(follower.heard) < timeout
+            let advances = follower.inflight.is_empty() || self.now.since(follower.advanced_at) < timeout_us;
+            lacks < FAR_ENTRIES && advances && !follower.full && self.is_alive(follower)
         })
     }
 }

@@ -11,7 +11,8 @@ pub struct Config {
     /// that one lost message does not cause an election.
     pub heartbeat_us: u64,
     /// Election timeouts are drawn from `[election_us, 2 * election_us)`. Default 150 ms. The value
-    /// must be much longer than a network round trip plus a disk sync.
+    /// must be much longer than a disk sync. On long paths, this and the next two timeouts grow
+    /// with the round trips that the driver reports to [`crate::Core::set_round_trip`].
     pub election_us: u64,
     /// How long an append may stay unanswered before the leader falls back to probing the
     /// follower's log. Default 500 ms, which is longer than a slow sync.

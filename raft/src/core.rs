@@ -1,7 +1,7 @@
 //! The protocol core: state, timers, and the rules that hold in every role (Raft paper, figure 2,
 //! "Rules for Servers").
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -63,6 +63,9 @@ pub struct Core {
     /// The index of the no-op entry that this node appended when it became leader.
     pub(crate) term_start: Index,
 
+    /// The last reported round trip to each peer.
+    pub(crate) round_trips_us: BTreeMap<NodeId, u64>,
+
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
     /// While set, this node neither votes nor stands for election; see [`Core::abstain`].
@@ -104,6 +107,7 @@ impl Core {
             heartbeat_due: now,
             round: 0,
             term_start: Index(0),
+            round_trips_us: BTreeMap::new(),
             reads: Reads::new(first_token),
             transfer: None,
             abstaining: false,
@@ -304,10 +308,17 @@ impl Core {
         self.settle_transfer();
     }
 
-    /// Draws a random election timeout between `election_us` and twice that (Raft paper 5.2).
+    /// Draws a random election timeout between the minimum for this role and twice that (Raft paper
+    /// 5.2).
     pub(crate) fn restart_election_timer(&mut self) {
-        let least = self.config.election_us.max(1);
-        let timeout = self.rng.random_range(least..2 * least);
+        let min_us = match (self.role, self.leader) {
+            // A pre-vote may be repeated before its answers arrive, because late answers count.
+            (Role::PreCandidate, _) => self.config.election_us,
+            (_, Some(leader)) => self.peer_timeout_us(leader),
+            (_, None) => self.voters_timeout_us(),
+        };
+
+        let timeout = self.rng.random_range(min_us.max(1)..2 * min_us.max(1));
         self.election_due = self.now.after(timeout);
     }
 

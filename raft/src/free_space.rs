@@ -108,7 +108,8 @@ impl Core {
             return !self.space.full;
         }
         let follower = self.progress.iter().find(|follower| follower.node == node);
-        follower.is_some_and(|follower| !follower.full && self.now.since(follower.heard) < SILENT_US)
+        let silent_us = SILENT_US + 4 * self.round_trip_us(node);
+        follower.is_some_and(|follower| !follower.full && self.now.since(follower.heard) < silent_us)
     }
 
     /// Hands over leadership if this leader's disk is full and a quorum still has free disk space.
@@ -127,7 +128,7 @@ impl Core {
         if let Some(successor) = self.best_follower_with_space() {
             // Pause between attempts: a leadership transfer blocks all proposals, including the
             // trims that would free disk space.
-            self.space.next_attempt = self.now.after(2 * self.config.election_us);
+            self.space.next_attempt = self.now.after(2 * self.peer_timeout_us(successor));
             self.begin_transfer(successor);
         }
     }
@@ -137,6 +138,6 @@ impl Core {
             let voter = self.log.membership().is_voter(follower.node);
             voter && follower.lost.is_none() && self.has_space(follower.node)
         });
-        able.max_by_key(|follower| follower.matched).map(|follower| follower.node)
+        able.max_by_key(|follower| self.rank_as_successor(follower)).map(|follower| follower.node)
     }
 }

@@ -110,6 +110,7 @@ impl Core {
             return;
         }
         self.set_commit(reached);
+        self.extend_transfer();
         let outside = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
         if outside {
             // The committed membership no longer has this leader as a voter, so it steps down (Raft
@@ -138,16 +139,15 @@ impl Core {
     }
 
     fn quorum_deadline(&self) -> Tick {
-        let (id, now) = (self.config.id, self.now);
-        let heard = |node: NodeId| {
-            if node == id {
-                return now;
+        let alive_until = |node: NodeId| {
+            if node == self.config.id {
+                return Tick(u64::MAX);
             }
             let follower = self.progress.iter().find(|follower| follower.node == node);
-            follower.map_or(Tick(0), |follower| follower.heard)
+            follower.map_or(Tick(0), |follower| follower.heard.after(self.peer_timeout_us(node)))
         };
-        let heard = quorum::reached(self.log.membership(), heard).unwrap_or(now);
-        heard.after(self.config.election_us)
+
+        quorum::reached(self.log.membership(), alive_until).unwrap_or(Tick(u64::MAX))
     }
 
     pub(crate) fn tick_leader(&mut self) {
@@ -166,9 +166,7 @@ impl Core {
 
     pub(crate) fn leader_deadline(&self) -> Tick {
         let followers = self.progress.iter().filter_map(Progress::deadline).min();
-        let alone = self.progress.is_empty();
-        let quorum = if alone { Tick(u64::MAX) } else { self.quorum_deadline() };
-        self.heartbeat_due.min(quorum).min(followers.unwrap_or(Tick(u64::MAX)))
+        self.heartbeat_due.min(self.quorum_deadline()).min(followers.unwrap_or(Tick(u64::MAX)))
     }
 
     /// Sends a heartbeat to all followers. The commit index in each is capped at the last index

@@ -72,6 +72,7 @@ mod log;
 mod membership;
 mod message;
 mod output;
+mod paths;
 mod persist;
 mod progress;
 pub mod quorum;

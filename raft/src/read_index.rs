@@ -86,7 +86,7 @@ impl Core {
     /// this call has an index at or below the read index.
     ///
     /// Always answered by [`Output::ReadReady`] or [`Output::ReadFailed`] with the same `id`,
-    /// within [`crate::Config::read_timeout_us`].
+    /// within [`crate::Config::read_timeout_us`] plus eight round trips.
     ///
     /// # Errors
     /// Refused at once: see [`ReadError`].
@@ -96,7 +96,7 @@ impl Core {
         if waiting >= MAX_WAITING_READS {
             return Err(ReadError::Busy { waiting });
         }
-        let deadline = self.now.after(self.config.read_timeout_us);
+        let deadline = self.now.after(self.read_timeout_us());
         if self.role == Role::Leader {
             self.reads.waiting.push_back(Waiting { asker: Asker::Here { id }, deadline });
             self.maybe_start_round();
@@ -138,7 +138,7 @@ impl Core {
             let reply = Message::ReadIndexReply { term: self.hard.term, token, index: None };
             return self.send(from, reply);
         }
-        let deadline = self.now.after(self.config.read_timeout_us);
+        let deadline = self.now.after(self.read_timeout_us());
         let asker = Asker::There { node: from, token };
         self.reads.waiting.push_back(Waiting { asker, deadline });
         self.maybe_start_round();

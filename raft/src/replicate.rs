@@ -30,7 +30,7 @@ impl Core {
         let Some(at) = self.follower_at(to) else {
             return;
         };
-        let deadline = self.now.after(self.config.append_timeout_us);
+        let deadline = self.now.after(self.append_timeout_us(to));
         let follower = &mut self.progress[at];
         let ours = |requested: &RequestedAppend| requested.request == request;
         let Some(requested) = follower.requested.filter(ours).filter(|_| follower.epoch == epoch) else {
@@ -58,7 +58,7 @@ impl Core {
     /// Reports that the connection to `to` is lost, with all messages in flight.
     pub fn unreachable(&mut self, now: Tick, to: NodeId) {
         self.observe(now);
-        let pause = self.now.after(self.config.append_timeout_us);
+        let pause = self.now.after(self.append_timeout_us(to));
         if let Some(at) = self.follower_at(to)
             && self.progress[at].state != ProgressState::Snapshot
         {
@@ -115,7 +115,7 @@ impl Core {
     /// Handles a follower's answer to an offered checkpoint. The leader then probes the follower's
     /// log after `base`: at once if the install succeeded, after a pause if it failed.
     pub(crate) fn on_install_reply(&mut self, from: NodeId, base: LogId, ok: bool) {
-        let pause = self.now.after(self.config.append_timeout_us);
+        let pause = self.now.after(self.append_timeout_us(from));
         if let Some(at) = self.follower_at(from)
             && self.progress[at].state == ProgressState::Snapshot
         {
@@ -138,6 +138,7 @@ impl Core {
     pub(crate) fn maybe_append(&mut self, at: usize) {
         let window_messages = if self.is_catch_up_limited(at) { 1 } else { self.config.window_messages };
         let last = self.log.last();
+        let timeout_us = self.append_timeout_us(self.progress[at].node);
         let follower = &mut self.progress[at];
         if !follower.may_append(self.now, last, window_messages) {
             return;
@@ -159,13 +160,8 @@ impl Core {
         let room = follower.window_bytes.saturating_sub(follower.inflight_bytes);
         let request = self.next_request;
         self.next_request += 1;
-        follower.requested = Some(RequestedAppend {
-            request,
-            prev,
-            empty,
-            commit: self.commit,
-            deadline: self.now.after(self.config.append_timeout_us),
-        });
+        follower.requested =
+            Some(RequestedAppend { request, prev, empty, commit: self.commit, deadline: self.now.after(timeout_us) });
         let epoch = follower.epoch;
         self.outputs.push_back(Output::Append {
             to,
@@ -211,12 +207,18 @@ impl Core {
             return self.malformed(from, "an acknowledgement past the end of the leader's log");
         }
         let now = self.now;
+        let deadline = now.after(self.append_timeout_us(from));
         let follower = &mut self.progress[at];
         if follower.epoch != epoch {
             return;
         }
         let grew = follower.on_matched(now, matched);
         follower.paused_until = None;
+        // On a slow link, an append waits for those before it. Its timeout restarts with each
+        // acknowledgement, so that this wait is not taken for a loss.
+        if grew && let Some(oldest) = follower.inflight.front_mut() {
+            oldest.deadline = deadline;
+        }
         if follower.state == ProgressState::Probe && (matched.next() >= follower.next || grew) {
             follower.become_replicate();
         }
@@ -295,7 +297,7 @@ impl Core {
     /// its log against the leader's.
     pub(crate) fn watch_progress(&mut self, at: usize, verified: Index) {
         let (now, last) = (self.now, self.log.last());
-        let timeout = 2 * self.config.append_timeout_us;
+        let timeout = 2 * self.append_timeout_us(self.progress[at].node);
         let follower = &mut self.progress[at];
         let stuck = follower.matched < last && now.since(follower.advanced_at) >= timeout;
         let restarted = verified < follower.matched && follower.inflight.is_empty() && follower.requested.is_none();

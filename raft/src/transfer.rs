@@ -1,14 +1,17 @@
 //! Leadership transfer (thesis 3.10).
 //!
 //! The leader refuses proposals, waits until the target holds its whole log *durably*, and asks it
-//! to stand for election at once. The transfer ends when a new leader is known, or after one
-//! election timeout.
+//! to stand for election at once. The transfer ends when a new leader is known, or after the
+//! target's [timeout](Core::peer_timeout_us). On a long path it also waits while entries commit.
+
+use std::cmp::Reverse;
 
 use crate::candidate::Cause;
 use crate::core::Core;
 use crate::errors::TransferError;
 use crate::message::Message;
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::types::{LogId, NodeId, Role, Term, Tick};
 
 /// A leadership transfer in progress. The old leader keeps this state after stepping down, to
@@ -22,8 +25,9 @@ pub(crate) struct Transfer {
 }
 
 impl Core {
-    /// Hands leadership to `to`. Ends with [`Output::TransferDone`] within an election timeout;
-    /// proposals are refused meanwhile.
+    /// Hands leadership to `to`. Ends with [`Output::TransferDone`] at the latest one
+    /// [`Core::peer_timeout_us`] after this call or the last commit; proposals are refused
+    /// meanwhile.
     ///
     /// # Errors
     /// This node does not lead, a transfer is in progress, or `to` is not another voter. Nothing
@@ -44,9 +48,18 @@ impl Core {
     }
 
     pub(crate) fn begin_transfer(&mut self, to: NodeId) {
-        let deadline = self.now.after(self.config.election_us);
+        let deadline = self.now.after(self.peer_timeout_us(to));
         self.transfer = Some(Transfer { to, deadline, began_in: self.hard.term, timeout_now_sent: false });
         self.maybe_send_timeout_now();
+    }
+
+    /// Gives a transfer four more round trips after each commit, because a slow link needs long
+    /// for the entries in flight. No new entries are proposed, so the commits end.
+    pub(crate) fn extend_transfer(&mut self) {
+        if let Some(mut transfer) = self.transfer.take() {
+            transfer.deadline = transfer.deadline.max(self.now.after(4 * self.round_trip_us(transfer.to)));
+            self.transfer = Some(transfer);
+        }
     }
 
     /// Asks the target of the leadership transfer to stand for election, once the target holds the
@@ -77,14 +90,17 @@ impl Core {
     }
 
     /// The best target of a leadership transfer: the live voter with the longest durable log. Free
-    /// disk space breaks ties.
-    pub(crate) fn best_follower(&self) -> Option<NodeId> {
+    /// disk space breaks ties, and then the shortest round trip. `None` unless this node leads.
+    #[must_use]
+    pub fn best_follower(&self) -> Option<NodeId> {
         let alive = self.progress.iter().filter(|follower| {
-            self.log.membership().is_voter(follower.node)
-                && follower.lost.is_none()
-                && self.now.since(follower.heard) < self.config.election_us
+            self.log.membership().is_voter(follower.node) && follower.lost.is_none() && self.is_alive(follower)
         });
-        alive.max_by_key(|follower| (follower.matched, !follower.full)).map(|follower| follower.node)
+        alive.max_by_key(|follower| self.rank_as_successor(follower)).map(|follower| follower.node)
+    }
+
+    pub(crate) fn rank_as_successor(&self, follower: &Progress) -> impl Ord + use<> {
+        (follower.matched, !follower.full, Reverse(self.round_trip_us(follower.node)))
     }
 
     /// Asks a voter to stand for election immediately, because this leader is stepping down. The

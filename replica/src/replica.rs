@@ -302,6 +302,12 @@ impl Replica {
     /// [`graven_raft::Core::set_window`].
     pub fn set_window(&mut self, peer: NodeId, bytes: u64) {
         self.ctx.core.set_window(peer, bytes);
+        self.proposals.window.set_path_bytes(self.ctx.core.quorum_path_bytes());
+    }
+
+    /// Reports the round trip to `peer`; see [`graven_raft::Core::set_round_trip`].
+    pub fn set_round_trip(&mut self, peer: NodeId, round_trip_us: u64) {
+        self.ctx.core.set_round_trip(peer, round_trip_us);
     }
 
     /// Records the highest feature level that the software of `peer` supports.

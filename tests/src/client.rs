@@ -29,7 +29,7 @@ pub struct Writer {
     rng: Rng,
     /// Mean pause between two actions.
     pace_us: u64,
-    patience_us: u64,
+    pub(crate) patience_us: u64,
     window: usize,
     session: Option<u64>,
     opening: Option<(u64, u64)>,

@@ -102,6 +102,7 @@ pub(crate) enum Event {
     Subscriber { at: usize },
     LockClient { client: usize },
     Read,
+    MeasureLinks,
     Wake,
     Fault(Fault),
 }
@@ -131,6 +132,7 @@ impl Event {
             | Event::Subscriber { .. }
             | Event::LockClient { .. }
             | Event::Read
+            | Event::MeasureLinks
             | Event::Wake
             | Event::Fault(_) => None,
         }
@@ -195,6 +197,8 @@ impl Cluster {
         let first = first_frame(nodes);
         let members = nodes;
         let nodes = if profile.member_us > 0 { nodes.min(LANES as u64 - 1 - NEWCOMERS) + NEWCOMERS } else { nodes };
+        // A run on distant links replaces one member.
+        let nodes = nodes + u64::from(profile.is_distant());
         let writers: Vec<_> =
             (0..rng.between(1, 4)).map(|id| Writer::new(id, nodes, profile.tiny, rng.fork())).collect();
         let mut cluster = Cluster {
@@ -360,6 +364,7 @@ impl Cluster {
             Event::Subscriber { at } => self.on_subscriber(at),
             Event::LockClient { client } => self.on_lock_client(client),
             Event::Read => self.on_read(),
+            Event::MeasureLinks => self.on_measure_links(),
             // Returns control to a test at this time.
             Event::Wake => Ok(()),
             Event::Fault(fault) => self.on_fault(fault),

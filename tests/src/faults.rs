@@ -378,7 +378,8 @@ impl Cluster {
         if let Some(bucket) = &self.bucket {
             bucket.heal();
         }
-        self.profile = Profile { client_loss: 0, slow_sync: 0, slow_lives: 0, pace: 1, ..self.profile };
+        let pace = if self.profile.is_distant() { self.profile.pace } else { 1 };
+        self.profile = Profile { client_loss: 0, slow_sync: 0, slow_lives: 0, pace, ..self.profile };
         for node in 1..=self.nodes.len() as u64 {
             self.node(node).disk.full(None);
             match &mut self.node_mut(node).process {

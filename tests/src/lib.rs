@@ -17,6 +17,7 @@ pub mod clock;
 pub mod cluster;
 mod cursors;
 mod disks;
+mod distant;
 mod faults;
 mod keys;
 pub mod lab;

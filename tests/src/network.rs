@@ -4,6 +4,7 @@
 use graven_frame::Frame;
 use graven_raft::{AppendHead, Message};
 
+use crate::distant::links::Links;
 use crate::lab::traffic::Traffic;
 use crate::profile::Profile;
 use crate::rng::Rng;
@@ -30,6 +31,8 @@ pub struct Network {
     pub lost: u64,
     /// The network of the Raft labs, which replaces the simulation above.
     pub(crate) traffic: Option<Traffic>,
+    /// Long, slow and lossy links, which replace the latency and loss above. Cuts still apply.
+    pub(crate) links: Option<Links>,
     /// Number of duplicated messages.
     pub doubled: u64,
     /// Number of reordered messages.
@@ -48,8 +51,9 @@ pub struct Arrivals {
 impl Network {
     /// A network with the faults of `profile`.
     #[must_use]
-    pub fn new(rng: Rng, profile: &Profile) -> Network {
+    pub fn new(mut rng: Rng, profile: &Profile) -> Network {
         Network {
+            links: profile.is_distant().then(|| Links::draw(rng.fork(), PLACES as u64)),
             rng,
             cut: [[false; PLACES]; PLACES],
             last_words: [[None; PLACES]; PLACES],
@@ -67,6 +71,12 @@ impl Network {
 
     /// Arrival times of `message`, sent now.
     pub fn send_message(&mut self, now_us: u64, from: u64, to: u64, message: &Message) -> Arrivals {
+        if !self.is_cut(from, to)
+            && let Some(links) = &mut self.links
+        {
+            return Arrivals { first: Some(links.send_message(now_us, from, to)), second: None };
+        }
+
         match &mut self.traffic {
             Some(traffic) => Arrivals { first: traffic.message(now_us, from, to, message), second: None },
             None => self.send(now_us, from, to),
@@ -75,6 +85,13 @@ impl Network {
 
     /// Arrival times of an append, sent now.
     pub fn send_append(&mut self, now_us: u64, from: u64, to: u64, head: &AppendHead, frames: &[Frame]) -> Arrivals {
+        if !self.is_cut(from, to)
+            && let Some(links) = &mut self.links
+        {
+            let bytes = frames.iter().map(|frame| frame.encoded_len() as u64).sum();
+            return Arrivals { first: Some(links.send_append(now_us, from, to, bytes)), second: None };
+        }
+
         match &mut self.traffic {
             Some(traffic) => Arrivals { first: traffic.append(now_us, from, to, head, frames), second: None },
             None => self.send(now_us, from, to),

@@ -27,6 +27,10 @@ impl Cluster {
     /// # Errors
     /// The violated property.
     pub fn run(&mut self, steps: u64) -> Checked {
+        if self.profile.is_distant() {
+            return self.run_distant(steps);
+        }
+
         self.schedule_faults();
         while self.stats.steps < steps {
             self.step()?;
@@ -176,7 +180,7 @@ impl Cluster {
     }
 
     /// The leader of the highest term, and that term.
-    fn leads(&self) -> Option<(u64, u64)> {
+    pub(crate) fn leads(&self) -> Option<(u64, u64)> {
         let leader = self.leader()?;
         Some((leader, self.replica(leader)?.view().term.0))
     }

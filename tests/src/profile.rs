@@ -490,8 +490,21 @@ impl Profile {
             Counter::DEPOSED,
         ],
     };
+    /// Long, slow and lossy links, which stay after the crashes, partitions and transfers have
+    /// ended.
+    pub const DISTANT: Profile = Profile {
+        name: "distant",
+        crash_us: 6_000_000,
+        down_us: 3_000_000,
+        power: 500,
+        partition_us: 6_000_000,
+        transfer_us: 6_000_000,
+        pace: 10,
+        promises: &[Counter::TRANSFERS],
+        ..Profile::CALM
+    };
     /// The profiles that are selected by seed. The others run only when named.
-    pub const ALL: [Profile; 18] = [
+    pub const ALL: [Profile; 19] = [
         Profile::CHAOS,
         Profile::MEMBERS,
         Profile::CRASHES,
@@ -510,7 +523,12 @@ impl Profile {
         Profile::CURSORS,
         Profile::ARCHIVE,
         Profile::BANK,
+        Profile::DISTANT,
     ];
+
+    pub(crate) fn is_distant(&self) -> bool {
+        self.name == Profile::DISTANT.name
+    }
 
     /// The profile of this name.
     #[must_use]
@@ -532,16 +550,17 @@ impl Profile {
     }
 
     /// The default profile of a seed. Profiles take turns. `trims` and `cursors` share one, so do
-    /// `calm` and `bank`, and `archive` shares the second one of `chaos`.
+    /// `calm`, `bank` and `distant`, and `archive` shares the second one of `chaos`.
     #[must_use]
     pub fn of_seed(seed: u64) -> Profile {
-        let turns = Profile::ALL.len() as u64 - 2;
+        let turns = Profile::ALL.len() as u64 - 3;
         let (round, turn) = (seed / turns, (seed % turns) as usize);
         match Profile::ALL[turn] {
             profile if profile.name == Profile::CURSORS.name && round % 2 == 1 => Profile::ARCHIVE,
             profile if profile.name == Profile::CURSORS.name => Profile::CHAOS,
             profile if profile.name == Profile::TRIMS.name && round % 2 == 1 => Profile::CURSORS,
             profile if profile.name == Profile::CALM.name && round % 2 == 1 => Profile::BANK,
+            profile if profile.name == Profile::CALM.name && round % 4 == 2 => Profile::DISTANT,
             profile => profile,
         }
     }

@@ -89,8 +89,11 @@ pub(crate) enum Request {
     Schedule(ScheduleRequest),
     /// An append of a test, which takes the answer from `answered`.
     Outside {
+        client: u64,
         group: Group,
     },
+    /// A linearizable read of a test, which takes the answer from `answered`.
+    OutsideRead,
 }
 
 impl Cluster {
@@ -139,8 +142,9 @@ impl Cluster {
             Request::Teller(wanted) => self.on_teller_request(node, request, wanted),
             Request::Schedule(wanted) => self.on_schedule_request(node, id, wanted),
             Request::Stream(wanted) => self.on_stream_request(node, request, wanted),
-            Request::Outside { group } => self.input(node, |replica, now| {
-                replica.append(id, group);
+            Request::OutsideRead => self.input(node, |replica, now| replica.read_index(now, id)),
+            Request::Outside { client, group } => self.input(node, |replica, now| {
+                replica.append_of(client, id, group);
                 replica.flush(now);
             }),
         }
@@ -149,8 +153,13 @@ impl Cluster {
     /// Sends `group` to `node` without delay. The answer will be in `answered` under the returned
     /// number.
     pub(crate) fn append_from_outside(&mut self, node: u64, group: Group) -> Result<u64, Violation> {
+        self.append_as(0, node, group)
+    }
+
+    /// Like [`Cluster::append_from_outside`], on behalf of `client`.
+    pub(crate) fn append_as(&mut self, client: u64, node: u64, group: Group) -> Result<u64, Violation> {
         self.next_request += 1;
-        self.requests.push(Request::Outside { group });
+        self.requests.push(Request::Outside { client, group });
         self.on_request(node, self.next_request)?;
         Ok(self.next_request)
     }
@@ -231,7 +240,11 @@ impl Cluster {
                 let (name, asked) = (name.clone(), *asked);
                 return self.looked(node, &name, asked, &answer);
             }
-            Request::Outside { group } => {
+            Request::OutsideRead => {
+                self.answered.insert(request.0, answer);
+                return Ok(());
+            }
+            Request::Outside { group, .. } => {
                 if let Ok(Answer::Appended(placed)) = answer {
                     self.checkers.acknowledged(node, placed.index, placed.first, group)?;
                     self.stats.acked += 1;
@@ -342,7 +355,8 @@ impl Cluster {
         self.after(2_000 * pace, 30_000 * pace, Event::Subscriber { at });
         let count = self.nodes.len() as u64;
         let next = self.checkers.reader_next(at);
-        let moves = self.rng.chance(30);
+        // A slow subscriber must not stay for long at a node that is no member.
+        let moves = self.rng.chance(if self.profile.is_distant() { 300 } else { 30 });
         let stale = self.rng.chance(300);
         let other = self.rng.between(1, count + 1);
         let subscriber = &mut self.subscribers[at];

@@ -2,12 +2,13 @@
 //!
 //! Entries are written, sent and acknowledged in order, so one client's bytes in flight delay the
 //! next append of every other client. A client that is alone may have as many bytes in flight as
-//! replication allows, but several clients share a limit of [`SHARED_BYTES`].
+//! replication allows, but several clients share a limit of [`SHARED_BYTES`]. That limit is meant
+//! for bytes in queues, so the bytes that travel on a long path are added to it.
 //!
 //! Clients are served round-robin, [`TURN_BYTES`] per turn. A larger entry delays everything that
 //! arrives after it. So once such an entry is committed, clients that exceeded their byte quota
 //! pause for as long as the entry took to commit. This leaves the log free for the other clients
-//! half of the time.
+//! half of the time. On a long path nobody pauses, because the path holds several entries at once.
 
 use std::collections::VecDeque;
 
@@ -37,6 +38,8 @@ pub(crate) struct AppendWindow {
     /// [`AppendWindow::look`].
     another: bool,
     shared_until: Tick,
+    /// Bytes that a long path to the quorum holds without queueing; 0 on a LAN.
+    wire_bytes: usize,
     /// Log entries that are proposed, but not yet committed and durable on this node.
     under_way: VecDeque<UnderWay>,
     /// End of the pause that follows a large entry. Until then, clients that exceeded their
@@ -55,6 +58,13 @@ struct UnderWay {
 }
 
 impl AppendWindow {
+    /// Adapts the limit to the window of the follower that completes the quorum. The transport
+    /// makes that window twice as large as the bytes on the wire.
+    pub(crate) fn set_path_bytes(&mut self, path_bytes: u64) {
+        let path_bytes = usize::try_from(path_bytes).unwrap_or(usize::MAX);
+        self.wire_bytes = if path_bytes > SHARED_BYTES { path_bytes / 2 } else { 0 };
+    }
+
     pub(crate) fn arrives(&mut self, client: u64) {
         self.another |= self.last_client.replace(client).is_some_and(|last| last != client);
     }
@@ -70,7 +80,7 @@ impl AppendWindow {
 
     /// The limit on uncommitted bytes if several clients are appending; `None` if only one is.
     pub(crate) fn limit(&self, now: Tick) -> Option<usize> {
-        (now < self.shared_until).then_some(SHARED_BYTES)
+        (now < self.shared_until).then_some(SHARED_BYTES + self.wire_bytes)
     }
 
     /// The time until which clients that sent more than their round-robin share must wait, if any.
@@ -115,7 +125,7 @@ impl AppendWindow {
     pub(crate) fn readable(&mut self, index: u64, now: Tick) {
         while let Some(entry) = self.under_way.front().copied().filter(|entry| entry.index <= index) {
             self.under_way.pop_front();
-            if entry.bytes > TURN_BYTES && now < self.shared_until {
+            if entry.bytes > TURN_BYTES && now < self.shared_until && self.wire_bytes == 0 {
                 self.rest_until = Some(now.after(now.since(entry.since).min(REST_MAX_US)));
             }
         }

@@ -8,7 +8,7 @@
 //! hands over leadership, because it could not send the damaged entries to a lagging follower. It
 //! still accepts and acknowledges new entries, which the damage does not affect.
 
-use graven_raft::{AppendHead, Follower, NodeId, Role, Tick};
+use graven_raft::{AppendHead, NodeId, Role, Tick};
 
 use crate::context::Context;
 use crate::disk::found::LostEnd;
@@ -138,13 +138,7 @@ impl Recovery {
 /// If there is none, this node keeps leading despite its damaged log. That harms only followers
 /// that need the damaged entries, and is better than having no leader.
 fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
-    let membership = ctx.core.membership();
-    let may_lead = |follower: &Follower| {
-        follower.node != ctx.id()
-            && membership.is_voter(follower.node)
-            && now.since(follower.heard) < ctx.config.raft.election_us
-    };
-    let heir = ctx.core.progress().filter(may_lead).max_by_key(|follower| follower.matched)?.node;
+    let heir = ctx.core.best_follower()?;
     // If the leadership transfer is refused or times out, it is retried the next time that damage
     // to the log is reported.
     ctx.core.transfer(now, heir).ok().map(|()| heir)

@@ -22,14 +22,14 @@ use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
-/// Maximum replication lag, in bytes, at which a learner may be promoted to voter. A healthy
-/// follower normally has this many bytes in flight anyway.
+/// Maximum replication lag, in bytes, at which a learner may be promoted to voter, besides the
+/// bytes on a long path. A healthy follower normally has this many bytes in flight anyway.
 pub(crate) const PROMOTE_LAG_BYTES: u64 = 1 << 20;
 /// Interval between samples of the log's growth: a tenth of the shortest sensible election timeout.
 const SAMPLE_EVERY_US: u64 = 10_000;
-/// Maximum number of samples of the log's growth. Together the samples cover more than a second,
-/// which is many election timeouts.
-const SAMPLES_MAX: usize = 128;
+/// Maximum number of samples of the log's growth. Together the samples cover more than five
+/// seconds, which is two election timeouts at a round trip of 600 ms.
+const SAMPLES_MAX: usize = 512;
 
 /// Samples of this leader's log growth, to express a follower's lag in bytes and time.
 #[derive(Debug, Default)]
@@ -169,7 +169,8 @@ impl MembershipChange {
     }
 
     fn ask_voters(&mut self, ctx: &mut Context, now: Now, request: RequestId, change: &MemberChange) {
-        let until = now.tick.after(ctx.config.raft.election_us);
+        let timeouts_us = ctx.core.progress().map(|follower| ctx.core.peer_timeout_us(follower.node));
+        let until = now.tick.after(timeouts_us.max().unwrap_or(ctx.config.raft.election_us));
         let round = ctx.core.heartbeat_round();
         self.asking = Some(Asking { request, change: change.clone(), round, until });
         // Start a linearizable read (ReadIndex) only because it triggers an immediate round of
@@ -212,9 +213,14 @@ impl MembershipChange {
         for joining in next.nodes.iter().filter(|member| member.role == MemberRole::Joining) {
             let follower = follower(ctx, joining.id);
             let lag = follower.and_then(|follower| self.growth.lag(now.tick, follower.matched.0, last));
-            let timeout_us = ctx.config.raft.election_us;
+            let timeout_us = ctx.core.peer_timeout_us(NodeId(joining.id));
+            let max_bytes = PROMOTE_LAG_BYTES + ctx.core.path_bytes(NodeId(joining.id));
             let alive = follower.is_some_and(|follower| now.tick.since(follower.heard) < timeout_us);
-            let near = lag.is_some_and(|lag| lag.bytes <= PROMOTE_LAG_BYTES && lag.us <= timeout_us);
+            // When the links are saturated, the voters themselves are far from the end of the log.
+            // A learner then only has to be near the commit index.
+            let quorum_lag = self.growth.lag(now.tick, ctx.committed, last).unwrap_or(Lag { bytes: 0, us: 0 });
+            let near = lag
+                .is_some_and(|lag| lag.bytes <= quorum_lag.bytes + max_bytes && lag.us <= quorum_lag.us + timeout_us);
             if !(alive && near) {
                 let name = joining.name.clone();
                 return Err(match follower.and_then(|follower| entries_lacking(&follower, last)) {

@@ -46,6 +46,6 @@ fn why_not(ctx: &Context, now: Tick, to: NodeId) -> Rejection {
         return ctx.not_leader();
     }
     let heard = ctx.core.progress().find(|follower| follower.node == to).map(|follower| follower.heard);
-    let alive = heard.is_some_and(|heard| now.since(heard) < ctx.config.raft.election_us.max(DEAD_US));
+    let alive = heard.is_some_and(|heard| now.since(heard) < ctx.core.peer_timeout_us(to).max(DEAD_US));
     if alive { Rejection::TransferLate } else { Rejection::TransferFailed }
 }

@@ -110,7 +110,7 @@ impl DivergenceCheck {
             None => return ctx.effects.push_back(Effect::Compare(Compare { index, leader, again: true })),
             Some(Err(standing)) => Alarm::Diverged { index, peer: leader, standing },
             Some(Ok(())) => {
-                let until = now.tick.after(IGNORE_ELECTIONS * ctx.config.raft.election_us);
+                let until = now.tick.after(IGNORE_ELECTIONS * ctx.core.voters_timeout_us());
                 self.ignored = Some((leader, until));
                 ctx.diverged = false;
                 Alarm::OddLeader { index, peer: leader }
