@@ -9,6 +9,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::ready;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsStream;
 
 /// The receiving half of a client's append stream, over QUIC or TCP.
@@ -91,6 +92,26 @@ pub(crate) struct TcpWriter(WriteHalf<TlsStream<TcpStream>>);
 pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpReader) {
     let (read, write) = tokio::io::split(stream.into());
     (TcpWriter(write), TcpReader { stream: read, turn_bytes: 0 })
+}
+
+/// Connects to `remote` with packets no larger than QUIC's, which carry `datagram_bytes`.
+///
+/// QUIC finds the path's MTU by probing. TCP relies on ICMP messages, and hangs behind a tunnel
+/// that drops large packets silently.
+pub(crate) async fn connect(remote: SocketAddr, datagram_bytes: u16) -> io::Result<TcpStream> {
+    let socket = if remote.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    #[cfg(target_os = "linux")]
+    if datagram_bytes < crate::socket::MTU_MAX_BETWEEN_HOSTS {
+        /// TCP's header has 20 bytes, and UDP's has 8.
+        const LONGER_HEADER_BYTES: u16 = 12;
+        SockRef::from(&socket).set_tcp_mss(u32::from(datagram_bytes - LONGER_HEADER_BYTES))?;
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _only_linux_limits_segments = datagram_bytes;
+
+    let stream = socket.connect(remote).await?;
+    prepare(&stream)?;
+    Ok(stream)
 }
 
 /// Disables Nagle's algorithm and enables keep-alive probes.

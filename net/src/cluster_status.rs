@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_core::future::BoxFuture;
+use graven_protocol::zones::{PEER_ZONES, ZONE};
 use graven_protocol::{
     ClusterStatus, Failure, FollowerLag, NodeReport, NodeState, NodeStatus, NodeValue, Request, Response,
 };
@@ -68,6 +69,7 @@ pub fn assemble(
             }
         }
         add_stop_reasons(cluster, &mut nodes).await;
+        add_last_known_zones(&mut nodes);
         ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
     })
 }
@@ -117,6 +119,20 @@ async fn add_stop_reasons(cluster: &dyn Nodes, nodes: &mut BTreeMap<String, Node
         for (id, reason) in stopped {
             if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id) && !node.reachable) {
                 node.trouble = Some(reason);
+            }
+        }
+    }
+}
+
+/// Gives each unreachable node the zone that it last reported to a peer.
+fn add_last_known_zones(nodes: &mut BTreeMap<String, NodeStatus>) {
+    let lists: Vec<NodeValue> = nodes.values().filter_map(|node| node.more.get(PEER_ZONES)?.clone()).collect();
+
+    for list in lists {
+        let NodeValue::Text(list) = list else { continue };
+        for (name, zone) in list.split(' ').filter_map(|pair| pair.split_once('=')) {
+            if let Some(node) = nodes.get_mut(name).filter(|node| !node.reachable) {
+                node.more.insert(ZONE.to_owned(), Some(NodeValue::Text(zone.to_owned())));
             }
         }
     }

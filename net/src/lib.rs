@@ -50,6 +50,8 @@ mod rate_limit;
 #[cfg(feature = "peer")]
 pub mod raw;
 mod replies;
+#[doc(hidden)]
+pub mod resolve;
 mod runtime;
 #[cfg(feature = "peer")]
 pub mod server;

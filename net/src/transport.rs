@@ -11,6 +11,7 @@ use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
 use quinn_proto::HashedConnectionIdGenerator;
 use rustls::crypto::{hmac, tls13::OkmBlock};
 
+pub use crate::congestion::Congestion;
 use crate::congestion::CubicFactory;
 #[cfg(feature = "peer")]
 use crate::runtime::EndpointRuntime;
@@ -169,6 +170,8 @@ impl Profile {
             .max_idle_timeout(IdleTimeout::try_from(self.idle_timeout).ok())
             .keep_alive_interval(self.keep_alive)
             .initial_rtt(INITIAL_RTT)
+            .packet_threshold(REORDERED_PACKETS_MAX)
+            .time_threshold(LOST_AFTER_ROUND_TRIPS)
             .initial_mtu(if carried.is_some() { mtu } else { MTU_INITIAL.min(mtu) })
             .mtu_discovery_config(Some(discovery))
             .congestion_controller_factory(Arc::new(CubicFactory::new(INITIAL_CONGESTION_WINDOW, self.distant_window)))
@@ -347,6 +350,13 @@ pub(crate) const CATCH_UP_BYTES: usize = 4 << 20;
 /// three times this value. With quinn's default of 333 ms, a restarted node would wait a second for
 /// its peers.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
+/// A packet counts as lost when this many later ones are acknowledged. With quinn's default of 3,
+/// each reordered packet shrinks the congestion window. quinn discards packets that are more than
+/// 128 behind, so a much higher value would gain nothing.
+const REORDERED_PACKETS_MAX: u32 = 100;
+/// An overtaken packet also counts as lost at this age. quinn's 9/8 is too tight for a packet that
+/// is 2 ms late on a path of 20 ms.
+const LOST_AFTER_ROUND_TRIPS: f32 = 1.25;
 /// Initial congestion window for distant clients. It is the conservative default, because their
 /// network's capacity is unknown (RFC 9002, 7.2).
 const DISTANT_CONGESTION_WINDOW: u64 = 14_720;

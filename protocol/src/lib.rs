@@ -47,6 +47,7 @@ pub mod transactions;
 mod values;
 pub mod wire;
 pub mod work;
+pub mod zones;
 
 pub use failure::{Detail, ErrorCode, Failure, Outcome};
 pub use health::{NodeHealth, PeerHealth, SocketHealth, StorageHealth, SyncHealth, Usage};

@@ -20,8 +20,8 @@ use super::{
     BulkIdentity, CLOSE_DONE, FrameRange, RateLimit, Refusal, SNAPSHOTS_MAX, STREAMS_MAX, SnapshotResume,
     SnapshotWanted,
 };
-use crate::congestion::min_rtt;
 use crate::peer::hello::{HELLO_BYTES_MAX, HelloError, write_message};
+use crate::resolve;
 use crate::tls::{ALPN_BULK, Alert, TlsIdentity, server_name};
 use crate::transport::{self, LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes, var_int};
 use crate::{peer, wire};
@@ -111,13 +111,11 @@ impl BulkClient {
         let failed = |reason: String| Dial::Unreachable(reason).named(&config);
         // Fails before dialling if this node's own certificate cannot be used.
         crypto(tls).map_err(|cause| cause.named(&config))?;
-        let addresses = tokio::time::timeout(config.dial_timeout, tokio::net::lookup_host(&config.address)).await;
-        let addresses = addresses.map_err(|_| failed("its name was not resolved in time".to_owned()))?;
+        let addresses = resolve::lookup(&config.address).await.map_err(failed)?;
         let mut last = failed("its host name has no address".to_owned());
-        for address in addresses.map_err(|cause| failed(cause.to_string()))?.take(ADDRESSES_MAX) {
-            let attempt = tokio::time::timeout(config.dial_timeout, dial_with_fitting_window(&config, tls, address));
-            match attempt.await {
-                Ok(Ok((endpoint, connection))) => {
+        for address in addresses.into_iter().take(ADDRESSES_MAX) {
+            match dial_with_fitting_window(&config, tls, address).await {
+                Ok((endpoint, connection)) => {
                     return Ok(BulkClient {
                         name: config.name.as_str().into(),
                         address: config.address.as_str().into(),
@@ -127,8 +125,7 @@ impl BulkClient {
                         stall_timeout: config.stall_timeout,
                     });
                 }
-                Ok(Err(cause)) => last = cause.named(&config),
-                Err(_) => last = failed(format!("no answer within {} ms", config.dial_timeout.as_millis())),
+                Err(cause) => last = cause.named(&config),
             }
         }
         Err(last)
@@ -566,15 +563,20 @@ async fn dial_with_fitting_window(
     address: SocketAddr,
 ) -> Result<(quinn::Endpoint, quinn::Connection), Dial> {
     let endpoint = transport::dialling(address).map_err(|cause| Dial::Unreachable(cause.to_string()))?;
-    let near = dial(config, &endpoint, quic_config(config, tls, STREAM_WINDOW_BYTES, address.ip())?, address).await?;
-    let window = bandwidth_delay_bytes(min_rtt(&near));
+    let near = dial(config, &endpoint, quic_config(config, tls, STREAM_WINDOW_BYTES, address.ip())?, address);
+    let silent = |_| Dial::Unreachable(format!("no answer within {} ms", config.dial_timeout.as_millis()));
+    let near = tokio::time::timeout(config.dial_timeout, near).await.map_err(silent)??;
+
+    let window = bandwidth_delay_bytes(near.min_rtt());
     if window < LONG_PATH_BYTES {
         return Ok((endpoint, near));
     }
     let far = dial(config, &endpoint, quic_config(config, tls, window, address.ip())?, address);
     // If the second connection, with larger windows, fails, keep the first one (`near`). It works,
     // only more slowly.
-    let Ok(Ok(far)) = tokio::time::timeout(config.dial_timeout / 2, far).await else { return Ok((endpoint, near)) };
+    let Ok(Ok(far)) = tokio::time::timeout(config.dial_timeout / 2 + 3 * near.rtt(), far).await else {
+        return Ok((endpoint, near));
+    };
     near.close(CLOSE_DONE.into(), b"dialled again with a larger window");
     Ok((endpoint, far))
 }

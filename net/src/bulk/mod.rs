@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use crate::peer::Roster;
 pub use crate::rate_limit::RateLimit;
 pub use crate::tls::ALPN_BULK;
+use crate::transport::Congestion;
 
 mod client;
 #[cfg(test)]
@@ -48,6 +49,11 @@ pub trait BulkSource: Send + Sync + 'static {
     /// The current members, who are allowed to fetch. Nodes that joined too recently to appear in
     /// this list are allowed, too.
     fn roster(&self) -> Roster;
+
+    /// The congestion controller with which this node sends entries and files.
+    fn congestion(&self) -> Congestion {
+        Congestion::default()
+    }
 
     /// Reads log entries (frames) from `wanted.first` up to at most `wanted.last`. Returns as many
     /// as fit into `max_bytes`, but at least one. The implementation must verify them: a node sends

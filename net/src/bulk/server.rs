@@ -21,7 +21,6 @@ use super::{
     SNAPSHOTS_MAX, STREAMS_MAX, SnapshotReader, SnapshotWanted, WRITE_STALL,
 };
 use crate::chunk_writer::{ChunkBuffer, write_all};
-use crate::congestion::min_rtt;
 use crate::lock::lock;
 use crate::peer::hello::{Claims, HELLO_BYTES_MAX, write_message};
 use crate::peer::{self, Roster};
@@ -86,9 +85,11 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
         }
     }
     tracing::debug!(from = %verified.identity, "node connected for a fetch");
+    bulk.source.congestion().apply_to(&connection);
+
     // The send window is the bandwidth-delay product plus a quarter, because quinn counts a written
     // chunk against the window until the whole chunk is acknowledged.
-    let path = bandwidth_delay_bytes(min_rtt(&connection));
+    let path = bandwidth_delay_bytes(connection.min_rtt());
     connection.set_send_window(SEND_WINDOW_BYTES.max(path + path / 4));
     let mut draining = bulk.draining.clone();
     tokio::select! {

@@ -156,6 +156,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     // A TCP connection that is ready to take over the appends, and the QUIC connection to the same
     // node.
     let mut over_tcp = None;
+    let mut tcp_from = Instant::now();
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
@@ -189,13 +190,14 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
                 end
             }
             None => match link.open(StreamKind::Append).await {
-                Ok(stream) => serve(pool, sessions, &link, stream, Transport::Quic).await,
+                Ok(stream) => serve(pool, sessions, &link, stream, Transport::Quic { tcp_from }).await,
                 Err(_) => End::Lost,
             },
         };
         match end {
             End::SwitchToTcp(stream) => over_tcp = Some((link, *stream)),
             End::Superseded => {}
+            End::TcpStalled => tcp_from = Instant::now() + TCP_PAUSE,
             // The TCP connection was lost, possibly because the node's process has ended. QUIC
             // would detect that only much later.
             End::Lost if has_lost_tcp => tokio::select! {
@@ -223,6 +225,8 @@ enum End {
     /// A TCP connection to the leader is ready to take over, and all sent appends are answered.
     SwitchToTcp(Box<(TcpWriter, TcpReader)>),
     Lost,
+    /// The answers on a TCP connection are overdue. A NAT or a tunnel may be dropping its packets.
+    TcpStalled,
     NotLeader(LeaderView),
     /// The node refused an append for a temporary reason. All unanswered appends are resent on a
     /// new stream.
@@ -233,7 +237,10 @@ enum End {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Transport {
-    Quic,
+    /// A QUIC stream, which a TCP connection may replace from the time `tcp_from` on.
+    Quic {
+        tcp_from: Instant,
+    },
     Tcp,
 }
 
@@ -282,6 +289,11 @@ async fn serve(
     let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
     let switch = async {
+        let Transport::Quic { tcp_from } = transport else { return std::future::pending().await };
+        if tcp_from > Instant::now() {
+            tokio::time::sleep_until(tcp_from).await;
+        }
+
         let stream = connect_tcp(pool, link, &progress).await;
         let answered = async || {
             while sessions.has_sent() {
@@ -305,9 +317,10 @@ async fn serve(
     let end = tokio::select! {
         () = write(sessions, &progress, &mut send, &is_leaving) => End::Lost,
         end = read(sessions, &progress, recv) => end,
-        end = switch, if transport == Transport::Quic => end,
+        end = switch => end,
         () = superseded(pool, &progress, link) => End::Superseded,
         () = watch_answers(pool, sessions, &progress, link) => End::Lost,
+        () = stalled(sessions, &progress, link), if transport == Transport::Tcp => End::TcpStalled,
         () = pool.leader_reachable(link) => End::Superseded,
         () = link.closed_here() => End::Superseded,
     };
@@ -422,6 +435,17 @@ async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Pr
     }
 }
 
+/// Resolves when appends have waited for [`TCP_STALL`] and four round trips without any answer.
+async fn stalled(sessions: &Sessions, progress: &Progress, link: &Link) {
+    let mut since = Instant::now();
+
+    while since.elapsed() < TCP_STALL + 2 * link.slack() {
+        let was_idle = !sessions.has_sent();
+        tokio::time::sleep(TCP_STALL / 3).await;
+        since = if was_idle { Instant::now() } else { since.max(progress.answers().last_at) };
+    }
+}
+
 /// What has happened on an append stream so far.
 #[derive(Debug)]
 struct Progress {
@@ -483,6 +507,11 @@ const TCP_SPREAD: Duration = Duration::from_millis(400);
 /// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
 /// enough to fill the flow-control window in a few writes.
 const WRITE_BYTES: usize = 256 << 10;
+/// How long answers over TCP may be missing before the appends return to QUIC, which follows
+/// changes of address and MTU. Longer than a leader with a stalled disk takes to hand over.
+const TCP_STALL: Duration = Duration::from_millis(1500);
+/// How long appends stay on QUIC after TCP has stalled.
+const TCP_PAUSE: Duration = Duration::from_secs(3600);
 /// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
 /// First backoff after a failed TCP dial or a postponed switch to TCP.

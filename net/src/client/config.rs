@@ -22,7 +22,8 @@ pub struct ClientConfig {
     pub ca: PathBuf,
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// How long a call may go without progress before it fails. Default: 10 s.
+    /// How long a call may go without progress before it fails. Default: 10 s. An append gets
+    /// this time once more for each full 4 MiB.
     pub timeout: Duration,
     /// The client's own limit on the size of a record. The lower of this limit and the cluster's
     /// limit applies. By default the cluster's limit is the one in effect.

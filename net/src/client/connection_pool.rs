@@ -444,7 +444,7 @@ impl ConnectionPool {
     /// Resolves shortly after the node of `link` is replaced as leader. Callers await this together
     /// with the node's answer, so that they stop waiting for a former leader.
     pub(super) async fn superseded_while_silent(&self, link: &Link) {
-        tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
+        tokio::time::sleep(SILENT_LEADER_TIMEOUT + link.slack()).await;
         tokio::select! {
             () = self.other_leader(link) => {}
             () = self.watch_after(Duration::ZERO, link) => {}
@@ -481,7 +481,7 @@ impl ConnectionPool {
                 _ = views.wait_for(is_behind) => {}
                 () = self.watch_after(SILENT_LEADER_TIMEOUT, link) => {}
             }
-            tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
+            tokio::time::sleep(SILENT_LEADER_TIMEOUT + link.slack()).await;
             if is_behind(&views.borrow()) {
                 return;
             }
@@ -680,7 +680,7 @@ async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>
     // The flag is cleared before the member list is requested. If the membership changes while that
     // request is in flight, a second request is then sent.
     link.asking_members.store(false, Ordering::Release);
-    let answer = tokio::time::timeout(MEMBERS_TIMEOUT, link.unary(&Request::NodeStatus)).await;
+    let answer = tokio::time::timeout(MEMBERS_TIMEOUT + link.slack(), link.unary(&Request::NodeStatus)).await;
     let (Some(pool), Ok(Ok(Response::NodeStatus(report)))) = (pool.upgrade(), answer) else { return };
     pool.discover_members(&report);
 }

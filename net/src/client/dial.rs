@@ -11,17 +11,15 @@ use graven_protocol::{
 };
 use quinn::ConnectionError;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use super::probe;
 use crate::append_io::{self, TcpReader, TcpWriter};
-use crate::congestion::min_rtt;
 use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
-use crate::wire;
+use crate::{resolve, wire};
 
 /// A QUIC connection to a node, after the TLS handshake and the exchange of hello messages.
 pub(super) struct Link {
@@ -77,7 +75,7 @@ impl Link {
     /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
     /// are large enough for the path.
     pub(super) fn long_path_bytes(&self) -> Option<u64> {
-        Some(bandwidth_delay_bytes(min_rtt(&self.connection))).filter(|bytes| *bytes >= LONG_PATH_BYTES)
+        Some(bandwidth_delay_bytes(self.connection.min_rtt())).filter(|bytes| *bytes >= LONG_PATH_BYTES)
     }
 
     /// Makes a `Link` to `leader` that reuses the connection to this follower. The follower relays
@@ -137,8 +135,8 @@ impl Link {
 pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
     let connect = async {
         let config = tls.current().tcp_client(ALPN_APPEND).map_err(|cause| cause.to_string())?;
-        let stream = TcpStream::connect(link.remote()).await.map_err(|cause| cause.to_string())?;
-        append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
+        let datagram_bytes = link.connection.stats().path.current_mtu;
+        let stream = append_io::connect(link.remote(), datagram_bytes).await.map_err(|cause| cause.to_string())?;
         let name = ServerName::try_from(server_name(&link.name)).map_err(|cause| cause.to_string())?;
         let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|cause| cause.to_string())?;
         Ok(append_io::split(stream))
@@ -160,9 +158,9 @@ pub(super) async fn dial(
         Failure::refused(ErrorCode::Unavailable, message).with("node", name).with("address", address)
     };
     let config = quinn::ClientConfig::new(tls.current().quic_client(ALPN).map_err(tls_failure)?);
-    let addresses = tokio::net::lookup_host(address).await.map_err(|cause| unavailable(&cause.to_string()))?;
+    let addresses = resolve::lookup(address).await.map_err(|cause| unavailable(&cause))?;
     let mut attempts = JoinSet::new();
-    for socket in addresses.take(ADDRESSES_MAX) {
+    for socket in addresses.into_iter().take(ADDRESSES_MAX) {
         let mut config = config.clone();
         config.transport_config(transport_config(mtu, window_bytes, socket.ip()));
         attempts.spawn(greet(endpoint.clone(), config, socket, name.to_owned()));
@@ -276,17 +274,15 @@ async fn greet(
     };
     let patience = async {
         tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
+
+        let until = tokio::time::Instant::now() + PROBE_TIME;
         let address = address.to_string();
-        // Sends up to two liveness probes, in case the node is just starting or the first probe is
-        // lost.
-        for _ in 0..2 {
-            let until = tokio::time::Instant::now() + PROBE_TIME / 2;
-            if tokio::time::timeout_at(until, probe::answers(&address)).await == Ok(true) {
-                tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
-                return BUSY_DIAL_TIMEOUT;
-            }
-            tokio::time::sleep_until(until).await;
+        if tokio::time::timeout_at(until, probe::answers_either(&address, PROBE_TIME / 2)).await == Ok(true) {
+            tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
+            return BUSY_DIAL_TIMEOUT;
         }
+
+        tokio::time::sleep_until(until).await;
         DIAL_TIMEOUT
     };
     tokio::select! {
@@ -342,7 +338,7 @@ impl Drop for ResetOnDrop {
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The last part of [`DIAL_TIMEOUT`]. During this time the client probes the node, to tell a busy
-/// node from a dead one.
+/// or distant node from a dead one.
 const PROBE_TIME: Duration = Duration::from_millis(800);
 /// Timeout of a dial to a node that is alive, but has other handshakes queued. Nodes discard a
 /// queued handshake after the same time, so they waste no work on a client that has given up.

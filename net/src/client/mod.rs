@@ -416,6 +416,7 @@ impl Inner {
             let pool = &self.pool;
             let deadline = Instant::now() + pool.timeout;
             let (mut asked, mut avoid, mut last_failure) = (false, None, None);
+            let mut answer_timeout = ANSWER_TIMEOUT;
             loop {
                 let attempt = async {
                     let link = match node {
@@ -425,12 +426,16 @@ impl Inner {
                     asked = true;
                     // A dead node's connection still looks open, so only a timeout shows that the
                     // node is dead. The timeout is short if another node can be asked instead.
-                    let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
+                    let timeout = if node.is_some() { pool.timeout } else { answer_timeout + 2 * link.slack() };
                     let answer = tokio::select! {
                         answer = pool.unless_left_behind(&link, node, link.unary(request)) => {
                             answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
                         }
-                        () = tokio::time::sleep(timeout) => Err(link.lost("no answer")),
+                        () = tokio::time::sleep(timeout) => {
+                            // The nodes may be far from each other, however near this one is.
+                            answer_timeout *= 2;
+                            Err(link.lost("no answer"))
+                        }
                     };
                     answer.map_err(|sentence| {
                         avoid = Some(link.name.clone());
@@ -476,5 +481,6 @@ fn unexpected(response: &Response) -> Failure {
 /// Maximum number of concurrent long polls for locks and elections: half of the streams that a node
 /// allows on a connection.
 const BLOCKING_REQUESTS_MAX: usize = 128;
-/// How long a read waits for one node's answer before it tries another node.
+/// How long a read waits for one node's answer before it tries another node. The wait doubles with
+/// each node that has not answered.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -70,9 +70,21 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
 /// Whether a QUIC endpoint answers at one of the IP addresses of `address`. Resolves to `false` if
 /// the port is closed at all of them. Never resolves if a probe is lost.
 pub(super) async fn answers(address: &str) -> bool {
-    let Ok(remotes) = tokio::net::lookup_host(address).await else { return false };
-    let probes = remotes.take(ADDRESSES_MAX).map(|remote| boxed(async move { exchange(remote).await.is_ok() }));
+    let Ok(remotes) = crate::resolve::lookup(address).await else { return false };
+    let probes =
+        remotes.into_iter().take(ADDRESSES_MAX).map(|remote| boxed(async move { exchange(remote).await.is_ok() }));
     first_true(probes.collect()).await.is_some()
+}
+
+/// Like [`answers`], but sends a second probe after `delay`, in case the node is just starting or
+/// the first probe is lost.
+pub(super) async fn answers_either(address: &str, delay: Duration) -> bool {
+    let second = async move {
+        sleep(delay).await;
+        answers(address).await
+    };
+
+    first_true(vec![boxed(answers(address)), boxed(second)]).await.is_some()
 }
 
 /// The index of the first probe that succeeds. The probes run in the calling task: in a busy
@@ -111,9 +123,9 @@ const PACKET_BYTES: usize = 1200;
 /// How long to wait for the answer to a probe. A nearby node answers within this time even if it is
 /// busy.
 pub(super) const PATIENCE: Duration = Duration::from_millis(80);
-/// How long to wait for other nodes to answer a probe. Longer than a round trip to another
-/// continent.
-const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long to wait for other nodes to answer a probe. Longer than the longest supported round
+/// trip.
+const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(800);
 
 #[cfg(all(test, feature = "peer"))]
 mod tests {

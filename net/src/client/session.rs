@@ -149,6 +149,10 @@ pub(super) enum Verdict {
     Renew,
 }
 
+/// An append gets the client's timeout once more for each this many bytes. With the default
+/// timeout, that allows for links of 4 Mbit/s.
+const BYTES_PER_TIMEOUT: usize = 4 << 20;
+
 impl Session {
     pub(super) fn new(id: u64, window_bytes: usize) -> Session {
         Session {
@@ -338,9 +342,15 @@ impl Session {
     /// Fails the session if appends are in flight and none was acknowledged within `timeout`.
     pub(super) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) {
         let mut state = lock(&self.state);
-        if state.in_flight.is_empty() || now.duration_since(state.progress) < timeout {
+        let Some(oldest) = state.in_flight.front() else { return };
+
+        // A large append shows no progress until all of it has reached a majority.
+        let sent_bytes = if oldest.sent || oldest.maybe_stored { oldest.group.body().len() } else { 0 };
+        let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
+        if now.duration_since(state.progress) < timeout {
             return;
         }
+
         if let Some((sequence, failure)) = state.rejected.take() {
             // An append was refused, but earlier appends were never answered. Their outcome is
             // therefore unknown.

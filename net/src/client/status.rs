@@ -6,13 +6,15 @@ use std::time::Duration;
 use futures_core::future::BoxFuture;
 use graven_protocol::{ClusterStatus, NodeHealth, NodeReport, NodeStats, NodeValues, Request, Response, StageTimes};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Client, Inner, RequestError, unexpected};
+use super::{Client, Inner, RequestError, probe, unexpected};
 use crate::cluster_status::{self, Nodes};
+use crate::resolve;
 
 impl Client {
-    /// Asks all nodes for their status. A node that does not answer within a second is listed as
-    /// unreachable, with the reason.
+    /// Asks all nodes for their status. A node that does not answer within a second and a few round
+    /// trips is listed as unreachable, with the reason.
     pub async fn status(&self) -> ClusterStatus {
         let mut reports: BTreeMap<String, Result<NodeReport, String>> = BTreeMap::new();
         // Asks in two rounds. The second round asks the members that were discovered in the first
@@ -102,13 +104,35 @@ impl Inner {
     /// # Errors
     /// A message for the user that says why the node did not answer.
     async fn ask_briefly(&self, node: &str, request: Request) -> Result<Response, String> {
-        let ask = async {
-            let link = self.pool.link_to(node).await.map_err(|failure| failure.message)?;
-            link.unary(&request).await
+        let silent = |waited: Duration| {
+            let addresses = self.pool.addresses(node).join(" or ");
+            format!("node {node} does not answer within {} s at {addresses}", waited.as_secs())
         };
-        let at = || self.pool.addresses(node).join(" or ");
-        let silent = || format!("node {node} does not answer within {} s at {}", STATUS_TIMEOUT.as_secs(), at());
-        tokio::time::timeout(STATUS_TIMEOUT, ask).await.unwrap_or_else(|_| Err(silent()))
+
+        let link = tokio::select! {
+            biased;
+            link = self.pool.link_to(node) => link.map_err(|failure| failure.message)?,
+            waited = self.dial_is_overdue(node) => return Err(silent(waited)),
+        };
+
+        let limit = STATUS_TIMEOUT + 2 * link.slack();
+        timeout(limit, link.unary(&request)).await.unwrap_or_else(|_| Err(silent(limit)))
+    }
+
+    /// Resolves when a dial of `node` has taken too long for a status request, and returns the time
+    /// taken. The lookup of the node's name and five round trips do not count.
+    async fn dial_is_overdue(&self, node: &str) -> Duration {
+        let begun = Instant::now();
+        let address = self.pool.address(node).unwrap_or_default();
+        if timeout(self.pool.timeout, resolve::lookup(&address)).await.is_err() {
+            return begun.elapsed();
+        }
+
+        let probed = Instant::now();
+        let answers = timeout(STATUS_TIMEOUT, probe::answers_either(&address, STATUS_TIMEOUT / 4)).await == Ok(true);
+        let round_trip = if answers { probed.elapsed() } else { Duration::ZERO };
+        sleep_until(probed + STATUS_TIMEOUT + 5 * round_trip).await;
+        begun.elapsed()
     }
 
     async fn report_of(&self, name: &str) -> Result<NodeReport, String> {

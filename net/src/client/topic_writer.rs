@@ -31,8 +31,7 @@ pub struct TopicWriter {
 /// The topic's partitions, cached from the last request to the cluster.
 #[derive(Debug)]
 struct Known {
-    /// The stream id of partition 0, and the time at which the topic's partitions were last
-    /// fetched.
+    /// The stream id of partition 0, and the time at which `partitions` expires.
     lookup: Option<(u64, Instant)>,
     partitions: Vec<NamedStream>,
     /// Round-robin counter that picks the partition for records without a key.
@@ -42,6 +41,14 @@ struct Known {
 /// How long the list of partitions is cached. New partitions are used after at most this delay, and
 /// a busy writer fetches the list at most ten times a second.
 const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
+/// The longest time for which the list is cached after a slow lookup.
+const SLOW_LOOKUP_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// How long the result of a lookup that `took` this long is cached. On a long path, a list that
+/// expired on its way would make every append wait for a lookup of its own.
+fn cache_time(took: Duration) -> Duration {
+    if took < LOOKUP_AGE_MAX / 2 { LOOKUP_AGE_MAX } else { (5 * took).min(SLOW_LOOKUP_AGE_MAX) }
+}
 
 impl Client {
     /// A writer of the topic with this name. Sends no request: the first append creates the topic,
@@ -137,7 +144,7 @@ impl TopicWriter {
 
     /// Refreshes the cached list of partitions, unless it is still fresh.
     async fn refresh(&self, known: &mut Known, creates: bool) -> Result<(), Failure> {
-        if known.lookup.is_some_and(|(_, asked)| asked.elapsed() < LOOKUP_AGE_MAX) {
+        if known.lookup.is_some_and(|(_, expires)| Instant::now() < expires) {
             return Ok(());
         }
         let (asked, skip) = (Instant::now(), known.partitions.len() as u32);
@@ -159,7 +166,7 @@ impl TopicWriter {
         };
         let stream = |(number, id)| self.client.stream(&partition_name(&self.name, number)).with_id(id);
         known.partitions.extend((skip..).zip(ids).map(stream));
-        known.lookup = Some((id, asked));
+        known.lookup = Some((id, asked + cache_time(asked.elapsed())));
         Ok(())
     }
 }

@@ -49,13 +49,21 @@ impl PeerStreams {
     /// # Errors
     /// A message for people: the node is not connected, or accepts no more streams.
     pub async fn open(&self, node: NodeId) -> Result<ForwardedStream, String> {
-        let connection = self.0.upgrade().and_then(|context| context.peer(node).ok()?.append_connection());
-        let connection = connection.ok_or_else(|| format!("node {} is not connected", node.0))?;
-        match timeout(OPEN_TIMEOUT, connection.open_bi()).await {
+        let connection = self.connection(node).ok_or_else(|| format!("node {} is not connected", node.0))?;
+        match timeout(OPEN_TIMEOUT + 4 * connection.rtt(), connection.open_bi()).await {
             Ok(Ok((send, recv))) => Ok(ForwardedStream { send, recv }),
             Ok(Err(cause)) => Err(format!("the connection to node {} is lost: {cause}", node.0)),
             Err(_) => Err(format!("node {} accepts no more streams", node.0)),
         }
+    }
+
+    /// The smoothed round trip to `node`; zero if it is not connected.
+    pub(crate) fn round_trip(&self, node: NodeId) -> Duration {
+        self.connection(node).map_or(Duration::ZERO, |connection| connection.rtt())
+    }
+
+    fn connection(&self, node: NodeId) -> Option<Connection> {
+        self.0.upgrade()?.peer(node).ok()?.append_connection()
     }
 }
 

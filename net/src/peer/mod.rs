@@ -83,7 +83,7 @@ use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
 use crate::task::boxed;
 use crate::tls::{ALPN_PEER, Credentials, Identity, TlsError, TlsIdentity};
-use crate::transport::{self, Profile, WINDOW_BYTES_MAX};
+use crate::transport::{self, Congestion, Profile, WINDOW_BYTES_MAX};
 use crate::wire;
 
 /// The running transport between this node and its peers. Dropping the `PeerPlane` closes every
@@ -146,6 +146,7 @@ impl PeerPlane {
         };
         let context = Arc::new(PeerContext {
             config,
+            congestion: Mutex::default(),
             local,
             tls,
             endpoint,
@@ -176,6 +177,12 @@ impl PeerPlane {
     /// [`PeerEvent::Down`].
     pub fn set_roster(&self, roster: Roster) {
         outgoing::set_members(&self.context, roster);
+    }
+
+    /// Chooses the congestion controller for appends. It applies to connections that are
+    /// established after this call, so call it before the peers are added to the roster.
+    pub fn set_congestion(&self, congestion: Congestion) {
+        *lock(&self.context.congestion) = congestion;
     }
 
     /// Queues a control message without waiting. A message that cannot be queued is dropped, as if
@@ -324,7 +331,6 @@ fn server_config(config: &PeerConfig, tls: &TlsIdentity) -> Result<quinn::Server
     let mut server = quinn::ServerConfig::with_crypto(tls.current().quic_server(ALPN_PEER)?);
     server
         .transport_config(profile.build(config.listen.ip()))
-        .migration(false)
         .max_incoming(incoming::WAITING_MAX)
         .incoming_buffer_size(incoming::WAITING_BYTES_MAX)
         .incoming_buffer_size_total(incoming::WAITING_BYTES_MAX * incoming::WAITING_MAX as u64);

@@ -10,8 +10,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use graven_raft::NodeId;
-use quinn::{Connection, ConnectionError, VarInt, WriteError};
+use quinn::{Connection, ConnectionError, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
 
 use super::close::{
@@ -154,6 +155,10 @@ struct Dialled {
 /// when the peer becomes reachable and when it is lost.
 async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled: Dialled, entry: &RosterEntry) {
     let Dialled { address, connection, welcome } = dialled;
+    if lane == Lane::Append {
+        lock(&context.congestion).apply_to(&connection);
+    }
+
     let trusted = context.tls.trust_peer(&connection);
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);
@@ -237,7 +242,7 @@ async fn write_control(peer: &PeerLinks, connection: &Connection) -> Result<std:
     loop {
         let (bytes, messages) = peer.control.next().await;
         let len = bytes.len() as u64;
-        timeout(WRITE_STALL, stream.write_chunk(bytes)).await.map_err(|_| LaneError::Stalled)??;
+        write_all(connection, &mut stream, &mut [bytes]).await?;
         peer.counters.messages_sent.add(messages);
         peer.counters.bytes_sent.add(len);
     }
@@ -256,9 +261,7 @@ async fn write_appends(peer: &PeerLinks, connection: &Connection) -> Result<std:
                     appends.iter().for_each(|append| append.write_to(&mut buffer));
                     let mut chunks = buffer.take();
                     tokio::select! {
-                        written = timeout(WRITE_STALL, stream.write_all_chunks(&mut chunks)) => {
-                            written.map_err(|_| LaneError::Stalled)??;
-                        }
+                        written = write_all(connection, &mut stream, &mut chunks) => written?,
                         () = peer.append.outdated(generation) => break peer.append.generation(),
                     }
                     peer.append.written(generation, bytes);
@@ -270,6 +273,37 @@ async fn write_appends(peer: &PeerLinks, connection: &Connection) -> Result<std:
         // The appends on this stream are obsolete. The reset makes both sides discard the data in
         // flight, and the receiver never delivers a partial append.
         let _already_closed = stream.reset(STREAM_RESET);
+    }
+}
+
+/// Writes all `chunks`, however long that takes, as long as the peer keeps reading.
+async fn write_all(
+    connection: &Connection,
+    stream: &mut SendStream,
+    mut chunks: &mut [Bytes],
+) -> Result<(), LaneError> {
+    while !chunks.is_empty() {
+        let written = tokio::select! {
+            biased;
+            written = stream.write_chunks(chunks) => written?,
+            () = stalled(connection) => return Err(LaneError::Stalled),
+        };
+        chunks = &mut chunks[written.chunks..];
+    }
+    Ok(())
+}
+
+/// Resolves when a write that waits for flow control should be given up.
+///
+/// The peer grants credit in steps of half a megabyte, which take long on a very slow link. So the
+/// write may wait longer while the connection is still sending earlier data.
+async fn stalled(connection: &Connection) {
+    for _ in 0..WRITE_STALLS_MAX {
+        let frames_before = connection.stats().frame_tx.stream;
+        tokio::time::sleep(WRITE_STALL).await;
+        if connection.stats().frame_tx.stream == frames_before {
+            return;
+        }
     }
 }
 
@@ -298,15 +332,20 @@ async fn dial(
         .connect_with(config, address, &server_name(&entry.name))
         .map_err(|cause| DialError::Config(cause.to_string()))?;
     let shake_hands = async {
-        let connection = connecting.await?;
+        let connection = match timeout(DIAL_TIMEOUT, connecting).await? {
+            Ok(connection) => connection,
+            Err(cause) => return Ok(Err(cause.into())),
+        };
+
         let mut half_open = CloseOnDrop(Some(connection.clone()));
-        let dialled = send_hello(context, peer, lane, entry, name.clone(), connection).await;
-        if dialled.is_ok() {
+        let hello_timeout = DIAL_TIMEOUT + 2 * connection.rtt();
+        let dialled = timeout(hello_timeout, send_hello(context, peer, lane, entry, name.clone(), connection)).await;
+        if matches!(dialled, Ok(Ok(_))) {
             half_open.0 = None;
         }
         dialled
     };
-    let ended = timeout(DIAL_TIMEOUT, shake_hands).await;
+    let ended = shake_hands.await;
     if let Some(other) = answered.get() {
         learn_address(context, peer.node, &name, other);
     }
@@ -382,14 +421,7 @@ async fn send_hello(
 /// only.
 async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<SocketAddr, DialError> {
     let failed = |what: String| DialError::Resolve { address: address.to_owned(), what };
-    let found = match address.parse() {
-        Ok(address) => vec![address],
-        Err(_) => timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address))
-            .await
-            .map_err(|_| failed("no answer from name resolution".to_owned()))?
-            .map_err(|cause| failed(cause.to_string()))?
-            .collect(),
-    };
+    let found = crate::resolve::lookup(address).await.map_err(failed)?;
     // Use the socket's bound address, not the configured address: on a host without IPv6 the socket
     // falls back to IPv4.
     let ours = context.endpoint.local_addr().unwrap_or(context.config.listen);
@@ -508,16 +540,17 @@ impl<E: Into<HelloError>> From<E> for HandshakeError {
 }
 
 const STREAM_RESET: VarInt = VarInt::from_u32(1);
-/// Limit for one dial attempt. The TLS handshake and the opening exchange take three round trips.
+/// Limit for the TLS handshake, which takes up to two round trips, and again for the hello.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A peer must be unreachable for this long before that is reported to the Raft driver.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// Number of failure reasons remembered for a peer: enough for two addresses with two reasons each.
 const REASONS_MAX: usize = 4;
-/// A connection is replaced when a write takes longer than this. This works around stalls seen in
-/// quinn, which only reconnecting could resolve.
+/// A connection is replaced when a write waits and nothing is sent for this long. This works around
+/// stalls seen in quinn, which only reconnecting could resolve.
 const WRITE_STALL: Duration = Duration::from_secs(15);
+/// Number of such periods for which a write may wait while data is sent. They allow for 5 kB/s.
+const WRITE_STALLS_MAX: u32 = 8;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LONGEST: Duration = Duration::from_secs(2);
 /// Number of retries before the backoff begins to double. A restarting node is usually back by

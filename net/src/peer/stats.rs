@@ -8,10 +8,7 @@ use std::{
 
 use graven_raft::NodeId;
 
-use crate::{
-    congestion::min_rtt,
-    transport::{SocketBuffers, bandwidth_delay_bytes},
-};
+use crate::transport::{SocketBuffers, bandwidth_delay_bytes};
 
 /// Statistics of this node's connections with its peers. Counters start at zero when the transport
 /// starts.
@@ -68,9 +65,16 @@ impl LinkStats {
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
         let (Some(control), Some(append)) = (self.control, self.append) else { return 0 };
-        bandwidth_delay_bytes(control.shortest_rtt).min(append.congestion_window.saturating_mul(2))
+
+        let round_trip = if control.rtt >= LAN_RTT_MAX { control.rtt } else { control.shortest_rtt };
+        bandwidth_delay_bytes(round_trip).min(append.congestion_window.saturating_mul(2))
     }
 }
+
+/// The longest smoothed round trip that load can explain. Below it, windows follow the shortest
+/// round trip. Above it, they follow the smoothed one, because the shortest is outdated for good
+/// once a route has become longer.
+const LAN_RTT_MAX: Duration = Duration::from_millis(15);
 
 /// quinn's measurements on one connection.
 #[derive(Debug, Clone, Copy, Default)]
@@ -96,7 +100,7 @@ impl LaneStats {
         let path = connection.stats().path;
         Self {
             rtt: path.rtt,
-            shortest_rtt: min_rtt(connection),
+            shortest_rtt: connection.min_rtt(),
             congestion_window: path.cwnd,
             lost_packets: path.lost_packets,
             sent_packets: path.sent_packets,

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::client_limits::{ClientLimits, Reservation};
-use crate::congestion::min_rtt;
 use crate::lock::lock;
 use crate::transport::{CATCH_UP_BYTES, LONG_PATH_BYTES, bandwidth_delay_bytes, var_int};
 
@@ -185,7 +184,7 @@ impl SendWindow {
     /// Enlarges the send window by the path's bandwidth-delay product, for a long transfer to a
     /// distant client. `None` if the client is nearby, or the node's budget is exhausted.
     pub(super) fn add_long_path(&self) -> Option<WindowShare<'_>> {
-        let bytes = bandwidth_delay_bytes(min_rtt(&self.connection));
+        let bytes = bandwidth_delay_bytes(self.connection.min_rtt());
         if bytes < LONG_PATH_BYTES {
             return None;
         }

@@ -194,7 +194,7 @@ pub(super) async fn relay<S: Service>(
     send: SendStream,
     mut recv: RecvStream,
 ) {
-    let opened = async { open(context.service.forward().await?, caller).await };
+    let opened = async { open(context.service.forward().await?, caller, RELAY_ROUND_TRIP).await };
     let mut stream = match opened.await {
         Ok(stream) => stream,
         Err(cause) => {
@@ -341,7 +341,7 @@ async fn once_at<T, F: Future<Output = Result<T, String>>>(
 ) -> Result<T, Failure> {
     let opened = open_as(streams, node, caller, kind).await;
     let ForwardedStream { send, recv } = opened.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause))?;
-    let answered = timeout(ANSWER_TIMEOUT, ask(send, recv)).await;
+    let answered = timeout(ANSWER_TIMEOUT + 8 * streams.round_trip(node), ask(send, recv)).await;
     answered.unwrap_or_else(|_| Err("no answer came in time".to_owned())).map_err(|cause| {
         let message = format!("node {} did not answer, and may have executed the request: {cause}", node.0);
         Failure::unknown(ErrorCode::Unavailable, message)
@@ -355,7 +355,7 @@ async fn open_as(
     caller: &Caller,
     kind: StreamKind,
 ) -> Result<ForwardedStream, String> {
-    let mut stream = open(streams.open(node).await?, caller).await?;
+    let mut stream = open(streams.open(node).await?, caller, streams.round_trip(node)).await?;
     let written = timeout(ANSWER_TIMEOUT, stream.send.write_all(&[kind as u8])).await;
     written.map_err(|_| format!("node {} does not read the request", node.0))?.map_err(|cause| cause.to_string())?;
     Ok(stream)
@@ -458,11 +458,11 @@ impl AnswerReceiver {
 }
 
 /// Sends the client's name and role, and waits until the leader accepts the stream.
-async fn open(mut stream: ForwardedStream, caller: &Caller) -> Result<ForwardedStream, String> {
+async fn open(mut stream: ForwardedStream, caller: &Caller, round_trip: Duration) -> Result<ForwardedStream, String> {
     let head = encode_caller(caller).map_err(|cause| cause.to_string())?;
     stream.send.write_all(&head).await.map_err(|cause| cause.to_string())?;
     let mut accepted = [0];
-    match timeout(ACCEPT_TIMEOUT, stream.recv.read_exact(&mut accepted)).await {
+    match timeout(ACCEPT_TIMEOUT + 4 * round_trip, stream.recv.read_exact(&mut accepted)).await {
         Ok(Ok(())) => Ok(stream),
         Ok(Err(cause)) => Err(cause.to_string()),
         // A leader of an earlier version ignores forwarded streams, so the wait times out.
@@ -476,9 +476,13 @@ fn reset(mut stream: ForwardedStream) {
 
 /// The byte with which the leader confirms that it accepts a forwarded stream.
 const ACCEPTED: u8 = 1;
-/// How long a follower waits for the leader to accept a forwarded stream.
+/// How long a follower waits for the leader to accept a forwarded stream, plus four round trips.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long this node waits for the answer to a request that it sent to another node.
+/// The round trip that is assumed for a relayed stream. A long one costs little, because the client
+/// leaves a relay when it learns of a new leader.
+const RELAY_ROUND_TRIP: Duration = Duration::from_millis(400);
+/// How long this node waits for the answer to a request that it sent to another node, plus eight
+/// round trips.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of the encoded client identity at the start of a forwarded stream: a name of 64
 /// bytes, a role, the client's address and credential, and the largest scope.

@@ -360,9 +360,6 @@ fn quic_config(
         .max_incoming(incoming)
         .incoming_buffer_size(INCOMING_BYTES_MAX)
         .incoming_buffer_size_total(INCOMING_BYTES_MAX * incoming as u64);
-    // Disables QUIC connection migration, because an address change is more often an attack than a
-    // client that has moved. A client whose address changes reconnects instead.
-    quic.migration(false);
     Ok(quic)
 }
 
