@@ -23,6 +23,17 @@ groups:
             Run `graven doctor`, which names the nodes that do not answer or do not reach each other, and start those that are down.
             Before you give up a disk, read "Majority lost" in docs/operations.md.
 
+      # A leader has this metric only after ten seconds without a commit.
+      - alert: GravenCannotCommit
+        expr: graven_commit_stalled_seconds > 20
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} cannot commit: {{ $labels.To }} {{ $labels.cause }}"
+          description: >-
+            The leader {{ $labels.instance }} has entries that no majority acknowledges, so appends time out.
+            Run `graven doctor`, and see "When commits stall" in docs/regions.md.
+
       - alert: GravenNodeDown
         expr: up{job=~"graven.*"} == 0
         for: 2m

@@ -35,6 +35,17 @@ tests:
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[90m])', eval_time: 90m, exp_samples: [] }
 
+  - name: the leader cannot commit
+    interval: 15s
+    input_series:
+      - { series: 'graven_commit_stalled_seconds{job="graven",instance="n1",To="n2",cause="is not connected"}', values: "_ 15+15x3 stale" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS)', eval_time: 15s, exp_samples: [] }
+      - expr: 'sum by (alertname, To) (ALERTS{alertstate="firing"})'
+        eval_time: 30s
+        exp_samples: [{ labels: '{alertname="GravenCannotCommit",To="n2"}', value: 1 }]
+      - { expr: 'count(ALERTS)', eval_time: 2m, exp_samples: [] }
+
   - name: one node of three is down
     interval: 15s
     input_series:

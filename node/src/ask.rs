@@ -125,14 +125,13 @@ pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Fai
             let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
             Ok(next_offset)
         };
+        let limit = BEHIND_MAX + 8 * context.peer_status.longest_round_trip();
         let behind = || {
-            let message = format!(
-                "this node did not catch up with the others within {} s; ask another one",
-                BEHIND_MAX.as_secs()
-            );
+            let message =
+                format!("this node did not catch up with the others within {} s; ask another one", limit.as_secs());
             Err(Failure::refused(ErrorCode::Unavailable, message))
         };
-        tokio::time::timeout(BEHIND_MAX, reached).await.unwrap_or_else(|_| behind())
+        tokio::time::timeout(limit, reached).await.unwrap_or_else(|_| behind())
     })
 }
 
@@ -144,7 +143,10 @@ const BEHIND_MAX: Duration = Duration::from_secs(3);
 /// node's subscribers switch to another node.
 pub(crate) fn check_up_to_date(context: &NodeContext) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
-        let check = async { until_led(context.leader.clone(), LEADERLESS_MAX, || read_index(context)).await.map(drop) };
+        let check = async {
+            let limit = LEADERLESS_MAX + 12 * context.peer_status.longest_round_trip();
+            until_led(context.leader.clone(), limit, || read_index(context)).await.map(drop)
+        };
         context.up_to_date.get((), CHECK_AGAIN, check).await
     })
 }

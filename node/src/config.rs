@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use graven_net::tls::{hide_keys, looks_like_key};
+pub use graven_net::transport::Congestion;
+use graven_protocol::zones::check_zone;
 pub use graven_replica::Retention;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
@@ -38,12 +40,18 @@ pub struct NodeConfig {
     pub file: PathBuf,
     /// The node's name, unique in the cluster.
     pub name: String,
+    /// The node's zone, such as a rack or an availability zone.
+    pub zone: Option<String>,
     /// Directory of the log. `graven init` creates it, `graven start` never does.
     pub data_dir: PathBuf,
     pub listen: Listen,
     pub advertise: Advertise,
     pub tls: TlsFiles,
     pub raft: RaftSection,
+    /// `raft.leader_zones`: where the leader should be. Empty if it may be anywhere.
+    pub leader_zones: Vec<String>,
+    /// `raft.congestion`.
+    pub congestion: Congestion,
     pub wal: WalSection,
     pub limits: Limits,
     pub retention: Retention,
@@ -243,6 +251,7 @@ impl NodeConfig {
         let config = NodeConfig {
             file: file.to_owned(),
             name: raw.name,
+            zone: raw.zone,
             data_dir: dir.join(raw.data_dir),
             advertise: Advertise {
                 peer: advertised(raw.advertise.peer, raw.listen.peer).map_err(|why| fail("advertise.peer", why))?,
@@ -259,6 +268,8 @@ impl NodeConfig {
                 election_ms: raw.raft.election_ms,
                 disk_stall_ms: raw.raft.disk_stall_ms,
             },
+            leader_zones: raw.raft.leader_zones,
+            congestion: raw.raft.congestion,
             wal: WalSection {
                 segment_bytes: raw.wal.segment_bytes.0,
                 sync: raw.wal.sync,
@@ -291,6 +302,12 @@ impl NodeConfig {
             feature_level_wait: graven_replica::config::LEVEL_WAIT,
         };
         check_name(&config.name).map_err(|why| fail("name", why))?;
+        if let Some(zone) = &config.zone {
+            check_zone(zone).map_err(|why| fail("zone", why))?;
+        }
+        for zone in &config.leader_zones {
+            check_zone(zone).map_err(|why| fail("raft.leader_zones", format!("has a name that {why}")))?;
+        }
         if raw.version != CONFIG_VERSION {
             return Err(fail("version", format!("is {}, this graven reads version {CONFIG_VERSION}", raw.version)));
         }
@@ -318,6 +335,9 @@ impl NodeConfig {
                 self.raft.heartbeat_ms, self.raft.election_ms
             );
             return Err(("raft.heartbeat_ms", why));
+        }
+        if self.leader_zones.len() > LEADER_ZONES_MAX {
+            return Err(("raft.leader_zones", format!("has more than {LEADER_ZONES_MAX} zones")));
         }
         range("raft.disk_stall_ms", self.raft.disk_stall_ms, 50, 30_000, plain)?;
         range("wal.segment_bytes", self.wal.segment_bytes, 64 << 10, 4 << 30, show_size)?;
@@ -370,6 +390,8 @@ impl NodeConfig {
 /// The only accepted value of the key `version` in `graven.toml`.
 pub const CONFIG_VERSION: u32 = 1;
 
+/// More zones than a cluster can have voters.
+const LEADER_ZONES_MAX: usize = 16;
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 /// Validates the name of a node. The rules are strict because such a name becomes a
@@ -431,6 +453,7 @@ fn clamp_usize(value: u64) -> usize {
 struct RawConfig {
     version: u32,
     name: String,
+    zone: Option<String>,
     data_dir: PathBuf,
     listen: RawListen,
     #[serde(default)]
@@ -486,6 +509,8 @@ struct RawRaft {
     heartbeat_ms: u64,
     election_ms: u64,
     disk_stall_ms: u64,
+    leader_zones: Vec<String>,
+    congestion: Congestion,
 }
 
 /// The default of `raft.election_ms`.
@@ -493,7 +518,13 @@ struct RawRaft {
 pub const ELECTION_MS: u64 = 150;
 impl Default for RawRaft {
     fn default() -> RawRaft {
-        RawRaft { heartbeat_ms: 50, election_ms: ELECTION_MS, disk_stall_ms: 1000 }
+        RawRaft {
+            heartbeat_ms: 50,
+            election_ms: ELECTION_MS,
+            disk_stall_ms: 1000,
+            leader_zones: Vec::new(),
+            congestion: Congestion::default(),
+        }
     }
 }
 

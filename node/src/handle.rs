@@ -26,7 +26,7 @@ pub use super::budget::{Budget, Charge};
 pub use super::certificate::is_refusal;
 use super::context::NodeContext;
 pub use super::context::archive_state::ArchiveSummary;
-pub use super::context::peer_status::Peers;
+pub use super::context::peer_status::{CommitStall, Peers};
 pub use super::context::stream_followers::Following;
 pub use super::errors::StartError;
 pub use super::last_answer::LastAnswer;
@@ -148,6 +148,11 @@ impl NodeHandle {
         self.context.peer_status.read()
     }
 
+    /// The round trip to the farthest connected node.
+    pub fn longest_round_trip(&self) -> Duration {
+        self.context.peer_status.longest_round_trip()
+    }
+
     /// The node's counters and histograms.
     pub fn stats(&self) -> Vec<Stat> {
         self.context.metrics.read()
@@ -256,7 +261,7 @@ impl NodeHandle {
     /// Sends a read-only request to the member `id`, which may be this node.
     ///
     /// # Errors
-    /// Why there is no answer within a second.
+    /// Why there is no answer within a second and four round trips.
     pub fn ask_member(&self, id: u64, request: Request) -> BoxFuture<'_, Result<Response, String>> {
         Box::pin(cluster_status::ask_member(&self.context, id, request))
     }

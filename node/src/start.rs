@@ -20,6 +20,7 @@ use super::context::archive_state::ArchiveState;
 use super::context::snapshot_readers::SnapshotReaders;
 use super::context::stream_changes::StreamChanges;
 use super::context::stream_followers::StreamFollowers;
+use super::context::zones::Zones;
 use super::service::streams::retention;
 use super::service::streams::set_feed::SET_STREAMS_MAX;
 use super::service::work::dead_letters;
@@ -215,6 +216,7 @@ impl NodeThreads {
             stages: Arc::clone(replica.stages()),
             write_times: Arc::default(),
             peer_status: Arc::default(),
+            zones: Zones::load(&config),
             log_activity: Arc::default(),
             view: view_end,
             leader: leader_end,
@@ -259,6 +261,7 @@ impl NodeThreads {
         handles.push(spawn("graven-scrub", move || scrub::run(scrubber, scrub_stopped))?);
         task::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
         task::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));
+        service::zones::start(&context);
         task::spawn(checkpoints::fetch_all(Arc::clone(&context), fetches_end));
         task::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
         task::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
@@ -358,6 +361,8 @@ async fn start_protocol(
         runtime.block_on(async move {
             match PeerPlane::start(peer_config(&context), context.tls.clone(), peers.roster, peers.events).await {
                 Ok(plane) => {
+                    // No dial has begun, because the plane's tasks run on this thread.
+                    plane.set_congestion(context.config.congestion);
                     warn_of_small_buffers(&plane);
                     // `set` cannot fail: the peer transport starts only once per node context.
                     let _ = context.peer_streams.set(plane.streams());

@@ -174,11 +174,13 @@ async fn hold_log(client: Client, node: Option<String>) {
         tokio::time::sleep(HOLD_EVERY).await;
         // Best effort: a node may be down, or too old to have an archive.
         let _ =
-            tokio::time::timeout(HOLD_EVERY, join_all(nodes.iter().map(|node| client.run_at(node, &nothing)))).await;
+            tokio::time::timeout(HOLD_TIMEOUT, join_all(nodes.iter().map(|node| client.run_at(node, &nothing)))).await;
     }
 }
 
 const HOLD_EVERY: Duration = Duration::from_secs(1);
+/// Long enough to dial a distant node, and short enough to renew the other nodes' pins in time.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Maximum number of times that a backup renews its pin on the nodes' files, which covers about
 /// half an hour. After that, a stalled reader of stdout no longer keeps the nodes from freeing disk
 /// space.

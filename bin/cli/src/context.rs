@@ -67,6 +67,13 @@ pub(crate) fn client_config(global: &Global) -> CliResult<ClientConfig> {
     Ok(config)
 }
 
+/// Looks up the nodes' host names, so that a slow name server does not count against a short
+/// timeout afterwards. A later dial reports any failure.
+pub(crate) async fn resolve_endpoints(config: &ClientConfig) {
+    let lookups = config.endpoints.values().map(|address| graven_net::resolve::lookup(address));
+    let _late = tokio::time::timeout(config.timeout, futures_util::future::join_all(lookups)).await;
+}
+
 pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
     Ok(Client::connect(client_config(global)?).await?)
 }

@@ -40,6 +40,9 @@ pub(crate) struct ClusterFiles {
     /// A setting for every node's graven.toml, for example wal.segment_bytes=16M
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = Setting::parse)]
     settings: Vec<Setting>,
+    /// The zone of a node, for example n1=eu-1a
+    #[arg(long = "zone", value_name = "NAME=ZONE", value_parser = Setting::parse_zone)]
+    zones: Vec<Setting>,
 }
 
 impl Init {
@@ -58,7 +61,7 @@ impl Init {
     fn join(&self, node: &str, global: &Global) -> CliResult {
         let node = NewNode::parse(node).map_err(|why| Failure::usage(format!("--join: {why}")))?;
         let (name, address, is_local) = (node.name.clone(), node.peer_address(), node.is_local());
-        let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings.clone() };
+        let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
         let made = joining.create().map_err(failure)?;
         if global.json {
             let value = json!({"id": made.id, "name": name, "node": made.node_file.display().to_string()});
@@ -87,7 +90,11 @@ impl ClusterFiles {
             }
             (None, nodes) => nodes.iter().map(|text| NewNode::parse(text).map_err(usage)).collect::<CliResult<_>>()?,
         };
-        Ok(NewCluster { dir: self.dir.clone(), nodes, settings: self.settings.clone() })
+        Ok(NewCluster { dir: self.dir.clone(), nodes, settings: self.settings() })
+    }
+
+    fn settings(&self) -> Vec<Setting> {
+        self.settings.iter().chain(&self.zones).cloned().collect()
     }
 }
 

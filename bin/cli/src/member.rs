@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, NodeReport};
+use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, RequestError};
 use graven_node::init::NewNode;
+use graven_protocol::zones::{AssignZone, check_zone};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -34,6 +35,9 @@ enum Action {
         /// Its address for peers; clients use PORT+1
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
+        /// The new node's zone, if its graven.toml names none
+        #[arg(long, value_name = "NAME", value_parser = parse_zone)]
+        zone: Option<String>,
     },
     /// Make a learner a voter, once it has caught up
     #[command(
@@ -63,6 +67,9 @@ enum Action {
         /// The new node's address for peers; clients use PORT+1
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
+        /// The new node's zone, if its graven.toml names none
+        #[arg(long, value_name = "NAME", value_parser = parse_zone)]
+        zone: Option<String>,
     },
     /// Give a member another address, also when it is down or has moved already
     #[command(
@@ -110,7 +117,8 @@ impl Member {
                 let members = client.members().await?;
                 out::print_result(global, &members, || table(&members))
             }
-            Action::Add { name, address } => {
+            Action::Add { name, address, zone } => {
+                maybe_assign_zone(name, address, zone.as_deref(), global).await?;
                 let id = add(client, name, address, None, global).await?;
                 // Look up the node's role (voter or learner), because the node may have been a
                 // member already and kept its old role.
@@ -131,7 +139,8 @@ impl Member {
                 remove(client, name).await?;
                 print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
             }
-            Action::Replace { old, new, address } => {
+            Action::Replace { old, new, address, zone } => {
+                maybe_assign_zone(new, address, zone.as_deref(), global).await?;
                 let text = match replace(client, old, new, address, global).await? {
                     Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
                     Replaced::Before => {
@@ -188,7 +197,7 @@ fn table(members: &MemberList) -> String {
 /// and name.
 async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, global: &Global) -> CliResult<u64> {
     let node = NewNode::at(name, address).map_err(Failure::usage)?;
-    let report = report(&node, global).await?;
+    let report = ask_new_node(&node, global, async |client| client.node_report(name).await).await?;
     let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; upgrade it"));
     let id = report.status.id.ok_or_else(unclear)?;
     let incarnation = report.status.incarnation.as_deref().and_then(|hex| u128::from_str_radix(hex, 16).ok());
@@ -222,16 +231,32 @@ fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
     }
 }
 
-/// Asks a node that is not yet a member for its id.
-async fn report(node: &NewNode, global: &Global) -> CliResult<NodeReport> {
+fn parse_zone(text: &str) -> Result<String, String> {
+    check_zone(text).map(|()| text.to_owned()).map_err(|why| format!("the zone {why}"))
+}
+
+async fn maybe_assign_zone(name: &str, address: &str, zone: Option<&str>, global: &Global) -> CliResult {
+    let Some(zone) = zone else { return Ok(()) };
+
+    let node = NewNode::at(name, address).map_err(Failure::usage)?;
+    ask_new_node(&node, global, async |client| client.run_at(name, &AssignZone(zone.to_owned())).await).await
+}
+
+/// Connects to a node that is not yet a member, and runs `ask` on that connection.
+async fn ask_new_node<T>(
+    node: &NewNode,
+    global: &Global,
+    ask: impl AsyncFnOnce(&Client) -> Result<T, RequestError>,
+) -> CliResult<T> {
     let mut config = context::client_config(global)?;
     config.endpoints = BTreeMap::from([(node.name.clone(), node.client_address())]).into_iter().collect();
+    context::resolve_endpoints(&config).await;
     config.timeout = config.timeout.min(REPORT_TIMEOUT);
-    let report = match Client::connect(config).await {
-        Ok(client) => client.node_report(&node.name).await.map_err(Failure::from),
+    let answer = match Client::connect(config).await {
+        Ok(client) => ask(&client).await.map_err(Failure::from),
         Err(error) => Err(error.into()),
     };
-    report.map_err(|failure| match failure {
+    answer.map_err(|failure| match failure {
         Failure::Error(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
             let (name, peer, at) = (&node.name, node.peer_address(), node.client_address());
             let next = format!(

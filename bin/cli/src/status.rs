@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::Client;
-use graven_node::internals::{STATUS_FIELDS, StatusField, TRANSACTION_FIELDS};
+use graven_node::internals::{COMMIT_PROBLEM, STATUS_FIELDS, StatusField, TRANSACTION_FIELDS};
 use graven_protocol::work::{CursorInfo, DescribeCursors};
+use graven_protocol::zones::ZONE;
 use graven_protocol::{ClusterStatus, FollowerLag, NodeStatus, NodeValue};
 use serde::Serialize;
 use serde_json::json;
@@ -122,6 +123,7 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
         return Ok(client.status().await);
     }
     let mut config = context::client_config(global)?;
+    context::resolve_endpoints(&config).await;
     config.timeout = config.timeout.min(NODE_TIMEOUT);
     match Client::connect(config.clone()).await.map_err(Failure::from) {
         Ok(connected) => Ok(client.insert(connected).status().await),
@@ -140,7 +142,8 @@ pub(crate) async fn lagging_cursors(client: &Client) -> Vec<CursorInfo> {
     asked.ok().and_then(Result::ok).unwrap_or_default().0.into_iter().filter(|cursor| cursor.lag > 0).collect()
 }
 
-const CURSORS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for a linearizable read at round trips of 600 ms.
+const CURSORS_TIMEOUT: Duration = Duration::from_secs(2);
 const CURSORS_SHOWN: usize = 5;
 
 #[derive(serde::Serialize)]
@@ -159,6 +162,7 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     let id = status.cluster_id.as_deref().unwrap_or("unknown");
     let leader = status.leader.as_deref().unwrap_or("none");
     let warnings = [
+        commit_problem,
         no_member,
         unreachable,
         unreachable_peers,
@@ -172,6 +176,7 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
+    let warnings = warnings.chain(zones(nodes));
     let leader_status = nodes.iter().find(|node| node.name == leader);
     let warnings = warnings.chain(leader_status.and_then(crate::archive::describe));
     let warnings = warnings.chain(crate::bucket::Uploads::of(status).map(|uploads| uploads.line()));
@@ -199,6 +204,17 @@ fn unreachable(node: &NodeStatus) -> Option<String> {
 
 fn unreachable_peers(node: &NodeStatus) -> Option<String> {
     Some(format!("{} does not reach {}", node.name, text_of(node, UNREACHABLE_PEERS)?))
+}
+
+fn commit_problem(node: &NodeStatus) -> Option<String> {
+    text_of(node, COMMIT_PROBLEM).map(str::to_owned)
+}
+
+/// Lists the zones of the nodes that have one.
+fn zones(nodes: &[NodeStatus]) -> Option<String> {
+    let describe = |node: &NodeStatus| Some(format!("{} in {}", node.name, text_of(node, ZONE)?));
+    let zones: Vec<String> = nodes.iter().filter_map(describe).collect();
+    (!zones.is_empty()).then(|| format!("zones: {}", zones.join(", ")))
 }
 
 fn certificate_problem(node: &NodeStatus) -> Option<String> {

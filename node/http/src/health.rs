@@ -81,7 +81,11 @@ fn checks(node: &NodeHandle) -> Vec<Check> {
         Ok(())
     };
     let has_leader = node.leader().borrow().leader.is_some();
-    let leader = if has_leader { Ok(()) } else { Err(node.no_leader()) };
+    let leader = match node.peers().commit_stall {
+        _ if !has_leader => Err(node.no_leader()),
+        Some(stall) => Err(stall.to_string()),
+        None => Ok(()),
+    };
     let ends = node.tls().current().not_after();
     let certificate = if ends > UnixTime::now() {
         Ok(())

@@ -240,6 +240,19 @@ impl NodeMetrics {
         let up: Vec<_> =
             seen.peers.iter().map(|peer| (PEER_LABEL, name(peer.id), f64::from(u8::from(peer.up)))).collect();
         out.labelled("network_peer_up", "Whether this node is connected to another node.", &up)?;
+
+        let round_trips: Vec<_> =
+            seen.peers.iter().filter_map(|peer| Some((PEER_LABEL, name(peer.id), peer.rtt_us? as f64 / 1e6))).collect();
+        out.labelled("network_peer_round_trip_seconds", "Smoothed round trip to another node.", &round_trips)?;
+
+        if let Some(stall) = &seen.commit_stall {
+            let sample = |(name, cause): (&String, &&str)| {
+                (vec![(PEER_LABEL, escaped(name)), ("cause", escaped(cause))], stall.waited.as_secs_f64())
+            };
+            let help = "Time for which the leader has committed nothing, for each voter that lacks the next entry.";
+            out.series("commit_stalled_seconds", help, MetricType::Gauge, stall.causes.iter().map(sample).collect())?;
+        }
+
         let lag: Vec<_> =
             seen.followers.iter().map(|(id, lag)| (PEER_LABEL, name(*id), lag.lag_entries as f64)).collect();
         out.labelled("follower_lag_entries", "Entries that a follower lacks, as known to the leader.", &lag)

@@ -45,6 +45,9 @@ const NODE_ALARMS = [
     `${node.name} does not answer${reasonOf(node)}.`,
     "Start it, and stop no other node until it is ok. If it ends again, its log on that host says why:",
     logCommandOf(node, nodes)],
+  (node) => node.commit_problem && [
+    `The leader ${node.name} cannot commit: ${node.commit_problem.replace(/^[^:]*: /, "")}.`,
+    "Appends time out. Read “When commits stall” in docs/regions.md, and see:", "graven doctor"],
   (node) => node.state === "damaged" && [
     `The log of ${node.name} is damaged, and no other node has given the missing part yet.`,
     "Start all other nodes and stop none. If it stays so, read “Bit rot” in docs/operations.md."],

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use graven_net::server::{Request, Response};
 use graven_node::handle::{KAFKA_ADDRESS, NodeHandle};
 use graven_protocol::NodeValue;
+use graven_protocol::zones::ZONE;
 use graven_replica::membership::{MemberRole, Members};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -44,6 +45,8 @@ pub(crate) struct Broker {
     pub(crate) id: i32,
     pub(crate) host: String,
     pub(crate) port: u16,
+    /// The node's zone.
+    pub(crate) rack: Option<String>,
 }
 
 /// The results of asking one node for its Kafka address.
@@ -134,7 +137,7 @@ impl Brokers {
         let mut asked = self.asked.subscribe();
         let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
         let is_current = |asked: &Option<Instant>| is_recent(asked) && self.is_complete();
-        let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_current)).await;
+        let _ = timeout(CHECK_EVERY + ask_timeout(node), asked.wait_for(is_current)).await;
         await_leader(node).await;
         let (leader_id, members, heard) =
             (node.view().borrow().leader.map(|id| id.0), node.members().borrow(), self.heard());
@@ -147,6 +150,22 @@ impl Brokers {
             leader,
             voters: voters(&members),
         }
+    }
+
+    /// The follower from which a consumer in `rack` should fetch. `None` unless this node leads
+    /// from another zone, and a voter in `rack` keeps up.
+    pub(crate) fn read_replica(&self, node: &NodeHandle, rack: &str) -> Option<i32> {
+        let keeping_up = node.peers().keeping_up;
+        let heard = self.heard();
+        let in_rack = |id: &u64| {
+            let broker = heard.get(id).filter(|heard| heard.silent_since.is_none())?.broker.as_ref()?;
+            (broker.rack.as_deref() == Some(rack)).then_some(broker.id)
+        };
+
+        if in_rack(&node.identity().node).is_some() {
+            return None;
+        }
+        keeping_up.keys().find_map(in_rack)
     }
 
     /// Builds cluster metadata that redirects a client by listing all brokers except this node. If
@@ -203,15 +222,25 @@ pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
     tokio::join!(addresses, fitness);
 }
 
+/// How long another node may take to report its address, which takes two round trips.
+fn ask_timeout(node: &NodeHandle) -> Duration {
+    ASK_TIMEOUT + 4 * node.longest_round_trip()
+}
+
 async fn ask(node: &NodeHandle, brokers: &Brokers, id: u64) {
-    let answer = timeout(ASK_TIMEOUT, node.ask_member(id, Request::NodeValues)).await;
+    let answer = timeout(ask_timeout(node), node.ask_member(id, Request::NodeValues)).await;
     let Ok(Ok(Response::NodeValues(values))) = answer else {
         return brokers.heard().entry(id).or_default().on_silence(Instant::now());
     };
-    let broker = values.status.into_iter().find(|(name, _)| name == KAFKA_ADDRESS).and_then(|(_, address)| {
-        let NodeValue::Text(address) = address else { return None };
+
+    let text = |field: &str| match values.status.iter().find(|(name, _)| name == field) {
+        Some((_, NodeValue::Text(text))) => Some(text.clone()),
+        _ => None,
+    };
+    let broker = text(KAFKA_ADDRESS).and_then(|address| {
         let (host, port) = address.rsplit_once(':')?;
-        Some(Broker { id: id as i32, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
+        let host = host.trim_matches(['[', ']']).to_owned();
+        Some(Broker { id: id as i32, host, port: port.parse().ok()?, rack: text(ZONE) })
     });
     brokers.heard().entry(id).or_default().on_answer(broker, Instant::now());
 }

@@ -98,6 +98,21 @@ impl<'a> Topic<'a> {
     }
 }
 
+/// Reads the end of a request: the topics to remove from a fetch session, which are skipped, and
+/// the consumer's `client.rack`.
+fn read_rack<'a>(from: &mut Reader<'a>) -> Decoded<&'a str> {
+    from.array(|from| {
+        if from.version >= 13 {
+            TopicId::read(from)?;
+        } else {
+            from.string()?;
+        }
+        from.values(Reader::i32)
+    })?;
+
+    Ok(from.nullable_string()?.unwrap_or_default())
+}
+
 fn size(bytes: i32) -> usize {
     usize::try_from(bytes).unwrap_or(0)
 }
@@ -116,6 +131,7 @@ impl Readers {
         let is_read_committed = from.bool()?;
         let (session_id, _epoch) = from.since(7, |from| Ok((from.i32()?, from.i32()?)))?.unwrap_or_default();
         let mut topics = from.array(Topic::read)?;
+        let rack = from.since(11, read_rack)?.filter(|rack| !rack.is_empty());
         if session_id != 0 {
             to.i32(0).i16(Code::FetchSessionIdNotFound as i16).i32(0).len(0);
             return Ok(());
@@ -131,6 +147,12 @@ impl Readers {
         let readers = self.readers((session, &mut lookup), &reads, &topics, max_bytes).await;
         let kept = readers.iter().flatten().filter(|reader| reader.kept.is_some()).count();
         let mut answer = Answer::new(readers, max_bytes.min(ANSWER_BYTES_MAX + kept * PARTITION_BYTES));
+
+        // A consumer that is sent to a node in its own zone gets no records here.
+        let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
+        // The first fill finds offsets that are out of range. Only the leader may report those: a
+        // consumer that hears it from a follower returns to the leader.
+        let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
         answer = gather(&reads, answer, min_bytes, deadline).await;
 
         let (bytes, mut readers) = (answer.bytes, answer.readers.iter_mut());
@@ -151,13 +173,20 @@ impl Readers {
                 let (first, end) = reader.as_ref().map_or((-1, -1), |reader| reader.bounds());
                 // A stream has only committed records, so its last stable offset is its end.
                 to.i32(*number).code(reader).i64(end).i64(end).since(5, |to| to.i64(first));
-                to.len(if is_read_committed { 0 } else { -1 }).since(11, |to| to.i32(-1));
+                to.len(if is_read_committed { 0 } else { -1 });
+                if let Some(broker) = read_replica.filter(|_| reader.is_ok()) {
+                    return to.i32(broker).bytes(&[]);
+                }
+
+                to.since(11, |to| to.i32(-1));
                 let version = to.version;
                 to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now, version)))
             })
         });
         self.maybe_sweep(now);
-        self.read_ahead_or_keep(&reads, answer);
+        if read_replica.is_none() {
+            self.read_ahead_or_keep(&reads, answer);
+        }
         self.reads = Some(reads);
         Ok(())
     }

@@ -46,7 +46,9 @@ pub(crate) async fn cluster(session: &Session, from: &mut Reader<'_>, to: &mut W
     let cluster = session.port.brokers.cluster(node).await;
     to.throttle_since(0).error(&Ok(())).since(1, |to| to.i8(BROKERS));
     to.string(&format!("{:032x}", node.identity().cluster)).i32(cluster.serving.unwrap_or(-1));
-    to.array(&cluster.brokers, |to, it| to.i32(it.id).string(&it.host).i32(it.port.into()).nullable_string(None));
+    to.array(&cluster.brokers, |to, broker| {
+        to.i32(broker.id).string(&broker.host).i32(broker.port.into()).nullable_string(broker.rack.as_deref())
+    });
     to.i32(if has_operations { operations(session) } else { NO_OPERATIONS });
     Ok(())
 }

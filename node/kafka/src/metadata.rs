@@ -56,7 +56,10 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
         None => session.service.cached_streams(is_topic_name).await.unwrap_or_default().into_iter().map(Ok).collect(),
     };
     to.throttle_since(3).array(&cluster.brokers, |to, broker| {
-        to.i32(broker.id).string(&broker.host).i32(broker.port.into()).since(1, |to| to.nullable_string(None))
+        to.i32(broker.id)
+            .string(&broker.host)
+            .i32(broker.port.into())
+            .since(1, |to| to.nullable_string(broker.rack.as_deref()))
     });
     to.since(2, |to| to.string(&format!("{:032x}", node.identity().cluster)));
     to.since(1, |to| to.i32(cluster.serving.unwrap_or(-1)));

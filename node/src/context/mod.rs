@@ -17,6 +17,7 @@ pub(crate) mod topic_waiters;
 pub(crate) mod uploads;
 pub(crate) mod work_positions;
 pub(crate) mod write_times;
+pub(crate) mod zones;
 
 use std::fmt;
 use std::pin::Pin;
@@ -79,6 +80,7 @@ pub(crate) struct NodeContext {
     pub(crate) stages: Arc<Stages>,
     pub(crate) write_times: Arc<WriteTimes>,
     pub(crate) peer_status: Arc<PeerStatus>,
+    pub(crate) zones: zones::Zones,
     pub(crate) log_activity: Arc<LogActivity>,
     /// Limits the total size of the appends that this node has received but not answered yet.
     pub(crate) budget: Arc<ByteBudget>,

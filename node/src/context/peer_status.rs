@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
 
@@ -16,6 +17,10 @@ pub struct Peers {
     pub peers: Vec<PeerHealth>,
     /// Replication lag by node id, if this node leads.
     pub followers: Vec<(u64, FollowerLag)>,
+    /// The voters that keep up with this leader, by node id, each with the time since when.
+    pub keeping_up: BTreeMap<u64, Instant>,
+    /// Set while this node leads and cannot commit.
+    pub commit_stall: Option<CommitStall>,
     /// Why peers reject this node, in one sentence.
     pub(crate) trouble: Option<String>,
     /// The reason for each refused connection, by member id: the member refused this node, or a
@@ -28,7 +33,31 @@ pub struct Peers {
     pub(crate) stopped: BTreeMap<u64, String>,
 }
 
+/// A leader's long wait for its next commit.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct CommitStall {
+    /// The time since the last commit, or since the first uncommitted entry if that is later.
+    pub waited: Duration,
+    /// The voters that lack the next entry, by name, each with the cause.
+    pub causes: BTreeMap<String, &'static str>,
+}
+
+impl std::fmt::Display for CommitStall {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let causes: Vec<String> = self.causes.iter().map(|(name, cause)| format!("{name} {cause}")).collect();
+        write!(f, "the leader has committed nothing for {} s: {}", self.waited.as_secs(), causes.join("; "))
+    }
+}
+
 impl PeerStatus {
+    /// The round trip to the farthest connected peer. Timeouts of requests that involve other nodes
+    /// grow by a multiple of it.
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Duration::from_micros(seen.peers.iter().filter_map(|peer| peer.rtt_us).max().unwrap_or(0))
+    }
+
     pub(crate) fn read(&self) -> Peers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -262,6 +262,7 @@ where
     F: Future<Output = Result<T, Failure>>,
 {
     let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(context.config.raft.election_ms));
+    let timeout = timeout + 16 * context.peer_status.longest_round_trip();
     ask::until_led(context.leader.clone(), timeout, ask).await
 }
 

@@ -48,6 +48,7 @@ impl JoiningNode {
     /// [`InitError`]. Existing nodes' files are unchanged, but the node id allocated for this
     /// attempt may be used up.
     pub fn create(&self) -> Result<JoinFiles, InitError> {
+        Setting::check_zones(&self.settings, std::slice::from_ref(&self.node))?;
         let home = self.dir.join(&self.node.name);
         if !is_free(&home).map_err(InitError::io("look at", &home))? {
             return Err(InitError::Exists { path: home });

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
 use graven_net::tls::{Authority, AuthorityError, Role};
+use graven_protocol::zones::check_zone;
 use graven_replica::membership::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
@@ -183,7 +184,47 @@ impl Setting {
         let value = value.unwrap_or(plain_text);
         Ok(Setting { key: key.to_owned(), value })
     }
+
+    /// Parses `NAME=ZONE` into a setting that applies only to the node `NAME`.
+    ///
+    /// # Errors
+    /// A message for the user that says what is invalid.
+    pub fn parse_zone(text: &str) -> Result<Setting, String> {
+        let (name, zone) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=ZONE"))?;
+        check_zone(zone).map_err(|why| format!("the zone {why}"))?;
+        Ok(Setting { key: format!("{ZONE_OF}{name}"), value: zone.into() })
+    }
+
+    /// The setting's key in the configuration of `node`; `None` for the zone of another node.
+    #[must_use]
+    pub fn key_for(&self, node: &str) -> Option<&str> {
+        match self.key.strip_prefix(ZONE_OF) {
+            Some(name) => (name == node).then_some("zone"),
+            None => Some(&self.key),
+        }
+    }
+
+    /// Checks that each zone in `settings` is for one of `nodes`, and that no node has two.
+    ///
+    /// # Errors
+    /// [`InitError::Request`].
+    pub fn check_zones(settings: &[Setting], nodes: &[NewNode]) -> Result<(), InitError> {
+        for setting in settings {
+            let Some(name) = setting.key.strip_prefix(ZONE_OF) else { continue };
+
+            if !nodes.iter().any(|node| node.name == name) {
+                return Err(InitError::Request(format!("a zone is given for {name:?}, which is not one of the nodes")));
+            }
+            if settings.iter().any(|other| other.key == setting.key && other.value != setting.value) {
+                return Err(InitError::Request(format!("two zones are given for {name}; a node has one")));
+            }
+        }
+        Ok(())
+    }
 }
+
+/// The key of one node's zone in a [`Setting`], before the node's name.
+const ZONE_OF: &str = "zone of ";
 
 /// The id of a newly created cluster, and the paths of its configuration files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -315,6 +356,7 @@ impl NewCluster {
                 return fail(format!("{} overlaps with another node; each needs three ports", node.peer_address()));
             }
         }
+        Setting::check_zones(&self.settings, &self.nodes)?;
         for name in self.entries() {
             let path = self.dir.join(name);
             if !is_free(&path).map_err(InitError::io("look at", &path))? {
@@ -438,7 +480,8 @@ impl NewNode {
             own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect();
         let mut sections: Vec<(&str, Vec<(&str, &toml::Value)>)> = Vec::new();
         for setting in own.iter().chain(settings) {
-            let (section, key) = setting.key.split_once('.').unwrap_or(("", &setting.key));
+            let Some(key) = setting.key_for(&self.name) else { continue };
+            let (section, key) = key.split_once('.').unwrap_or(("", key));
             let at = sections.iter().position(|(name, _)| *name == section).unwrap_or_else(|| {
                 sections.push((section, Vec::new()));
                 sections.len() - 1

@@ -42,8 +42,9 @@ pub(crate) async fn ask_member(context: &Arc<NodeContext>, id: u64, request: Req
         return Ok(answered.unwrap_or_else(|refused| Response::Failed(refused.into())));
     }
     let streams = context.peer_streams.get().ok_or("the endpoint for peers is not open yet")?;
-    let answer = tokio::time::timeout(NODE_TIMEOUT, ask_node(streams, NodeId(id), &caller, &request)).await;
-    answer.unwrap_or_else(|_| Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())))
+    let limit = NODE_TIMEOUT + 4 * context.peer_status.longest_round_trip();
+    let answer = tokio::time::timeout(limit, ask_node(streams, NodeId(id), &caller, &request)).await;
+    answer.unwrap_or_else(|_| Err(format!("no answer within {} s", limit.as_secs())))
 }
 
 struct Peers<'a> {

@@ -127,7 +127,8 @@ async fn lag(context: &Arc<NodeContext>) -> Lag {
 async fn next_offset_of(context: Arc<NodeContext>, member: NodeId) -> Option<u64> {
     let caller = Caller::new(context.config.name.as_str(), Role::Read);
     let request = Request::Bounds { linearizable: false };
-    let answer = timeout(MEMBER_TIMEOUT, ask_node(context.peer_streams.get()?, member, &caller, &request)).await;
+    let limit = MEMBER_TIMEOUT + 4 * context.peer_status.longest_round_trip();
+    let answer = timeout(limit, ask_node(context.peer_streams.get()?, member, &caller, &request)).await;
     match answer {
         Ok(Ok(Response::Bounds(bounds))) => Some(bounds.next_offset),
         _ => None,

@@ -44,6 +44,7 @@ mod topic_info;
 mod topics;
 mod transactions;
 pub(crate) mod work;
+pub(crate) mod zones;
 
 use std::sync::Arc;
 

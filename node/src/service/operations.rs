@@ -11,7 +11,7 @@ use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{
     archive, audit, keys, operation, receipts, scheduled, stream_retention, tokens, topic_info, topic_work, topics,
-    transactions, work,
+    transactions, work, zones,
 };
 
 use super::audit::audited;
@@ -61,6 +61,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<work::ManageCursor>(),
     entry::<work::MoveCursor>(),
     entry::<work::TakeWork>(),
+    entry::<zones::AssignZone>(),
 ];
 
 struct Entry {

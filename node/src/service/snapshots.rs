@@ -233,7 +233,9 @@ fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
 /// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
 async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
     // Best effort: a partitioned node answers from its possibly stale list of snapshots.
-    let _ = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index(context)).await;
+    let _ =
+        tokio::time::timeout(READ_INDEX_TIMEOUT + 4 * context.peer_status.longest_round_trip(), read_index(context))
+            .await;
     context.snapshot_names.borrow().clone()
 }
 

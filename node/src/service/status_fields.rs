@@ -7,6 +7,7 @@
 //! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.
 
 use graven_net::server::Response;
+use graven_protocol::zones::{LEADER_ZONES, PEER_ZONES, ZONE};
 use graven_protocol::{NodeValue, NodeValues, VALUES_MAX};
 
 use crate::context::NodeContext;
@@ -33,6 +34,11 @@ impl StatusField {
 
 /// The name of the status field with the `HOST:PORT` of a node's Kafka port.
 pub const KAFKA_ADDRESS: &str = "kafka_address";
+
+/// The name of the status field with a follower's round trip to its leader.
+pub const ROUND_TRIP_MS: &str = "round_trip_ms";
+/// The name of the status field with the reason why a leader cannot commit.
+pub const COMMIT_PROBLEM: &str = "commit_problem";
 
 /// The name of the status field that lists the clients that still use the old certificate
 /// authority. This applies while a node trusts both an old and a new authority.
@@ -95,6 +101,34 @@ pub const FIELDS: &[StatusField] = &[
         name: KAFKA_ADDRESS,
         heading: None,
         read: |context| context.config.kafka.advertise.clone().filter(|_| !context.is_embedded).map(NodeValue::Text),
+    },
+    StatusField { name: ZONE, heading: None, read: |context| context.zones.own().map(NodeValue::Text) },
+    StatusField {
+        name: PEER_ZONES,
+        heading: None,
+        read: |context| super::zones::describe_peers(context).map(NodeValue::Text),
+    },
+    StatusField {
+        name: LEADER_ZONES,
+        heading: None,
+        read: |context| {
+            let zones = &context.config.leader_zones;
+            (!zones.is_empty()).then(|| NodeValue::Text(zones.join(" ")))
+        },
+    },
+    StatusField {
+        name: ROUND_TRIP_MS,
+        heading: None,
+        read: |context| {
+            let leader = context.view.borrow().leader?;
+            let rtt_us = context.peer_status.read().peers.iter().find(|peer| peer.id == leader.0)?.rtt_us?;
+            Some(NodeValue::Number(rtt_us.div_ceil(1000)))
+        },
+    },
+    StatusField {
+        name: COMMIT_PROBLEM,
+        heading: None,
+        read: |context| context.peer_status.read().commit_stall.map(|stall| NodeValue::Text(stall.to_string())),
     },
     StatusField {
         name: "unreachable_peers",

@@ -16,6 +16,7 @@ pub(crate) mod bucket;
 mod freeing;
 pub(crate) mod load;
 pub(crate) mod log;
+mod peer_watch;
 pub(crate) mod port;
 pub(crate) mod protocol;
 pub(crate) mod scrub;

@@ -12,16 +12,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use graven_frame::Group;
 use graven_net::peer::{Held, PeerEvent, PeerPlane, Refusal, RefusedBy};
-use graven_net::server::{
-    Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
-};
+use graven_net::server::{Ack, DeferredWake, ForwardedClients, LeaderView, Rejection as Rejected};
 use graven_net::task;
 use graven_net::task::boxed;
-use graven_protocol::{FollowerLag, Stage};
+use graven_protocol::Stage;
 use graven_raft::{NodeId, Role, Tick};
 use graven_replica::id_map::IdMap;
 use graven_replica::membership::Members;
-use graven_replica::replicate::follower_lag::Lag;
 use graven_replica::snapshots::table::SnapshotCatalogue;
 use graven_replica::transactions::Transacted;
 use graven_replica::{Alarm, Answer, Compare, DiskJob, Effect, Load, Now, Rejection, Replica, RequestId, Stages, View};
@@ -30,6 +27,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
 use super::log::{LogInput, LogReport};
+use super::peer_watch::PeerWatch;
 use super::turn;
 use super::turn::TURN_INPUTS;
 use crate::context::NodeContext;
@@ -65,7 +63,6 @@ struct ProtocolMetrics {
     appends_dropped: Counter,
     leader_changes: Counter,
     append_duration: Histogram,
-    peer_round_trip: Histogram,
 }
 
 pub(crate) const ELECTIONS: Metric = Metric { name: "elections_won_total", help: "Elections that this node won." };
@@ -88,8 +85,6 @@ const APPEND_DURATION: Metric = Metric {
     name: "append_duration",
     help: "From the arrival of an append at the leader until its answer. One of eight is measured.",
 };
-const PEER_ROUND_TRIP: Metric =
-    Metric { name: "network_peer_round_trip_time", help: "Round trips to the other nodes, a few samples a second." };
 
 impl ProtocolMetrics {
     fn new(metrics: &Metrics) -> ProtocolMetrics {
@@ -101,7 +96,6 @@ impl ProtocolMetrics {
             appends_dropped: metrics.counter(APPENDS_DROPPED),
             leader_changes: metrics.counter(LEADER_CHANGES),
             append_duration: metrics.histogram(APPEND_DURATION),
-            peer_round_trip: metrics.histogram(PEER_ROUND_TRIP),
         }
     }
 }
@@ -139,6 +133,7 @@ pub(crate) struct Protocol {
     metrics: ProtocolMetrics,
     stages: Arc<Stages>,
     peer_status: Arc<PeerStatus>,
+    peer_watch: PeerWatch,
     forwarded_clients: ForwardedClients,
     forwarding: ForwardingThread,
     started: Instant,
@@ -240,6 +235,7 @@ impl Protocol {
             metrics: ProtocolMetrics::new(&context.metrics),
             stages: Arc::clone(&context.stages),
             peer_status: Arc::clone(&context.peer_status),
+            peer_watch: PeerWatch::new(context),
             forwarded_clients: context.forwarded_clients.clone(),
             forwarding: ForwardingThread::default(),
             started: context.started,
@@ -370,6 +366,8 @@ impl Protocol {
                     self.replica.announced(now, node, level);
                 }
                 self.replica.reachable(now, node);
+                // Pass the new connection's round trip to the replica at the end of this turn.
+                self.looked = None;
             }
             PeerEvent::Down { node, reason } => {
                 debug!(node = node.0, %reason, "peer disconnected");
@@ -460,16 +458,12 @@ impl Protocol {
     /// Transfers the leadership to the most up-to-date voter, so that clients need not wait for an
     /// election timeout.
     fn step_down(&mut self, now: Now, done: oneshot::Sender<()>) {
-        let core = self.replica.core();
-        let others = core.progress().filter(|follower| follower.node != self.replica.id());
-        let best = others.filter(|other| core.membership().is_voter(other.node)).max_by_key(|other| other.matched);
-        let Some(best) = best.filter(|_| self.replica.leads()) else {
+        let Some(successor) = self.replica.core().best_follower() else {
             // No leadership transfer is possible: either this node is not the leader, or there is
-            // no other voter.
+            // no other live voter.
             let _ = done.send(());
             return;
         };
-        let successor = best.node;
         let (request, answer) =
             ReplicaRequest::new(move |replica, now, request| replica.transfer(now, request, successor));
         self.start(now, request);
@@ -762,38 +756,14 @@ impl Protocol {
             return;
         }
         self.looked = Some(Instant::now());
+        let now = self.now();
+
         // True if this node has active readers: each reader holds a receiver of `view`, and
         // `NodeContext` holds one more.
         if self.channels.view.receiver_count() > 1 {
-            let now = self.now();
             self.replica.tell_of_readers(now);
         }
-        let stats = self.plane.stats();
-        for (node, link) in &stats.peers {
-            self.replica.set_window(*node, link.window_bytes());
-        }
-        for lane in stats.peers.values().filter_map(|link| link.control.as_ref()) {
-            self.metrics.peer_round_trip.note(lane.rtt);
-        }
-        let size = |bytes: usize| bytes as u64;
-        let peer = |(node, link): (&NodeId, &graven_net::peer::LinkStats)| PeerHealth {
-            id: node.0,
-            up: link.up,
-            feature_level: link.feature_level,
-            rtt_us: link.control.map(|lane| u64::try_from(lane.rtt.as_micros()).unwrap_or(u64::MAX)),
-        };
-        let behind = |lag: Lag| FollowerLag {
-            lag_entries: lag.entries,
-            checkpoints: lag.checkpoints,
-            growing_ms: lag.growing_us / 1000,
-        };
-        let followers = self.replica.lags().map(|(node, lag)| (node.0, behind(lag))).collect();
-        self.peer_status.update(|seen| {
-            let socket = stats.socket;
-            seen.socket =
-                SocketHealth { wanted: size(socket.wanted), receive: size(socket.receive), send: size(socket.send) };
-            seen.peers = stats.peers.iter().map(peer).collect();
-            seen.followers = followers;
-        });
+
+        self.peer_watch.look(&mut self.replica, &self.plane.stats(), now.tick);
     }
 }

@@ -18,6 +18,7 @@ use tracing::warn;
 
 use super::checkpoints::open_checkpoint;
 use super::snapshot_source::SnapshotSource;
+use crate::config::Congestion;
 use crate::context::NodeContext;
 use crate::damage::intact;
 use crate::input::Input;
@@ -48,6 +49,10 @@ impl NodeBulk {
 impl BulkSource for NodeBulk {
     fn local(&self) -> BulkIdentity {
         self.context.bulk_identity()
+    }
+
+    fn congestion(&self) -> Congestion {
+        self.context.config.congestion
     }
 
     fn roster(&self) -> Roster {

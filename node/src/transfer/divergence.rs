@@ -41,7 +41,7 @@ const MARK_BYTES_MAX: u64 = 4096;
 /// comparison.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// Timeout for comparing logs with one peer, so that an unreachable peer does not hold up the other
-/// results. A comparison reads only about twenty entries.
+/// results. A comparison reads about twenty entries one by one, so thirty round trips are added.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
 /// Compares this node's log with the other members' logs whenever the replica requests a
@@ -62,7 +62,7 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
                 let agrees = agrees(&own, &other, &leader, index).await?;
                 Ok(agrees.map(|agrees| Said { node, agrees }))
             };
-            asked.spawn(tokio::time::timeout(ASK_MAX, answer));
+            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * context.peer_status.longest_round_trip(), answer));
         }
         let mut said = Vec::new();
         while let Some(answer) = asked.join_next().await {

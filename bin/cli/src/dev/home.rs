@@ -195,13 +195,14 @@ impl Home {
             }
             _ => {}
         }
+        Setting::check_zones(&request.settings, &self.record.new_nodes()?).map_err(init::failure)?;
         for at in 0..self.record.nodes {
-            self.check_settings(&self.config_file(at), &request.settings)?;
+            self.check_settings(&node_name(at), &self.config_file(at), &request.settings)?;
         }
         Ok(())
     }
 
-    fn check_settings(&self, file: &Path, settings: &[Setting]) -> CliResult {
+    fn check_settings(&self, node: &str, file: &Path, settings: &[Setting]) -> CliResult {
         if settings.is_empty() {
             return Ok(());
         }
@@ -209,14 +210,15 @@ impl Home {
         let table: toml::Table =
             toml::from_str(&text).map_err(|error| Failure::config(format!("{}: {error}", file.display())))?;
         for setting in settings {
-            let mut parts = setting.key.split('.');
+            let Some(key) = setting.key_for(node) else { continue };
+            let mut parts = key.split('.');
             let first = parts.next().and_then(|part| table.get(part));
             let found = parts.fold(first, |value, part| value.and_then(|value| value.get(part)));
             if found != Some(&setting.value) {
                 let has = found.map_or_else(|| "not set".to_owned(), ToString::to_string);
+                let option = if key == setting.key { format!("--set {key}") } else { format!("--zone {node}") };
                 let message = format!(
-                    "--set {}={} contradicts {} ({has}); edit that file, or choose another --dir",
-                    setting.key,
+                    "{option}={} contradicts {} ({has}); edit that file, or choose another --dir",
                     setting.value,
                     file.display()
                 );

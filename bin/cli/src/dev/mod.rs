@@ -38,6 +38,9 @@ pub(crate) struct Dev {
     /// A setting for every node's graven.toml, for example wal.segment_bytes=16M
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = Setting::parse)]
     settings: Vec<Setting>,
+    /// The zone of a node, for example n1=eu-1a
+    #[arg(long = "zone", value_name = "NAME=ZONE", value_parser = Setting::parse_zone)]
+    zones: Vec<Setting>,
 }
 
 /// The default of `--dir`. Client commands find a cluster here without `--client`.
@@ -45,8 +48,9 @@ const DEFAULT_DIR: &str = "./graven-dev";
 
 impl Dev {
     pub(super) fn run(&self, global: &Global) -> CliResult {
-        let Dev { dir, nodes, base_port, settings } = self;
-        let request = Request { dir: dir.clone(), nodes: *nodes, base_port: *base_port, settings: settings.clone() };
+        let Dev { dir, nodes, base_port, settings, zones } = self;
+        let settings = settings.iter().chain(zones).cloned().collect();
+        let request = Request { dir: dir.clone(), nodes: *nodes, base_port: *base_port, settings };
         context::block_on(global, dev(&request, global))
     }
 }

@@ -3,6 +3,7 @@
 //! | code | level | finding |
 //! |---|---|---|
 //! | `no_leader` | error | the cluster has no leader |
+//! | `cannot_commit` | error | the leader has committed nothing for 10 s |
 //! | `unreachable` | error | a member does not answer |
 //! | `certificate_refused` | error | the cluster and this client refuse each other's certificate |
 //! | `damaged`, `recovering` | error, warning | a log lacks entries |
@@ -23,6 +24,9 @@
 //! | `queue_full` | warning | a work queue gives out no new records |
 //! | `long_transaction` | warning | a Kafka transaction has been open for 15 minutes |
 //! | `few_voters` | warning | one loss stops the cluster |
+//! | `zone_majority` | warning | the loss of one of several zones stops the cluster |
+//! | `leader_zones` | warning | no voter is in these zones, or the nodes' settings differ |
+//! | `round_trip` | warning | a follower is more than a second away from the leader |
 //! | `even_voters` | note | one voter is of no use |
 //! | `versions`, `feature_level` | warning, note | the nodes differ |
 //! | `elections` | warning | the leadership does not settle |
@@ -32,6 +36,7 @@
 //! | `cut_files`, `torn`, `not_running`, `changing`, `no_health` | note | |
 
 mod cluster;
+mod network;
 mod node;
 
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
@@ -91,7 +96,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     const KINDS: [(u8, &[&str]); 4] = [
         (6, &["damaged", "diverged", "vote_in_doubt"]),
-        (3, &["no_leader", "unreachable", "disk_stalled"]),
+        (3, &["no_leader", "cannot_commit", "unreachable", "disk_stalled"]),
         (5, &["certificate", "certificate_refused", "disowned"]),
         (4, &["disk_full", "disk_space"]),
     ];

@@ -37,10 +37,12 @@ impl<'a> Source<'a> {
         if args.linearizable {
             return confirmed.await;
         }
-        match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), confirmed).await {
-            Ok(Err(Failure::Error(error))) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
-            Ok(found) => return found,
-            Err(_) => {}
+        tokio::select! {
+            found = confirmed => match found {
+                Err(Failure::Error(error)) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
+                found => return found,
+            },
+            () = no_leader_answers(client, args.node.as_deref(), global) => {}
         }
         let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
         let (node, mut offsets, mut stream) = (bounds.node, bounds.first_offset..bounds.next_offset, None);
@@ -137,6 +139,17 @@ pub(super) async fn partition(client: &Client, topic: &str, number: u32, global:
         Ok(Err(error)) if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout) => Err(error.into()),
         _ => Ok(partition_name(topic, number)),
     }
+}
+
+/// Resolves after [`LEADER_PATIENCE`], unless a leader confirms a read in that time. The limit is
+/// for one request, because finding a source takes several, which add up on a long path.
+async fn no_leader_answers(client: &Client, node: Option<&str>, global: &Global) {
+    let deadline = tokio::time::Instant::now() + LEADER_PATIENCE.min(global.timeout);
+    if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, client.bounds(Consistency::Linearizable, node)).await {
+        return tokio::time::sleep(global.timeout).await;
+    }
+
+    tokio::time::sleep_until(deadline).await;
 }
 
 /// How long to wait for a leader before reading one node's local records instead. An election takes

@@ -26,6 +26,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         no_leader(&cluster.status.nodes, found);
     }
     members(cluster, found);
+    super::network::judge(cluster, found);
     for node in &cluster.status.nodes {
         judge_status(cluster, node, now_ms, found);
         match cluster.nodes.get(&node.name) {

@@ -1,0 +1,79 @@
+//! This node's zone, and what its peers have reported about theirs.
+//!
+//! The zone comes from `graven.toml`. Without that setting it comes from the file `zone` in the
+//! data directory, which `graven member add --zone` writes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use graven_protocol::zones::check_zone;
+use tracing::warn;
+
+use crate::config::NodeConfig;
+
+#[derive(Debug)]
+pub(crate) struct Zones {
+    own: Mutex<Option<String>>,
+    /// Held while the file is written, so that readers of `own` do not wait for the disk.
+    writing: Mutex<()>,
+    peers: Mutex<BTreeMap<u64, PeerZone>>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct PeerZone {
+    pub(crate) zone: String,
+    /// Whether the peer's own `raft.leader_zones` lets it keep the leadership.
+    pub(crate) keeps_leadership: bool,
+}
+
+impl Zones {
+    pub(crate) fn load(config: &NodeConfig) -> Zones {
+        let own = config.zone.clone().or_else(|| read_assigned(&config.data_dir));
+        Zones { own: Mutex::new(own), writing: Mutex::default(), peers: Mutex::default() }
+    }
+
+    pub(crate) fn own(&self) -> Option<String> {
+        lock(&self.own).clone()
+    }
+
+    /// The last reported zones by node id, also of peers that are down.
+    pub(crate) fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, PeerZone>> {
+        lock(&self.peers)
+    }
+
+    /// Stores this node's zone durably. Blocks on the disk.
+    pub(crate) fn assign(&self, data_dir: &Path, zone: String) -> io::Result<()> {
+        let _writing = lock(&self.writing);
+        let path = data_dir.join(FILE);
+        let temporary = path.with_extension("new");
+
+        let mut file = File::create(&temporary)?;
+        writeln!(file, "{zone}")?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)?;
+        File::open(data_dir)?.sync_all()?;
+
+        *lock(&self.own) = Some(zone);
+        Ok(())
+    }
+}
+
+fn read_assigned(data_dir: &Path) -> Option<String> {
+    let path = data_dir.join(FILE);
+    let zone = match fs::read_to_string(&path) {
+        Ok(text) => check_zone(text.trim()).map(|()| text.trim().to_owned()),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return None,
+        Err(cause) => Err(format!("cannot be read: {cause}")),
+    };
+
+    zone.inspect_err(|why| warn!("{} {why}; set `zone` in graven.toml", path.display())).ok()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+const FILE: &str = "zone";

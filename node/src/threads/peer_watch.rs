@@ -1,0 +1,147 @@
+//! The protocol thread's periodic look at its peers.
+//!
+//! It passes the transport's measurements to the replica, and publishes the state of the peers:
+//! which are connected, which keep up, and which hold up a commit.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use graven_net::peer::{LinkStats, PeerStats};
+use graven_net::server::{PeerHealth, SocketHealth};
+use graven_protocol::FollowerLag;
+use graven_raft::{Core, Follower, Index, NodeId, ProgressState, Tick};
+use graven_replica::Replica;
+use graven_replica::replicate::follower_lag::Lag;
+
+use crate::context::NodeContext;
+use crate::context::peer_status::{CommitStall, PeerStatus};
+use crate::metrics::{Histogram, Metric};
+
+pub(super) struct PeerWatch {
+    status: Arc<PeerStatus>,
+    round_trips: Histogram,
+    /// The commit index at each of the last [`LOOKS_KEPT`] looks, oldest first.
+    commits: VecDeque<Index>,
+    /// When the commit index last advanced, or the whole log was last committed. Elections do not
+    /// reset it, so a stall is reported even if no leader lasts.
+    progressed_at: Instant,
+}
+
+impl PeerWatch {
+    pub(super) fn new(context: &NodeContext) -> PeerWatch {
+        PeerWatch {
+            status: Arc::clone(&context.peer_status),
+            round_trips: context.metrics.histogram(PEER_ROUND_TRIP),
+            commits: VecDeque::new(),
+            progressed_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn look(&mut self, replica: &mut Replica, stats: &PeerStats, now: Tick) {
+        for (node, link) in &stats.peers {
+            if let Some(control) = link.control {
+                replica.set_round_trip(*node, microseconds(control.rtt));
+                self.round_trips.note(control.rtt);
+            }
+            replica.set_window(*node, link.window_bytes());
+        }
+
+        let core = replica.core();
+        self.note_commit(core);
+        let keeping_up = core.progress().filter(|follower| self.keeps_up(core, follower, now));
+
+        self.status.update(|seen| {
+            let socket = stats.socket;
+            seen.socket =
+                SocketHealth { wanted: socket.wanted as u64, receive: socket.receive as u64, send: socket.send as u64 };
+            seen.peers = stats.peers.iter().map(|(node, link)| peer_health(*node, link)).collect();
+            seen.followers = replica.lags().map(|(node, lag)| (node.0, follower_lag(lag))).collect();
+            seen.commit_stall = self.commit_stall(replica, stats);
+
+            let since = |id: u64| seen.keeping_up.get(&id).copied().unwrap_or_else(Instant::now);
+            seen.keeping_up = keeping_up.map(|follower| (follower.node.0, since(follower.node.0))).collect();
+        });
+    }
+
+    fn note_commit(&mut self, core: &Core) {
+        if self.commits.back() != Some(&core.commit()) || core.commit() == core.last_id().index {
+            self.progressed_at = Instant::now();
+        }
+
+        if self.commits.len() == LOOKS_KEPT {
+            self.commits.pop_front();
+        }
+        self.commits.push_back(core.commit());
+    }
+
+    /// Whether `follower` is a live voter that has everything that was committed two seconds ago.
+    fn keeps_up(&self, core: &Core, follower: &Follower, now: Tick) -> bool {
+        core.membership().is_voter(follower.node)
+            && now.since(follower.heard) < core.peer_timeout_us(follower.node).max(SILENCE_MAX_US)
+            && self.commits.front().is_some_and(|commit| follower.matched >= *commit)
+            && !follower.full
+    }
+
+    fn commit_stall(&self, replica: &Replica, stats: &PeerStats) -> Option<CommitStall> {
+        let waited = self.progressed_at.elapsed();
+        if waited < STALL_AFTER || !replica.leads() {
+            return None;
+        }
+
+        let core = replica.core();
+        let mut causes = BTreeMap::new();
+        for member in replica.members()?.present().filter(|member| core.membership().is_voter(NodeId(member.id))) {
+            let cause = match core.progress().find(|follower| follower.node.0 == member.id) {
+                Some(follower) if follower.matched <= core.commit() || follower.lost.is_some() => {
+                    cause_of_delay(&follower, stats.peers.get(&follower.node), core.commit())
+                }
+                None if core.durable_index() <= core.commit() => "waits for its disk",
+                _ => continue,
+            };
+            causes.insert(member.name.clone(), cause);
+        }
+
+        Some(CommitStall { waited, causes })
+    }
+}
+
+/// Why `follower` has not acknowledged the entry after `commit`, worded to follow its name.
+fn cause_of_delay(follower: &Follower, link: Option<&LinkStats>, commit: Index) -> &'static str {
+    let Some(link) = link.filter(|link| link.up) else { return "is not connected" };
+
+    if follower.full {
+        "has a full disk"
+    } else if follower.state == ProgressState::Snapshot {
+        "needs a checkpoint"
+    } else if link.queued_bytes > 0 {
+        "is still receiving entries over a slow or lossy link"
+    } else if follower.matched < commit || follower.lost.is_some() {
+        "has not caught up with earlier entries"
+    } else {
+        "has not acknowledged the entries: its link or its disk is slow"
+    }
+}
+
+fn peer_health(node: NodeId, link: &LinkStats) -> PeerHealth {
+    let rtt_us = link.control.map(|lane| microseconds(lane.rtt));
+    PeerHealth { id: node.0, up: link.up, feature_level: link.feature_level, rtt_us }
+}
+
+fn follower_lag(lag: Lag) -> FollowerLag {
+    FollowerLag { lag_entries: lag.entries, checkpoints: lag.checkpoints, growing_ms: lag.growing_us / 1000 }
+}
+
+fn microseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+const PEER_ROUND_TRIP: Metric =
+    Metric { name: "network_peer_round_trip_time", help: "Round trips to the other nodes, a few samples a second." };
+
+/// A leader reports that it cannot commit after this time, which is the default timeout of clients.
+const STALL_AFTER: Duration = Duration::from_secs(10);
+/// Number of looks in two seconds, which is more than a follower needs on the longest path.
+const LOOKS_KEPT: usize = 8;
+/// A nearby follower still keeps up after a pause of this length, which a busy host can cause.
+const SILENCE_MAX_US: u64 = 1_000_000;
