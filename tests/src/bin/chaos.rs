@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use graven_tests::chaos::{Ended, Settings, nodes, run, skip, wires};
+use graven_tests::chaos::{Ended, Links, Settings, nodes, run_on, skip, wires};
 
 /// Exit code after SIGINT, as shells report it: 128 + 2.
 const INTERRUPTED: u8 = 130;
@@ -38,6 +38,9 @@ struct Arguments {
     /// Use no network namespaces: processes are killed and stopped, but no links are cut
     #[arg(long)]
     loopback: bool,
+    /// Give each link between nodes a round trip of up to 600 ms, a bandwidth and losses
+    #[arg(long, conflicts_with = "loopback")]
+    distant: bool,
     /// Trim the log during the run, so that nodes that were down need checkpoints
     #[arg(long)]
     trims: bool,
@@ -72,6 +75,9 @@ enum Part {
     /// Check whether this namespace allows links to be created and cut
     #[command(hide = true)]
     Probe,
+    /// Emulate the links at the router
+    #[command(hide = true)]
+    Links,
 }
 
 fn minutes(text: &str) -> Result<f64, String> {
@@ -92,6 +98,7 @@ fn main() -> ExitCode {
         Some(Part::Node { config, parent }) => nodes::serve(config, *parent),
         Some(Part::Hold { parent }) => wires::hold(*parent),
         Some(Part::Probe) => wires::probe(),
+        Some(Part::Links) => graven_links::serve(),
         None => return storm(&arguments),
     };
     match done {
@@ -135,7 +142,8 @@ fn storm(arguments: &Arguments) -> ExitCode {
         eprintln!("cannot handle signals: {cause}");
         return ExitCode::FAILURE;
     }
-    match run(&settings, &ASKED) {
+    let links = if arguments.distant { Links::Distant } else { Links::Near };
+    match run_on(links, &settings, &ASKED) {
         Ok(Ended::Done(report)) => {
             match serde_json::to_string(&report) {
                 Ok(line) => println!("{line}"),

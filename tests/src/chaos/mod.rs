@@ -12,6 +12,7 @@
 //! with the history (`history`, `files`).
 
 pub mod clients;
+mod distance;
 pub mod events;
 pub mod files;
 pub mod history;
@@ -32,9 +33,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use graven::init::Setting;
 use serde::Serialize;
 
 use self::clients::{ClientContext, Watch};
+use self::distance::Distance;
 use self::events::Events;
 use self::nodes::Nodes;
 use self::power::PowerCuts;
@@ -130,6 +133,23 @@ pub enum Ended {
 /// # Errors
 /// A part of the run could not begin; why, in a sentence.
 pub fn run(settings: &Settings, asked: &AtomicBool) -> Result<Ended, String> {
+    run_on(Links::Near, settings, asked)
+}
+
+/// The links between the nodes of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Links {
+    /// Without delay or loss.
+    Near,
+    /// Each with a round trip of up to 600 ms, a bandwidth and losses. Needs namespaces.
+    Distant,
+}
+
+/// Like [`run`], on the given kind of links.
+///
+/// # Errors
+/// A part of the run could not begin; why, in a sentence.
+pub fn run_on(links: Links, settings: &Settings, asked: &AtomicBool) -> Result<Ended, String> {
     let home = scratch::Home::open(settings.dir.as_deref())?;
     let _watchdog = start_watchdog(settings, home.path());
     let events = Events::open(home.path())?;
@@ -139,7 +159,7 @@ pub fn run(settings: &Settings, asked: &AtomicBool) -> Result<Ended, String> {
     let asked = || asked.load(Ordering::Relaxed);
     let mut ended = cut_power(settings, home.path(), &events, &asked, &mut report);
     if ended.is_ok() && !settings.only_power_cuts {
-        ended = storm(settings, home.path(), &events, &asked, &mut report);
+        ended = storm(links, settings, home.path(), &events, &asked, &mut report);
     }
     match ended {
         Ok(()) => {}
@@ -212,6 +232,7 @@ fn cut_power(
 
 /// Injects network cuts, kills and stops into a new cluster.
 fn storm(
+    links: Links,
     settings: &Settings,
     home: &Path,
     events: &Events,
@@ -224,10 +245,23 @@ fn storm(
         true => Wires::Spaces(Spaces::open(count).map_err(Stop::Unable)?),
         false => Wires::loopback(count, || rng.draw()).map_err(Stop::Unable)?,
     };
-    let nodes = Nodes::create(&home.join("cluster"), count, wires).map_err(Stop::Unable)?;
+
+    let distance = match (&wires, links) {
+        (_, Links::Near) => None,
+        (Wires::Spaces(spaces), _) => Some(Distance::start(spaces, count, &mut rng).map_err(Stop::Unable)?),
+        (Wires::Loopback { .. }, _) => return Err(Stop::Unable("distant links need network namespaces".to_owned())),
+    };
+    let mut node_settings = Vec::new();
+    if let Some(distance) = &distance {
+        distance.links.iter().for_each(|link| events.tell(link));
+        node_settings.push(Setting { key: "raft.congestion".to_owned(), value: distance.congestion.into() });
+    }
+
+    let nodes = Nodes::create_with(&home.join("cluster"), count, wires, node_settings).map_err(Stop::Unable)?;
     let context = ClientContext::new(&nodes, settings.trims).map_err(Stop::Unable)?;
     let watch = Watch::default();
-    let storm = Storm::new(nodes, settings.time, watch.clone(), context.journal.clone(), rng.fork());
+    let mut storm = Storm::new(nodes, settings.time, watch.clone(), context.journal.clone(), rng.fork());
+    storm.links = links;
     let session = Session::new(context, events).map_err(Stop::Unable)?;
     let mut run = Run { settings, session, storm, leader_changes: 0, longest_gap_ms: 0 };
     events.tell(&format!("{count} nodes"));
@@ -301,8 +335,13 @@ impl Run<'_> {
             self.storm.round(asked, &|what| events.tell(what))?;
             if !journal.violations().is_empty() {
                 // Further faults would hide the cause. The checks at the end still run.
-                break;
+                return Ok(());
             }
+        }
+
+        if self.storm.links == Links::Distant {
+            events.tell("the leader is killed, and its successor must last");
+            self.storm.outlast_leader(asked)?;
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use super::Links;
 use super::clients::Watch;
 use super::history::Journal;
 use super::nodes::Nodes;
@@ -33,6 +34,11 @@ pub const PROGRESS: Duration = Duration::from_secs(30);
 /// How long acknowledgements may stop while some node could lead. Some faults last longer, see
 /// [`long`].
 pub const STALL: Duration = Duration::from_secs(12);
+/// On distant links both deadlines are this many times as long: an election takes up to 7 s there,
+/// and the largest appends as long again.
+const DISTANT_FACTOR: u32 = 4;
+/// How long the successor of a killed leader is observed.
+const LASTING: Duration = Duration::from_secs(15);
 /// Shorter runs draw no long faults, so that they have time for every kind.
 const LONG_FROM: Duration = Duration::from_secs(60);
 /// Polling interval for faults that are due to end.
@@ -256,6 +262,7 @@ pub struct Storm {
     pub nodes: Nodes,
     /// Faults so far.
     pub tally: Tally,
+    pub(super) links: Links,
     rng: Rng,
     kinds: Vec<Kind>,
     deck: Vec<Kind>,
@@ -290,6 +297,7 @@ impl Storm {
         Storm {
             nodes,
             tally: Tally::default(),
+            links: Links::Near,
             rng,
             kinds,
             deck: Vec::new(),
@@ -331,10 +339,11 @@ impl Storm {
         let since = *self.possible.get_or_insert(now);
         let stall = now.saturating_sub(since.max(self.journal.last_ack()));
         self.longest_stall = self.longest_stall.max(stall);
-        if u128::from(stall) <= STALL.as_nanos() {
+        let limit = self.scaled(STALL);
+        if u128::from(stall) <= limit.as_nanos() {
             return Ok(());
         }
-        let detail = format!("no append is acknowledged within {} s, though some node could lead", STALL.as_secs());
+        let detail = format!("no append is acknowledged within {} s, though some node could lead", limit.as_secs());
         Err(Stop::Violation(Violation { property: "liveness", detail }))
     }
 
@@ -360,17 +369,51 @@ impl Storm {
         let journal = self.journal.clone();
         let healed = journal.now();
         tell("healed");
-        let deadline = Instant::now() + PROGRESS;
-        while !journal.acknowledged_since(healed) {
+        self.await_progress(asked)?;
+        tell(&format!("progress {} ms after healing", (journal.now() - healed) / 1_000_000));
+        let pause = Duration::from_millis(self.rng.between(100, 1_000));
+        self.wait(asked, |_| pause)
+    }
+
+    /// Kills the leader, and checks that the other nodes commit and then hold at most one election.
+    pub(super) fn outlast_leader(&mut self, asked: &dyn Fn() -> bool) -> Result<(), Stop> {
+        let victim = self.leader().unwrap_or(1);
+        self.nodes.kill(victim).map_err(broken)?;
+        self.await_progress(asked)?;
+
+        let term_before = self.newest_term();
+        self.wait(asked, |_| LASTING)?;
+        self.await_progress(asked)?;
+        if let elections @ 2.. = self.newest_term() - term_before {
+            let detail = format!("{elections} elections took place while only n{victim} was down");
+            return Err(Stop::Violation(Violation { property: "stability", detail }));
+        }
+
+        self.nodes.start(victim).map_err(broken)
+    }
+
+    fn newest_term(&self) -> u64 {
+        self.journal.terms().into_iter().max().unwrap_or(0)
+    }
+
+    /// Waits for the acknowledgement of an append that is called from now on.
+    fn await_progress(&mut self, asked: &dyn Fn() -> bool) -> Result<(), Stop> {
+        let since = self.journal.now();
+        let limit = self.scaled(PROGRESS);
+        let deadline = Instant::now() + limit;
+
+        while !self.journal.acknowledged_since(since) {
             if Instant::now() > deadline {
-                let detail = format!("no append is acknowledged within {} s after healing", PROGRESS.as_secs());
+                let detail = format!("no append is acknowledged within {} s after healing", limit.as_secs());
                 return Err(Stop::Violation(Violation { property: "liveness", detail }));
             }
             self.wait(asked, |_| TICK)?;
         }
-        tell(&format!("progress {} ms after healing", (journal.now() - healed) / 1_000_000));
-        let pause = Duration::from_millis(self.rng.between(100, 1_000));
-        self.wait(asked, |_| pause)
+        Ok(())
+    }
+
+    fn scaled(&self, deadline: Duration) -> Duration {
+        if self.links == Links::Distant { DISTANT_FACTOR * deadline } else { deadline }
     }
 
     /// Starts a fault of the next kind in the deck.

@@ -185,6 +185,11 @@ impl Spaces {
         self.hears(two, "healed")
     }
 
+    /// A command that runs this program in the router's namespace.
+    pub(super) fn program_at_router(&self) -> Command {
+        self.router.inside(program())
+    }
+
     fn cut(&mut self, from: u64, to: u64) -> Result<(), String> {
         let count = self.cuts.entry((from, to)).or_insert(0);
         *count += 1;
@@ -360,7 +365,7 @@ pub fn path() -> String {
     if path.is_empty() { SYSTEM_PATHS.to_owned() } else { format!("{path}:{SYSTEM_PATHS}") }
 }
 
-fn host(node: u64) -> String {
+pub(super) fn host(node: u64) -> String {
     format!("10.0.{node}.2")
 }
 
