@@ -31,6 +31,7 @@ import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
 import disk  # noqa: E402
+import regions  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
 from peers import Peers  # noqa: E402
@@ -41,8 +42,8 @@ PAGE, CHART, RESULTS = "docs/performance.md", "docs/performance.svg", "benches/m
 README = "README.md"
 # Not `--workspace`, which would build graven with the features of the tests.
 BUILD = (
-    "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline"
-    " --bin graven --bin beside-nats --bin pipeline"
+    "cargo build --release --locked -p graven -p graven-benches -p graven-pipeline -p graven-links"
+    " --bin graven --bin beside-nats --bin pipeline --bin links"
 )
 
 # Each section's measurement, and the peers that it needs.
@@ -54,6 +55,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "limits": (alone.measure_limits, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
+    "regions": (regions.measure, [Peers.nats_server]),
     "compaction": (archive.measure_compaction, []),
     "bucket": (bucket.measure, []),
 }
@@ -121,6 +123,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
+        "regions": regions.render(figures_of(results, "regions")),
         "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
         "archive": table(["", "graven", "against", "ratio"], cells("archive", archive.ROWS) + optional),
     }
