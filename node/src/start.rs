@@ -1,4 +1,4 @@
-//! Starts and stops a node: its log, its [threads](super::threads) and its background tasks.
+//! Starts and stops a node: its log, its threads and its background tasks.
 
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};

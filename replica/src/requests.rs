@@ -343,7 +343,7 @@ impl Replica {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
     }
 
-    /// Requests to renew leases of the client `owner`; see [`crate::locks::leases`].
+    /// Requests to renew leases of the client `owner`; see `crate::locks::leases`.
     pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

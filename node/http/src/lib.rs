@@ -2,29 +2,29 @@
 //!
 //! | route | role | action |
 //! |---|---|---|
-//! | `POST /v1/log` | append | appends records: [`append`] |
-//! | `GET /v1/log` | read | reads records, or follows them as server-sent events: [`read`] |
-//! | `POST /v1/transactions` | append | commits a transaction: [`transactions`] |
-//! | `GET /v1/keys/KEY` | read | reads a key, lists keys or watches them: [`keys`] |
+//! | `POST /v1/log` | append | appends records: `append` |
+//! | `GET /v1/log` | read | reads records, or follows them as server-sent events: `read` |
+//! | `POST /v1/transactions` | append | commits a transaction: `transactions` |
+//! | `GET /v1/keys/KEY` | read | reads a key, lists keys or watches them: `keys` |
 //! | `PUT`, `DELETE /v1/keys/KEY` | append | changes a key |
-//! | `GET /v1/locks/NAME` | read | shows the holder of a lock; without NAME, all locks: [`locks`] |
+//! | `GET /v1/locks/NAME` | read | shows the holder of a lock; without NAME, all locks: `locks` |
 //! | `POST /v1/locks/NAME` | append | begins a session and acquires a lock with it |
 //! | `GET`, `POST /v1/elections/NAME` | read, append | the same for leader elections |
 //! | `POST /v1/sessions` | append | begins a session |
 //! | `PUT`, `DELETE /v1/sessions/ID` | append | renews or ends a session |
-//! | `GET`, `HEAD /v1/stream/NAME` | read | reads or follows a stream: [`stream_reads`] |
-//! | `PUT /v1/stream/NAME` | append | creates a stream: [`streams`] |
+//! | `GET`, `HEAD /v1/stream/NAME` | read | reads or follows a stream: `stream_reads` |
+//! | `PUT /v1/stream/NAME` | append | creates a stream: `streams` |
 //! | `POST /v1/stream/NAME` | append | appends to a stream or closes it |
 //! | `DELETE /v1/stream/NAME` | append | drops a stream |
 //! | `GET /v1/streams`, `/v1/streams/NAME` | read | lists streams, or describes one |
-//! | `/v1/cursors`, `/v1/work` | read, append | cursors and work queues: [`work`] |
-//! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: [`health`] |
-//! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
-//! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |
+//! | `/v1/cursors`, `/v1/work` | read, append | cursors and work queues: `work` |
+//! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: `health` |
+//! | `GET /metrics` | read | metrics for Prometheus: `metrics` |
+//! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: `status` |
 //!
 //! The port has its own threads and passes requests to its [`NodeHandle`]. So a slow
-//! HTTP caller cannot delay the log. [`connections`] bounds
-//! connections and their idle time, [`body`] the memory and the duration of uploads.
+//! HTTP caller cannot delay the log. `connections` bounds
+//! connections and their idle time, `body` the memory and the duration of uploads.
 
 mod access;
 mod append;

@@ -6,7 +6,7 @@
 //! as soon as it is elected.
 //!
 //! A verdict that depends on uncommitted entries may be undone. Its answer is therefore held until
-//! everything up to the checked index is committed; see [`crate::append::pending_replies`].
+//! everything up to the checked index is committed; see `crate::append::pending_replies`.
 //!
 //! Appends without a session may have an idempotency key in the session field:
 //! [`super::idempotency_keys`].

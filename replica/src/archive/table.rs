@@ -1,7 +1,7 @@
 //! The list of [archive](crate::archive) files, and the pending change of that list (a [`Step`]).
 //!
 //! Commands are stored in `Trim` entries, which a full disk accepts. The body: version 8 (`u32`,
-//! little-endian), then one [`ArchiveCommand`] in its [encoding](super::encoding).
+//! little-endian), then one [`ArchiveCommand`] in its encoding.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -72,7 +72,7 @@ pub struct ArchiveFile {
     pub packed: Option<Packed>,
 }
 
-/// The fields of an [`ArchiveFile`] that only a [packed](super::packed) file has.
+/// The fields of an [`ArchiveFile`] that only a packed file has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Packed {

@@ -1,6 +1,6 @@
 //! The table of transactional ids.
 //!
-//! The table's clock stops during outages ([`crate::idle_time`]), so that an outage neither times
+//! The table's clock stops during outages (`crate::idle_time`), so that an outage neither times
 //! out a transaction nor expires an unused id.
 
 use std::collections::{BTreeMap, BTreeSet};

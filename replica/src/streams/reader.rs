@@ -3,7 +3,7 @@
 //! The log has no index by stream. Instead, each append to a stream stores the log positions of the
 //! previous append and of an earlier one, like a skip list. A cursor follows these links back from
 //! the newest append to the first unread append. It remembers the positions that it passes, because
-//! it will read those appends next. In the archive, one [index row](super::archived) covers many
+//! it will read those appends next. In the archive, one index row covers many
 //! appends.
 //!
 //! A *place* is the log offset of an append's first record plus one; 0 means none.

@@ -1,8 +1,8 @@
 //! Replicated tables: state that every node derives from the committed log entries in the same way.
 //!
-//! Each feature implements [`Table`] in its `table.rs`: its commands, their effects, and its
-//! encoding in a checkpoint. [`Replicated`] implements everything else. To add a table, add its
-//! field to [`Tables`], and list it in [`Tables::all`] and [`Tables::all_mut`].
+//! Each feature implements `Table` in its `table.rs`: its commands, their effects, and its
+//! encoding in a checkpoint. `Replicated` implements everything else. To add a table, add its
+//! field to `Tables`, and list it in `Tables::all` and `Tables::all_mut`.
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 

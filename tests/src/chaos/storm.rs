@@ -32,7 +32,7 @@ use crate::rng::Rng;
 /// there are processes.
 pub const PROGRESS: Duration = Duration::from_secs(30);
 /// How long acknowledgements may stop while some node could lead. Some faults last longer, see
-/// [`long`].
+/// `long`.
 pub const STALL: Duration = Duration::from_secs(12);
 /// On distant links both deadlines are this many times as long: an election takes up to 7 s there,
 /// and the largest appends as long again.

@@ -292,7 +292,7 @@ impl Drop for Holder {
     }
 }
 
-/// The main function of a [`Holder`]: prints datagrams that arrive, sends those that it reads from
+/// The main function of a `Holder`: prints datagrams that arrive, sends those that it reads from
 /// stdin, and ends with the program.
 ///
 /// # Errors
