@@ -23,6 +23,7 @@ pub mod input;
 pub mod sets;
 pub mod topic_work;
 pub mod topics;
+pub mod transaction_input;
 pub mod transactions;
 
 /// A line of `read --format json`. `base64` replaces `text` if the payload is not UTF-8.

@@ -39,6 +39,7 @@ mod status;
 pub mod stream_retention;
 pub mod stream_sets;
 pub mod streams;
+pub mod tables;
 pub mod tokens;
 pub mod topic_info;
 pub mod topic_work;

@@ -58,7 +58,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     }
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
-            SessionEntry::Open(tag) => sessions.open_as(header.index, session_id(header.index, tag)),
+            SessionEntry::Open(tag, rule) => sessions.open_as(header.index, session_id(header.index, tag), rule),
             SessionEntry::Fence(fence) => sessions.set_fence(header.index, fence),
             SessionEntry::Tokens => {}
         },

@@ -94,8 +94,8 @@ impl Replica {
         self.open_tagged_session(now, request, 0);
     }
 
-    /// Requests a new session whose id contains `tag`. The tag identifies a client whose access is
-    /// restricted.
+    /// Requests a new session whose id contains `tag`. The tag identifies the client, for access
+    /// checks and for its share of the session table.
     pub fn open_tagged_session(&mut self, now: Now, request: RequestId, tag: u32) {
         if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(SCOPES_LEVEL).filter(|_| tag > 0)) {
             return self.ctx.answer(request, Err(rejection));

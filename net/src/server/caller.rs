@@ -88,10 +88,17 @@ impl Caller {
     /// the session id. The tag is a hash of the caller's name, or 0 for an unrestricted caller.
     #[must_use]
     pub fn session_tag(&self) -> u32 {
+        if self.scope.is_some() { self.name_tag() } else { 0 }
+    }
+
+    /// A hash of the caller's name that fits into a session id; never 0. Where the session table
+    /// has shares by caller, the sessions of unrestricted callers have this tag too.
+    #[must_use]
+    pub fn name_tag(&self) -> u32 {
         // The owner tag in a session id must leave the id's top bit clear, because that bit marks
         // an idempotency key.
         const TAGS: u32 = (1 << (63 - SESSION_TAG_SHIFT)) - 1;
-        if self.scope.is_some() { crc32fast::hash(self.name.as_bytes()) % TAGS + 1 } else { 0 }
+        crc32fast::hash(self.name.as_bytes()) % TAGS + 1
     }
 
     /// Checks that the caller may append this batch of records. The stream name in the batch can be

@@ -22,6 +22,7 @@ use hyper::http::request::Parts;
 use ring::digest::{Context, SHA256};
 
 use super::HttpPort;
+use super::append_sessions::{Sequenced, expired};
 use super::append_target::Target;
 use super::body::{Body, BodyLimit, LINES, json_response};
 use super::errors::HttpError;
@@ -60,7 +61,7 @@ pub(crate) async fn answer(
         None => None,
     };
     let spec = GroupHeaderSpec { fence, ..request.spec(by, None, &received.bytes) };
-    let group = request.records(&received.bytes, false, (1, 0))?[0].finish(spec);
+    let group = request.records(&received.bytes, false, (1, 0))?.builders[0].finish(spec);
     if request.wants_receipt {
         check_receipt_size(&group)?;
     }
@@ -74,6 +75,7 @@ pub(crate) struct LogAppend<'a> {
     pub(crate) lock: Option<u64>,
     pub(crate) wants_receipt: bool,
     pub(crate) idempotency_key: Option<&'a [u8]>,
+    pub(crate) sequenced: Option<Sequenced>,
     pub(crate) when: Option<When>,
     format: InputFormat,
     /// Whether each line of the body is a record, as opposed to the whole body.
@@ -96,6 +98,7 @@ impl<'a> LogAppend<'a> {
             lock: query.number("lock")?,
             wants_receipt: wants_receipt(by, query)?,
             idempotency_key: idempotency_key(parts)?,
+            sequenced: Sequenced::of(by, parts, query)?,
             when: When::of(query)?,
             is_lines: matches!(format, InputFormat::Json) || media_type(parts) == LINES,
             format,
@@ -103,9 +106,12 @@ impl<'a> LogAppend<'a> {
         })
     }
 
-    /// The expected offset and the idempotency key for appending `body` to the log or to `stream`.
+    /// The expected offset, and the session or key, for appending `body` to the log or to `stream`.
     pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>, body: &[u8]) -> GroupHeaderSpec {
         let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
+        if let Some(Sequenced { session, sequence }) = self.sequenced {
+            return GroupHeaderSpec { session: Some(session), sequence: Some(sequence), ..spec };
+        }
         let Some(key) = self.idempotency_key else { return spec };
         set_idempotency_key(&mut spec, &by.caller, key, stream, body, self.is_lines);
         // Include the record key and format in the hash, because they change the records that a
@@ -126,9 +132,10 @@ impl<'a> LogAppend<'a> {
         body: &[u8],
         is_json: bool,
         (partitions, keyless): (u32, u32),
-    ) -> Result<Vec<GroupBuilder>, HttpError> {
+    ) -> Result<DividedRecords, HttpError> {
         let is_json = is_json || matches!(self.format, InputFormat::Json);
         let (mut builders, mut count, mut bytes) = (vec![GroupBuilder::new(); partitions as usize], 0, 0);
+        let mut placements = Vec::new();
         let inputs = lines(if self.is_lines { body } else { &[] }).chain((!self.is_lines).then_some(body));
         for (line, input) in (1..).zip(inputs) {
             let Some(input) = (if is_json { text_file::json_line(input) } else { Some(input) }) else { continue };
@@ -137,11 +144,20 @@ impl<'a> LogAppend<'a> {
             let key = if partitions > 1 { RecordFields::of(&meta).key } else { None };
             let partition = key.map_or(keyless, |key| partition_for_key(&key, partitions));
             push(&mut builders[partition as usize], count, (&meta, &payload), self.record_bytes)?;
+            placements.push(partition);
             (count, bytes) = (count + 1, bytes + RECORD_HEADER_BYTES + meta.len() + payload.len());
             check_group_size(bytes)?;
         }
-        if count == 0 { Err(no_records()) } else { Ok(builders) }
+        if count == 0 { Err(no_records()) } else { Ok(DividedRecords { builders, placements }) }
     }
+}
+
+/// The records of a request, divided among partitions.
+pub(crate) struct DividedRecords {
+    /// The records of each partition.
+    pub(crate) builders: Vec<GroupBuilder>,
+    /// The partition of each record, in the order of the body.
+    pub(crate) placements: Vec<u32>,
 }
 
 /// The response to an append without a receipt: the records' offsets.
@@ -235,7 +251,11 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
 /// headers: the leader then detects duplicates, so a retry is safe.
 pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
     let again = if has_key(group.header()) || is_numbered { Again::Always } else { Again::IfRefused };
-    by.append(group, again).await.map_err(not_stored)
+    let has_session = group.header().session.is_some() && !has_key(group.header());
+    match by.append(group, again).await {
+        Err(failure) if has_session && failure.code == ErrorCode::SessionExpired => Err(expired().into()),
+        answered => answered.map_err(not_stored),
+    }
 }
 
 /// Converts a failed write to an HTTP error. If the table of idempotency keys is full, the error

@@ -1,5 +1,5 @@
 //! `POST /v1/log` with `stream` or `topic`: looks up the target partitions, and makes one atomic
-//! append per partition.
+//! append per partition. In a session, the appends to a topic are one transaction.
 
 use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
@@ -9,13 +9,15 @@ use graven_node::handle::{Admitted, client_error, is_json_type};
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead};
-use graven_protocol::topics::partition_name;
+use graven_protocol::topics::{partition_name, split_partition};
+use graven_protocol::transactions::{Line, PackedRecords, Transact};
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::append::{LogAppend, append, check_group_size, check_receipt_size, digest, offsets, receipt};
+use super::append_sessions::Sequenced;
 use super::body::{Body, json_response};
 use super::errors::HttpError;
 use super::query::Query;
@@ -147,6 +149,9 @@ impl Target {
             let target = (partition_name(&self.name, partition), id, placement);
             return Box::pin(when.schedule(by, target, request, (body, streams.is_json))).await;
         }
+        if let Some(sequenced) = request.sequenced.filter(|_| self.kind == Kind::Topic) {
+            return Box::pin(self.append_atomically(by, streams, request, sequenced, body)).await;
+        }
         let parts = self.parts(by, streams, request, body)?;
         // With an idempotency key, send the first partition's records before the others. That
         // append fails if the key was used for a different request, and then nothing must be
@@ -177,8 +182,46 @@ impl Target {
                 receipt(by, Some(&partition_name(&self.name, *partition)), ack).await
             }
             [(_, ack)] if self.kind == Kind::Stream => Ok(offsets(ack)),
-            _ => Ok(topic_answer(&stored)),
+            _ => {
+                let ranges = stored.iter().map(|(partition, ack)| json_range(*partition, ack.first, ack.last));
+                Ok(json_response(&topic_answer(ranges.collect())))
+            }
         }
+    }
+
+    /// Appends to all partitions in one log entry, which takes one sequence number.
+    async fn append_atomically(
+        &self,
+        by: &Admitted,
+        streams: &Streams,
+        request: &LogAppend<'_>,
+        sequenced: Sequenced,
+        body: &[u8],
+    ) -> Result<Response<Body>, HttpError> {
+        let count = streams.ids.len() as u32;
+        // A retry must report the same partition for the records without a key.
+        let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
+        let divided = request.records(body, streams.is_json, (count, keyless))?;
+
+        let mut lines = Vec::from_iter(request.lock.map(Line::Lock));
+        for (partition, mut builder) in (0..).zip(divided.builders).filter(|(_, builder)| builder.count() > 0) {
+            let records = PackedRecords::of(&builder.finish(GroupHeaderSpec::default()));
+            lines.push(Line::Stream { name: partition_name(&self.name, partition), records, expected: None });
+        }
+        let transaction = Transact { retry: sequenced.retry(), lines: (1..).zip(lines).collect() };
+        let committed = by.transact(transaction).await.map_err(Failure::without_line)?;
+        if committed.repeated {
+            return Ok(json_response(&json!({"repeated": true})));
+        }
+
+        let number = |name: &str| if name == self.name { 0 } else { split_partition(name).1 };
+        let mut stored = Vec::from_iter(committed.streams);
+        stored.sort_by_key(|(name, _)| number(name));
+        let ranges = stored.iter().map(|(name, range)| json_range(number(name), range.first, range.last));
+        let mut answer = topic_answer(ranges.collect());
+        answer["partition_count"] = count.into();
+        answer["placements"] = divided.placements.into();
+        Ok(json_response(&answer))
     }
 
     /// Divides the request's records among `streams`. Returns at least one part.
@@ -192,7 +235,7 @@ impl Target {
         let (count, spec) = (streams.ids.len() as u32, request.spec(by, Some(streams.ids[0].1), body));
         // A retry must choose the same partition for the records without a key.
         let keyless = spec.session.map_or_else(|| by.node.uptime().subsec_micros(), |session| session as u32);
-        let builders = request.records(body, streams.is_json, (count, keyless % count))?;
+        let builders = request.records(body, streams.is_json, (count, keyless % count))?.builders;
         let mut parts = Vec::new();
         for (&(partition, id), mut builder) in streams.ids.iter().zip(builders).filter(|(_, it)| it.count() > 0) {
             let spec = if self.kind == Kind::Topic { spec_of_part(spec, parts.len(), count) } else { spec };
@@ -232,9 +275,12 @@ fn describe(stored: &[(u32, Ack)]) -> String {
 
 /// The response to an append to a topic, with the records' offsets in each partition. If only one
 /// partition received records, that partition's fields are repeated at the top level of the JSON.
-fn topic_answer(stored: &[(u32, Ack)]) -> Response<Body> {
-    let range = |(partition, ack): &(u32, Ack)| json!({"partition": partition, "first": ack.first, "last": ack.last});
-    let mut answer = if let [only] = stored { range(only) } else { json!({}) };
-    answer["partitions"] = stored.iter().map(range).collect();
-    json_response(&answer)
+fn topic_answer(ranges: Vec<Value>) -> Value {
+    let mut answer = if let [only] = &ranges[..] { only.clone() } else { json!({}) };
+    answer["partitions"] = ranges.into();
+    answer
+}
+
+fn json_range(partition: u32, first: u64, last: u64) -> Value {
+    json!({"partition": partition, "first": first, "last": last})
 }

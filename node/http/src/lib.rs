@@ -28,6 +28,7 @@
 
 mod access;
 mod append;
+mod append_sessions;
 mod append_target;
 mod body;
 mod connections;

@@ -35,8 +35,8 @@ const RING_BYTES_MAX: usize = 4 << 20;
 /// quarter of the HTTP thread's time.
 const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(30);
 /// How often an idle event stream sends an SSE comment, so that both sides notice a dead
-/// connection.
-pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// connection. It is short enough for clients to notice a silent node within ten seconds.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(4);
 
 /// The first bytes of an event stream, sent at once. They set the browser's reconnection delay to
 /// one second.

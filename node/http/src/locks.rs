@@ -3,6 +3,9 @@
 //! `POST /v1/locks/NAME` begins a session and acquires the lock with it. This node renews the
 //! session while the request waits. After the response the caller must renew the session, with `PUT
 //! /v1/sessions/ID`.
+//!
+//! With `session=ID` the caller's own session claims the lock. Such a request can be repeated at
+//! any node, and keeps its place in the lock's queue.
 
 use std::time::Duration;
 
@@ -14,9 +17,9 @@ use graven_node::render::JsonLock;
 use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
-use hyper::{Method, Response};
+use hyper::{Method, Response, StatusCode};
 use serde_json::json;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::HttpPort;
 use super::body::{Body, LINES, full, json_response, typed};
@@ -73,13 +76,17 @@ pub(crate) async fn answer(
                     None => Err(HttpError::not_held(&lock.name)),
                 };
             }
-            let durations = Durations {
-                ttl: query.parsed("ttl", parse_ttl)?.unwrap_or(DEFAULT_TTL),
-                wait: query.parsed("wait", parse_duration)?.unwrap_or_default(),
-            };
+            let ttl = query.parsed("ttl", parse_ttl)?;
+            let wait = query.parsed("wait", parse_duration)?.unwrap_or_default();
             let value = query.take("value").unwrap_or_default();
+            let session = query.number("session")?;
             query.finish()?;
-            take(by, lock, value, durations).await
+
+            match (session, ttl) {
+                (None, ttl) => take(by, lock, value, Durations { ttl: ttl.unwrap_or(DEFAULT_TTL), wait }).await,
+                (Some(lease), None) => claim_in_session(by, LockClaim { lease, number: 1, lock, value }, wait).await,
+                (Some(_), Some(_)) => Err(HttpError::usage("the session has its own `ttl`; leave it out")),
+            }
         }
         LockPath::Lock(_, "") => Err(HttpError::method("GET, HEAD")),
         LockPath::Lock(..) => Err(HttpError::method("GET, HEAD, POST")),
@@ -195,6 +202,35 @@ async fn take(
     let by = holder.map(|holder| format!(" by {}", holder.owner)).unwrap_or_default();
     let message = format!("{:?} is held{by}; wait longer with ?wait=1m", lock.name);
     Err(Failure::refused(ErrorCode::Conflict, message).into())
+}
+
+/// Claims a lock for a session that the caller renews. Answers 202 if the claim is still queued
+/// after `wait`.
+async fn claim_in_session(by: &Admitted, claim: LockClaim, wait: Duration) -> Result<Response<Body>, HttpError> {
+    let until = Instant::now() + wait;
+    let request = Request::ClaimLock(claim.clone());
+    let ask = async || match by.request(&request).await? {
+        Answer::LockClaimed { fence } => Ok(fence),
+        other => Err(Failure::unexpected(&other)),
+    };
+
+    let mut fence = ask().await?;
+    while fence.is_none() && Instant::now() < until {
+        fence = timeout_at(until, ask()).await.unwrap_or(Ok(None))?;
+    }
+    let Some(fence) = fence else {
+        let mut response = json_response(&json!({"session": claim.lease}));
+        *response.status_mut() = StatusCode::ACCEPTED;
+        return Ok(response);
+    };
+
+    // The leader recognises a repeated claim by its number, so the fence may be of another lock.
+    let holder = holder(by, &claim.lock).await.map_err(|error| error.after("the session may hold the lock"))?;
+    if holder.is_none_or(|holder| holder.fence != fence) {
+        renew(by, claim.lease).await?;
+        return Err(HttpError::usage("the session has claimed another lock; begin a session for each lock"));
+    }
+    Ok(json_response(&json!({"session": claim.lease, "fence": fence})))
 }
 
 async fn holder(by: &Admitted, lock: &LockName) -> Result<Option<LockHolder>, HttpError> {

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_net::task;
 use graven_node::handle::{NodeHandle, open_files, process_usage};
+use graven_protocol::tables::TableUsage;
 use graven_protocol::topic_info::{GroupInfo, TopicInfo};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
@@ -43,6 +44,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     } else {
         Default::default()
     };
+    let tables = in_time(node.table_usage()).await;
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
         node: node.clone(),
@@ -52,6 +54,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         cursors,
         groups,
         topics,
+        tables,
     }));
     let mut of_process = Registry::with_prefix("process");
     of_process.register_collector(Box::new(ProcessMetrics { started: port.started }));
@@ -82,6 +85,7 @@ struct NodeMetrics {
     cursors: Vec<CursorInfo>,
     groups: Vec<GroupInfo>,
     topics: Vec<TopicInfo>,
+    tables: Vec<TableUsage>,
 }
 
 struct DiskSpace {
@@ -112,6 +116,7 @@ impl Collector for NodeMetrics {
             it.still_ms as f64 / 1e3
         })?;
         self.topics(&mut out)?;
+        self.tables(&mut out)?;
         for stat in self.node.stats() {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
@@ -178,6 +183,15 @@ impl NodeMetrics {
         out.gauge("staged_bytes", "Bytes that open transactions have yet to copy to their topics.", open.staged_bytes)?;
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
+    }
+
+    /// Writes the usage of the tables that all callers share.
+    fn tables(&self, out: &mut Out<'_>) -> fmt::Result {
+        let series = |value: fn(&TableUsage) -> u64| -> Vec<_> {
+            self.tables.iter().map(|table| ("table", table.name.as_str(), value(table) as f64)).collect()
+        };
+        out.labelled("table_used", "Rows or bytes in a table that all callers share.", &series(|table| table.used))?;
+        out.labelled("table_limit", "Rows or bytes that the table can hold.", &series(|table| table.limit))
     }
 
     /// Writes the metrics of whole topics and of their groups.

@@ -26,8 +26,9 @@ use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
-use super::read_source::{Found, Source};
+use super::read_source::{Found, Source, source_id};
 use super::stream_reads::COMPACTED;
+use super::topics::{partition_warning, with_warning};
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
@@ -101,6 +102,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         Some(Until::End) => limits.until = Some(next),
         None => limits.until = (!range.is_live).then_some(next),
     }
+    let source_id = set.as_ref().and_then(|set| source_id(by, set));
     let (from, feed) = match (&stream, set) {
         (Some(stream), _) => stream_feed(by, &range, stream.id, limits.until).await?,
         (None, Some(set)) => set_feed(by, &range, set, (limits.until, next)).await?,
@@ -137,7 +139,11 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     response
         .headers_mut()
         .extend(may_have_gaps.then_some((COMPACTED, hyper::header::HeaderValue::from_static("true"))));
-    Ok(response)
+    if let Some(id) = source_id {
+        response.headers_mut().insert("graven-source", id);
+    }
+    let warning = if let Source::Stream(name) = &range.source { partition_warning(by, name).await } else { None };
+    Ok(with_warning(response, warning))
 }
 
 /// Checks that the offset in the record id `id` still holds the same record. The offset refers to

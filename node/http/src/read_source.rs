@@ -6,6 +6,7 @@ use graven_node::handle::Admitted;
 use graven_node::render::sets::Selection;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamInfo;
+use hyper::header::HeaderValue;
 
 use super::errors::HttpError;
 use super::query::Query;
@@ -17,7 +18,8 @@ pub(crate) enum Source {
     Log,
     Stream(String),
     Partition(String, u32),
-    Topic(String),
+    /// A topic, and the lowest offset to read in each of its partitions.
+    Topic(String, Vec<u64>),
     Prefix(String),
 }
 
@@ -40,7 +42,9 @@ impl Source {
             (None, None, None, None) => Ok(Source::Log),
             (Some(name), None, None, None) => Ok(Source::Stream(name)),
             (None, Some(topic), Some(number), None) => Ok(Source::Partition(topic, number)),
-            (None, Some(topic), None, None) => Ok(Source::Topic(topic)),
+            (None, Some(topic), None, None) => {
+                Ok(Source::Topic(topic, query.parsed("offsets", parse_offsets)?.unwrap_or_default()))
+            }
             (None, None, None, Some(prefix)) => Ok(Source::Prefix(prefix)),
             (_, None, Some(_), _) => Err(HttpError::usage("the parameter partition needs the parameter topic")),
             _ => Err(HttpError::usage("the parameters stream, topic and prefix exclude each other")),
@@ -55,7 +59,7 @@ impl Source {
         match self {
             Source::Log | Source::Stream(_) => Selection::Plain,
             Source::Partition(_, number) => Selection::Partition(*number),
-            Source::Topic(name) => Selection::Topic(name.clone()),
+            Source::Topic(name, _) => Selection::Topic(name.clone()),
             Source::Prefix(_) => Selection::Prefix,
         }
     }
@@ -75,8 +79,8 @@ impl Source {
                 };
                 return Ok(one(stream.info.clone()));
             }
-            Source::Topic(name) => {
-                StreamSet::Topic { name: name.clone(), id: existing(by, name).await?.id, offsets: Vec::new() }
+            Source::Topic(name, offsets) => {
+                StreamSet::Topic { name: name.clone(), id: existing(by, name).await?.id, offsets: offsets.clone() }
             }
             Source::Prefix(prefix) => {
                 by.catch_up().await?;
@@ -86,4 +90,15 @@ impl Source {
         let next = by.node.view().borrow().next_offset;
         Ok(Found { stream: None, set: Some(set), next })
     }
+}
+
+/// The value of the header `Graven-Source`. It changes when the log offsets of a topic or a prefix
+/// lose their meaning: after a restore, and when the topic is dropped and created again.
+pub(crate) fn source_id(by: &Admitted, set: &StreamSet) -> Option<HeaderValue> {
+    let topic = if let StreamSet::Topic { id, .. } = set { *id } else { 0 };
+    HeaderValue::try_from(format!("{:x}-{topic:x}", by.node.identity().cluster)).ok()
+}
+
+fn parse_offsets(text: &str) -> Result<Vec<u64>, String> {
+    text.split(',').map(|offset| offset.parse().map_err(|_| format!("{offset:?} is not an offset"))).collect()
 }

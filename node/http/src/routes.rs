@@ -17,8 +17,8 @@ use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
 use super::{
-    HttpPort, append, events, health, keys, metrics, openapi, read, request_headers, status, streams, topics,
-    transactions, work,
+    HttpPort, append, append_sessions, events, health, keys, metrics, openapi, read, request_headers, status, streams,
+    topics, transactions, work,
 };
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
@@ -146,7 +146,8 @@ async fn route(
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
         "/v1/transactions" if parts.method == Method::POST => transactions::answer(port, &by()?, parts, body).await,
-        "/v1/transactions" => Err(HttpError::method("POST")),
+        "/v1/append-sessions" if parts.method == Method::POST => append_sessions::open(&by()?, parts).await,
+        "/v1/transactions" | "/v1/append-sessions" => Err(HttpError::method("POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
         "/v1/streams" => Err(HttpError::method("GET, HEAD")),
         _ if let Some(name) = path.strip_prefix("/v1/streams/") => {
@@ -188,7 +189,8 @@ async fn route(
 const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, stream-next-offset, stream-cursor, \
                                stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
                                stream-sse-data-encoding, producer-epoch, producer-seq, \
-                               producer-expected-seq, producer-received-seq, graven-compacted";
+                               producer-expected-seq, producer-received-seq, graven-compacted, \
+                               graven-source, graven-warning";
 /// Request headers that pages of listed origins may send.
 const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
                                if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \

@@ -10,6 +10,7 @@ use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
 use hyper::{Response, StatusCode};
 
 use super::append::{LogAppend, digest, not_stored};
+use super::append_sessions::Sequenced;
 use super::body::{Body, json_response};
 use super::errors::HttpError;
 use super::query::Query;
@@ -42,7 +43,7 @@ impl When {
         request: &LogAppend<'_>,
         (body, is_json): (&[u8], bool),
     ) -> Result<Response<Body>, HttpError> {
-        let group = request.records(body, is_json, (1, 0))?[0].finish(GroupHeaderSpec::default());
+        let group = request.records(body, is_json, (1, 0))?.builders[0].finish(GroupHeaderSpec::default());
         let spec = request.spec(by, Some(id), body);
         let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
             let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
@@ -50,6 +51,7 @@ impl When {
             // key then never collides with the idempotency key of a transaction.
             Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
         });
+        let retry = request.sequenced.map_or(retry, Sequenced::retry);
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
         let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
         by.transact(Transact { retry, lines }).await.map_err(Failure::without_line).map_err(not_stored)?;

@@ -1,11 +1,14 @@
 //! `/v1/topics` and `/v1/groups`: topics and their consumers, with all partitions together.
 
 use graven_net::server::{ErrorCode, Failure};
+use graven_net::tls::Access;
 use graven_node::handle::Admitted;
 use graven_node::render::topics::{JsonWhole, json_group, json_topic};
+use graven_node::render::transaction_input::only_partition_zero;
 use graven_protocol::scheduled::DescribeScheduled;
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
 use hyper::Response;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use serde_json::{Value, json};
 
@@ -71,4 +74,23 @@ pub(crate) async fn group(by: &Admitted, parts: &Parts, name: &str) -> Result<Re
     query.finish()?;
     let missing = Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no group {name:?}"));
     Ok(json_response(&json_group(&by.run(&DescribeGroups::One { topic, name }).await?.0.pop().ok_or(missing)?)))
+}
+
+/// The number of a topic's partitions in this node's state, which may be outdated.
+pub(crate) async fn cached_partition_count(by: &Admitted, topic: &str) -> Result<u32, Failure> {
+    Ok(by.cached_partition(topic, 0, Access::Read).await?.topic.partitions())
+}
+
+/// A warning if `stream` is only the first of several partitions. Best effort.
+pub(crate) async fn partition_warning(by: &Admitted, stream: &str) -> Option<String> {
+    let count = cached_partition_count(by, stream).await.ok()?;
+    (count > 1).then(|| only_partition_zero(stream, count))
+}
+
+/// Adds the header `Graven-Warning`, which clients show to their users.
+pub(crate) fn with_warning(mut response: Response<Body>, warning: Option<String>) -> Response<Body> {
+    if let Some(value) = warning.and_then(|text| HeaderValue::try_from(text).ok()) {
+        response.headers_mut().insert("graven-warning", value);
+    }
+    response
 }

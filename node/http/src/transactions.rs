@@ -2,8 +2,13 @@
 //!
 //! A transaction whose outcome is unknown is retried only with an `Idempotency-Key`.
 
+use std::collections::BTreeMap;
+
+use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::Admitted;
+use graven_node::render::transaction_input::{PlacedTransaction, TransactionInput};
 use graven_node::render::transactions::{LINES_BYTES_MAX, json_committed, parse_lines};
+use graven_protocol::scheduled::Placement;
 use graven_protocol::transactions::{Retry, Transact};
 use hyper::Response;
 use hyper::body::Incoming;
@@ -11,10 +16,12 @@ use hyper::http::request::Parts;
 
 use super::HttpPort;
 use super::append::{digest, idempotency_key, not_stored};
+use super::append_sessions::Sequenced;
 use super::body::{Body, BodyLimit, json_response};
 use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::check_storable;
+use super::topics::{cached_partition_count, with_warning};
 
 const LIMIT: BodyLimit = BodyLimit { bytes: LINES_BYTES_MAX, of: "the lines of a transaction may have" };
 
@@ -25,11 +32,37 @@ pub(crate) async fn answer(
     body: &mut Option<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
     by.may_write()?;
-    Query::of(parts)?.finish()?;
+    let mut query = Query::of(parts)?;
+    let sequenced = Sequenced::of(by, parts, &mut query)?;
+    query.finish()?;
     check_storable(parts)?;
     let key = idempotency_key(parts)?;
+
     let received = port.bodies.receive(by, parts, body, LIMIT).await?;
-    let retry = key.map_or(Retry::Never, |key| Retry::Key { key: key.to_vec(), digest: digest(&[&received.bytes]) });
-    let committed = by.transact(Transact { retry, lines: parse_lines(&received.bytes)? }).await.map_err(not_stored)?;
-    Ok(json_response(&json_committed(&committed)))
+    let retry = match key {
+        Some(key) => Retry::Key { key: key.to_vec(), digest: digest(&[&received.bytes]) },
+        None => sequenced.map_or(Retry::Never, Sequenced::retry),
+    };
+    let PlacedTransaction { lines, warning } = place(by, parse_lines(&received.bytes)?).await?;
+
+    let committed = by.transact(Transact { retry, lines }).await.map_err(not_stored)?;
+    Ok(with_warning(json_response(&json_committed(&committed)), warning))
+}
+
+async fn place(by: &Admitted, input: TransactionInput) -> Result<PlacedTransaction, Failure> {
+    let names = input.names()?;
+    if names.values().any(|placement| *placement == Placement::ByKey) {
+        by.catch_up().await?;
+    }
+
+    let mut partitions = BTreeMap::new();
+    for name in names.into_keys() {
+        match cached_partition_count(by, &name).await {
+            Ok(count) => _ = partitions.insert(name, count),
+            // The leader reports these errors, with the number of the line.
+            Err(failure) if matches!(failure.code, ErrorCode::NotFound | ErrorCode::Forbidden) => {}
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(input.place(&partitions))
 }

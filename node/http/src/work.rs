@@ -25,6 +25,7 @@ use super::HttpPort;
 use super::body::{Body, BodyLimit, LINES, empty, full, json_response, typed};
 use super::errors::HttpError;
 use super::query::Query;
+use super::topics::{partition_warning, with_warning};
 use super::work_target::{Extent, Target, streams_of};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
@@ -79,7 +80,7 @@ async fn list_of_topic(by: &Admitted, topic: String) -> Result<Response<Body>, H
     Ok(typed(LINES, full(lines)))
 }
 
-/// `/v1/cursors/NAME`: shows, moves or deletes a cursor.
+/// `/v1/cursors/NAME`: shows, creates, moves or deletes a cursor.
 pub(crate) async fn cursor(
     port: &HttpPort,
     by: &Admitted,
@@ -88,8 +89,17 @@ pub(crate) async fn cursor(
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let Target { cursor, extent } = Target::of(by, name, &mut query).await?;
+    let target = Target::of(by, name, &mut query).await?;
+    if parts.method == Method::POST {
+        query.add_form(port, by, parts, body).await?;
+        let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
+        query.finish()?;
+        return Ok(json_response(&json!({"offsets": target.create(by, start).await?})));
+    }
+
+    let Target { cursor, extent } = target;
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
+    let expected = if parts.method == Method::PUT && !sets { query.number("expect")? } else { None };
     query.finish()?;
     match parts.method {
         Method::GET | Method::HEAD if extent == Extent::Topic => {
@@ -113,7 +123,7 @@ pub(crate) async fn cursor(
                 }
                 start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
                 From::Offset(offset) => {
-                    by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected: None }).await?.0
+                    by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected }).await?.0
                 }
                 _ => return Err(HttpError::usage("the body must be an offset, unless the URL has &set=true")),
             };
@@ -127,7 +137,7 @@ pub(crate) async fn cursor(
             by.run(&ManageCursor(cursor, Management::Drop)).await?;
             Ok(empty(StatusCode::NO_CONTENT))
         }
-        _ => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
+        _ => Err(HttpError::method("GET, HEAD, POST, PUT, DELETE")),
     }
 }
 
@@ -223,6 +233,9 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         }
         reply => reply?,
     };
+    // Only a worker's first take pays for the lookup.
+    let warns = target.extent == Extent::Stream && terms.take == 1;
+    let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
     while reply.taken.records.is_empty() {
         let turn = tokio::select! {
             turn = target.wait(by, until) => turn?,
@@ -233,7 +246,7 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
             if reply.is_full || by.is_queue_full(&target.cursor).await.unwrap_or(false) {
                 response.headers_mut().insert(QUEUE, HeaderValue::from_static("full"));
             }
-            return Ok(response);
+            return Ok(with_warning(response, warning));
         };
         reply = target.take(by, request).await?;
         if reply.taken.records.is_empty() {
@@ -247,5 +260,5 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
             add_partition(&mut lines, partition);
         }
     }
-    Ok(typed(LINES, full(lines)))
+    Ok(with_warning(typed(LINES, full(lines)), warning))
 }

@@ -55,11 +55,14 @@ impl Target {
         Ok(Target { cursor: CursorName { stream, name: path_name(name)? }, extent })
     }
 
-    pub(crate) async fn create(&self, by: &Admitted, start: StreamStart) -> Result<(), Failure> {
+    /// Creates the cursor where it is missing. Returns its offset in each partition.
+    pub(crate) async fn create(&self, by: &Admitted, start: StreamStart) -> Result<Vec<Option<u64>>, Failure> {
         let cursor = self.cursor.clone();
         match self.extent {
-            Extent::Topic => by.run(&CreateTopicCursor { cursor, start }).await.map(drop),
-            Extent::Stream | Extent::Partition(_) => by.run(&MoveCursor::Create { cursor, start }).await.map(drop),
+            Extent::Topic => by.run(&CreateTopicCursor { cursor, start }).await.map(|(offsets, _)| offsets),
+            Extent::Stream | Extent::Partition(_) => {
+                by.run(&MoveCursor::Create { cursor, start }).await.map(|(offset, _)| vec![Some(offset)])
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 use graven_net::text_file;
 use graven_protocol::keys::Change;
 use graven_protocol::record_fields::{JsonBytes, RecordFields};
+use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::transactions::{Committed, Line, PackedRecords, TRANSACTION_BYTES_MAX};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure};
@@ -11,6 +12,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::input::{decode, encode, without_position};
+use super::transaction_input::{InputLine, TransactionInput};
+use crate::config::parse_duration;
+use crate::range::parse_due_time;
 
 /// Maximum size of a transaction in JSON form. Base64 and escapes make the JSON larger than the
 /// binary transaction.
@@ -20,7 +24,7 @@ pub const LINES_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 ///
 /// # Errors
 /// `usage`, with the number of the first invalid line, or if there is no line.
-pub fn parse_lines(text: &[u8]) -> Result<Vec<(u32, Line)>, Failure> {
+pub fn parse_lines(text: &[u8]) -> Result<TransactionInput, Failure> {
     let mut lines = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let invalid = |why| {
@@ -28,10 +32,14 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<(u32, Line)>, Failure> {
             Failure::refused(ErrorCode::Usage, message).with("line", u64::from(number))
         };
         if let Some(json) = text_file::json_line(line) {
-            lines.push((number, parse_line(json).map_err(invalid)?));
+            lines.push(parse_line(number, json).map_err(invalid)?);
         }
     }
-    if lines.is_empty() { Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines")) } else { Ok(lines) }
+    if lines.is_empty() {
+        Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines"))
+    } else {
+        Ok(TransactionInput(lines))
+    }
 }
 
 /// Formats the response to a committed transaction as JSON, without a trailing newline.
@@ -43,21 +51,28 @@ pub fn json_committed(Committed { streams, revision, repeated, .. }: &Committed)
     format!(r#"{{"streams":{},"revision":{revision}}}"#, serde_json::json!(streams))
 }
 
-fn parse_line(json: &[u8]) -> Result<Line, String> {
+fn parse_line(number: u32, json: &[u8]) -> Result<InputLine, String> {
     let mut fields: Fields<'_> = serde_json::from_slice(json).map_err(|cause| {
         let cause = text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause));
         format!("is not a JSON object ({cause})")
     })?;
+
+    let mut placement = Placement::Stream;
     let line = if let Some(name) = fields.take("cursor")? {
         let stream = fields.take("stream")?.ok_or("has a \"cursor\" without its \"stream\"")?;
         fields.cursor(CursorName { stream, name })?
     } else if let Some(name) = fields.take("stream")? {
-        Line::Stream { name, records: fields.record()?, expected: fields.take("expect")? }
+        fields.append(name, placement)?
+    } else if let Some(name) = fields.take("topic")? {
+        placement = Placement::ByKey;
+        fields.append(name, placement)?
     } else if let Some(key) = fields.take("key")? {
         fields.key(key)?
     } else {
-        Line::Lock(fields.take("lock")?.ok_or("names no \"stream\", \"key\", \"cursor\" or \"lock\"")?)
+        Line::Lock(fields.take("lock")?.ok_or("names no \"stream\", \"topic\", \"key\", \"cursor\" or \"lock\"")?)
     };
+
+    let line = InputLine { number, line, placement };
     fields.0.first().map_or(Ok(line), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
 }
 
@@ -76,11 +91,36 @@ impl Fields<'_> {
         self.take::<String>("base64")?.map(|encoded| decode("base64", &encoded)).transpose()
     }
 
+    fn append(&mut self, name: String, placement: Placement) -> Result<Line, String> {
+        let records = self.record()?;
+        match (self.due()?, self.take("expect")?) {
+            (None, expected) if expected.is_none() || placement == Placement::Stream => {
+                Ok(Line::Stream { name, records, expected })
+            }
+            (Some(_), None) if records.len_bytes() == 0 => Err("has no record to schedule".to_owned()),
+            (Some(due), None) => Ok(Line::Schedule { name, placement, due, records }),
+            _ => Err("has \"expect\", which excludes \"topic\", \"in\" and \"at\"".to_owned()),
+        }
+    }
+
+    fn due(&mut self) -> Result<Option<Due>, String> {
+        let due = match (self.take::<String>("at")?, self.take::<String>("in")?) {
+            (None, None) => return Ok(None),
+            (Some(time), None) => parse_due_time(&time).map(Due::AtMs),
+            (None, Some(delay)) => parse_duration(&delay).map(Due::from),
+            (Some(_), Some(_)) => return Err("has both \"at\" and \"in\"".to_owned()),
+        };
+        due.map(Some).map_err(|why| format!("has an invalid time ({why})"))
+    }
+
     fn record(&mut self) -> Result<PackedRecords, String> {
         let key = self.take::<Option<JsonBytes>>("record_key")?.flatten().map(|JsonBytes(key)| key.into());
-        let fields = RecordFields { key, headers: self.take("headers")?.unwrap_or_default(), is_null: false };
+        let is_null = self.take("null")?.unwrap_or(false);
+        let fields = RecordFields { key, headers: self.take("headers")?.unwrap_or_default(), is_null };
         let mut records = PackedRecords::default();
         match (self.take("text")?.map(String::into_bytes), self.base64()?) {
+            (None, None) if is_null => records.push(&encode(&fields, None), &[]),
+            _ if is_null => return Err("is null, and yet has a payload".to_owned()),
             (Some(payload), None) | (None, Some(payload)) => records.push(&encode(&fields, None), &payload),
             (None, None) if fields.is_empty() => {}
             _ => return Err("needs either \"text\" or \"base64\"".to_owned()),
@@ -148,6 +188,11 @@ mod tests {
             (r#"{"stream":"s","record_key":"k"}"#, "either"),
             (r#"{"stream":"s","text":null}"#, "invalid \"text\""),
             (r#"{"stream":"s","expect":null}"#, "invalid \"expect\""),
+            (r#"{"stream":"s","topic":"t","text":""}"#, "topic"),
+            (r#"{"topic":"t","text":"","expect":0}"#, "excludes"),
+            (r#"{"stream":"s","text":"a","null":true}"#, "payload"),
+            (r#"{"stream":"s","text":"","in":"soon"}"#, "invalid time"),
+            (r#"{"stream":"s","in":"1s"}"#, "no record"),
             (r#"{"key":"k"}"#, "without"),
             (r#"{"key":"k","value":"1","expect":1}"#, "\"expect\""),
             (r#"{"key":"k","value":null,"base64":""}"#, "both"),

@@ -43,8 +43,7 @@ impl Admitted {
         self.caller.check_role(role_needed(Action::Append))
     }
 
-    /// Appends a batch of records through the leader, without a client session. `again` says which
-    /// failures are retried.
+    /// Appends a batch of records through the leader. `again` says which failures are retried.
     pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
         let Admitted { node: NodeHandle { context: node, forwarded, .. }, caller } = self;
         let attempt = |leader| async move {
@@ -95,10 +94,13 @@ impl Admitted {
     }
 
     /// Commits a transaction through the leader. If the answer is lost, the transaction is retried
-    /// only if the leader can detect the duplicate.
+    /// only if it has an idempotency key. A session's owner must learn of each lost attempt.
     pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
-            let semantics = if request.retry == Retry::Never { Semantics::AtMostOnce } else { Semantics::Idempotent };
+            let semantics = match request.retry {
+                Retry::Key { .. } => Semantics::Idempotent,
+                Retry::Never | Retry::Session { .. } => Semantics::AtMostOnce,
+            };
             match operation::decode_reply::<Transact>(&self.run_sealed(operation::seal(&request)?, semantics).await?)? {
                 TransactReply::Committed(committed) | TransactReply::Repeated(committed) => Ok(committed),
                 other @ TransactReply::Cancelled => Err(Failure::unexpected(&other)),

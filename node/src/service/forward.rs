@@ -283,6 +283,7 @@ pub(super) fn failure(rejection: Rejection) -> Failure {
         Rejection::Failed(failure) => failure,
         Rejection::Unsure => lost(),
         Rejection::NotLeader(_) | Rejection::Again => Failure::leader_changed(),
+        Rejection::Gap { expected } => crate::refused::client_error(graven_replica::Rejection::Gap { expected }),
         other => Failure::unexpected(&other),
     }
 }

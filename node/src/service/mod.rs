@@ -38,6 +38,7 @@ mod status;
 pub(crate) mod status_fields;
 pub(crate) mod streams;
 pub(crate) mod subscriptions;
+mod tables;
 pub(crate) mod token_cache;
 mod tokens;
 mod topic_info;

@@ -44,6 +44,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<stream_retention::DescribeStream>(),
     entry::<stream_retention::SetStream>(),
     entry::<stream_retention::TrimStream>(),
+    entry::<graven_protocol::tables::DescribeTables>(),
     entry::<tokens::AddRestrictedToken>(),
     entry::<tokens::TokenScopes>(),
     entry::<topic_work::CountPartitions>(),

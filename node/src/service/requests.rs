@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, MemberChange, Request, Response};
 use graven_protocol::stream_retention::{CreateStream, StreamRetention};
+use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_replica::cursors::table::Move;
 use graven_replica::locks::table::LockCommand;
 use graven_replica::streams::table::StreamCommand;
@@ -74,7 +75,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
 async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Answer, Refused> {
     let owner = caller.name.to_string();
     match request {
-        Request::OpenSession => open_session(context, caller.session_tag()).await,
+        Request::OpenSession => open_session(context, caller).await,
         Request::ChangeMembers(change) => members::change(context, change).await,
         Request::MoveMember { name, peer_address, client_address } => {
             members::change(context, MemberChange::Move { name, peer_address, client_address }).await
@@ -110,7 +111,9 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
     }
 }
 
-async fn open_session(context: &Arc<NodeContext>, tag: u32) -> Result<Answer, Refused> {
+async fn open_session(context: &Arc<NodeContext>, caller: &Caller) -> Result<Answer, Refused> {
+    let has_shares = context.members.borrow().feature_level >= SHARED_SESSIONS_LEVEL;
+    let tag = if has_shares { caller.name_tag() } else { caller.session_tag() };
     match ask(context, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
         // Reports lost leadership as a plain redirect. Even if the client's session was created,
         // nothing has used it yet, so the client can safely open another session at the new leader.

@@ -42,6 +42,11 @@ impl LowWatermark {
         None
     }
 
+    /// Removes the id that [`LowWatermark::first`] has just returned.
+    pub(crate) fn remove_first(&mut self) {
+        self.0.pop();
+    }
+
     /// Number of heap entries, including stale ones.
     pub(crate) fn len(&self) -> usize {
         self.0.len()

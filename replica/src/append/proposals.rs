@@ -7,6 +7,7 @@
 
 use graven_frame::{Body, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc};
 use graven_protocol::locks::LOCK_BIT;
+use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_raft::Tick;
 use graven_wal::FreeSpace;
 
@@ -16,7 +17,7 @@ use super::group_commit::GroupCommit;
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
 use super::pending_replies::Ready;
-use super::sessions::{Sessions, Verdict, encode_open, session_id};
+use super::sessions::{Eviction, Sessions, Verdict, encode_open, session_id};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -213,10 +214,13 @@ impl ProposalQueue {
         if let Some(Proposal::Session(..)) = self.queue.front() {
             if let Some(Proposal::Session(request, tag)) = self.queue.pop() {
                 draft.spec.kind = Kind::Session;
-                let (session, body) = (session_id(index, tag), encode_open(tag));
+                let has_share = tag > 0 && ctx.feature_level() >= SHARED_SESSIONS_LEVEL;
+                let rule = if has_share { Eviction::ByCaller } else { Eviction::Global };
+                let session = session_id(index, tag);
+                let body = encode_open(tag, rule);
                 draft.crc = crc32fast::hash(&body);
                 draft.chunks.extend((!body.is_empty()).then(|| body.into()));
-                tables.0.open_as(index, session);
+                tables.0.open_as(index, session, rule);
                 draft.replies.push((request, Answer::SessionOpened { session }));
             }
         } else {

@@ -11,25 +11,30 @@
 //! Appends without a session may have an idempotency key in the session field:
 //! [`super::idempotency_keys`].
 //!
-//! Limits are [`SESSIONS_MAX`] sessions, [`RESULTS_PER_SESSION`] results for each, and
+//! Limits are [`SHARED_SESSIONS_MAX`] sessions, [`RESULTS_PER_SESSION`] results for each, and
 //! [`RESULTS_MAX`] results in all. Eviction goes by log position, not by a clock, so that all nodes
-//! make the same choice. The least recently used session, or the oldest result, is evicted first.
+//! make the same choice. The oldest result is evicted first; `eviction` chooses among sessions.
 //! Source: Raft thesis 6.3.
 
 mod codec;
+mod eviction;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use graven_frame::{FrameError, GroupHeader};
 use graven_protocol::SESSION_TAG_SHIFT;
 
+pub(crate) use self::eviction::Eviction;
+use self::eviction::IdleSessions;
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
-/// Maximum number of sessions. A client uses only a few sessions, so the limit is reached only with
-/// thousands of concurrent processes.
+/// Maximum number of sessions before the table has shares by caller.
 pub const SESSIONS_MAX: usize = 4096;
+/// Maximum number of sessions. A client uses only a few, so this is enough for thousands of
+/// concurrent processes.
+pub const SHARED_SESSIONS_MAX: usize = 8192;
 /// Number of append results that a session keeps to answer retries. This is twice the number of
 /// appends that a client may have in flight, so every retry finds its result.
 pub const RESULTS_PER_SESSION: usize = 512;
@@ -39,7 +44,7 @@ pub const RESULTS_MAX: usize = 262_144;
 
 /// Number of append results per session that are never evicted to make room for other sessions. So
 /// a client that appends rarely can still learn the outcome of its last appends after a lost
-/// connection. These results take at most a quarter of [`RESULTS_MAX`].
+/// connection. These results take at most half of [`RESULTS_MAX`].
 const RESULTS_KEPT: usize = 16;
 
 /// The fencing token that the client chose for an append. Returns `None` if the append's `fence`
@@ -55,6 +60,7 @@ pub(crate) const FENCE_LEVEL: u32 = 4;
 
 const FENCE_VERSION: u32 = 1;
 const TAG_VERSION: u32 = 3;
+const SHARED_VERSION: u32 = 4;
 
 /// Computes a session's id from the index of the log entry that opens the session and from the
 /// client's `tag`.
@@ -62,10 +68,14 @@ pub(crate) fn session_id(index: u64, tag: u32) -> u64 {
     index | u64::from(tag) << SESSION_TAG_SHIFT
 }
 
-/// Encodes the body of a log entry that opens a session. The body is empty for tag 0. Otherwise it
-/// holds the format version 3 and the tag, in four bytes each.
-pub(crate) fn encode_open(tag: u32) -> Vec<u8> {
-    if tag == 0 { Vec::new() } else { [TAG_VERSION.to_le_bytes(), tag.to_le_bytes()].concat() }
+/// Encodes the body of a log entry that opens a session; see `snapshot/FORMAT.md`.
+pub(crate) fn encode_open(tag: u32, rule: Eviction) -> Vec<u8> {
+    let version = match rule {
+        Eviction::Global if tag == 0 => return Vec::new(),
+        Eviction::Global => TAG_VERSION,
+        Eviction::ByCaller => SHARED_VERSION,
+    };
+    [version.to_le_bytes(), tag.to_le_bytes()].concat()
 }
 
 /// Encodes the body of an entry that sets the minimum fencing token. It has 16 bytes,
@@ -78,7 +88,7 @@ pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
 pub(crate) enum SessionEntry {
     /// Opens a client session. The number is the client's tag, which becomes part of the session
     /// id; see [`session_id`].
-    Open(u32),
+    Open(u32, Eviction),
     Fence(u64),
     /// The entry adds or revokes an access token; see [`crate::tokens::table`].
     Tokens,
@@ -96,10 +106,12 @@ impl SessionEntry {
 pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     let malformed = FrameError::Malformed { what: "session entry", at: 0 };
     if body.is_empty() {
-        return Ok(SessionEntry::Open(0));
+        return Ok(SessionEntry::Open(0, Eviction::Global));
     }
-    if let Some(tag) = body.strip_prefix(&TAG_VERSION.to_le_bytes()) {
-        return tag.try_into().map(|tag| SessionEntry::Open(u32::from_le_bytes(tag))).map_err(|_| malformed);
+    for (version, rule) in [(TAG_VERSION, Eviction::Global), (SHARED_VERSION, Eviction::ByCaller)] {
+        if let Some(tag) = body.strip_prefix(&version.to_le_bytes()) {
+            return tag.try_into().map(|tag| SessionEntry::Open(u32::from_le_bytes(tag), rule)).map_err(|_| malformed);
+        }
     }
     if body.starts_with(&SessionEntry::TOKENS_VERSION.to_le_bytes()) {
         return Ok(SessionEntry::Tokens);
@@ -151,9 +163,7 @@ pub enum Verdict {
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
     table: HashMap<u64, Session>,
-    /// Sessions ordered by the log index of their last append, to find the least recently used
-    /// session.
-    idle: LowWatermark,
+    idle: IdleSessions,
     /// Sessions ordered by the log index of their oldest evictable append result, to find the next
     /// result to evict.
     offers: LowWatermark,
@@ -166,7 +176,7 @@ pub struct Sessions {
 
 /// When the heap [`Sessions::offers`] grows beyond this size, it is rebuilt without its stale
 /// entries.
-const OFFERS_MAX: usize = 2 * SESSIONS_MAX;
+const OFFERS_MAX: usize = 2 * SHARED_SESSIONS_MAX;
 
 #[derive(Debug, Clone, Default)]
 struct Session {
@@ -234,17 +244,17 @@ impl Sessions {
 
     /// Opens a session whose id is `index`, the index of the log entry that opens it.
     pub fn open(&mut self, index: u64) {
-        self.open_as(index, index);
+        self.open_as(index, index, Eviction::Global);
     }
 
     /// Like [`Sessions::open`], but the session gets the id `id` instead of the index of its log
-    /// entry.
-    pub(crate) fn open_as(&mut self, index: u64, id: u64) {
+    /// entry. At most one other session is evicted, by `rule`.
+    pub(crate) fn open_as(&mut self, index: u64, id: u64, rule: Eviction) {
         self.table.insert(id, Session { active_at: index, ..Session::default() });
-        self.idle.note(index, id);
+        self.idle.insert(index, id);
         self.undo.push_back((index, Undo::Opened { id }));
-        while self.table.len() > SESSIONS_MAX {
-            let Some(id) = self.idle.first(|id| Some(self.table.get(&id)?.active_at)) else { return };
+        if self.table.len() > rule.limit() {
+            let Some(id) = self.idle.pop(rule, |id| Some(self.table.get(&id)?.active_at)) else { return };
             let Some(session) = self.table.remove(&id) else { return };
             self.results -= session.results.len();
             self.undo.push_back((index, Undo::Evicted { id, session }));
@@ -359,7 +369,7 @@ impl Sessions {
         Sessions { keys, ..self }
     }
 
-    /// Number of open sessions; at most [`SESSIONS_MAX`].
+    /// Number of open sessions; at most [`SHARED_SESSIONS_MAX`].
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
@@ -381,7 +391,10 @@ impl Sessions {
     /// Rebuilds the two eviction heaps, `idle` and `offers`, from the table.
     fn order(&mut self) {
         let sessions = || self.table.iter();
-        self.idle = sessions().map(|(id, session)| (session.active_at, *id)).collect();
+        self.idle = IdleSessions::default();
+        for (id, session) in sessions() {
+            self.idle.insert(session.active_at, *id);
+        }
         self.offers = sessions().filter_map(|(id, session)| Some((session.offer()?, *id))).collect();
     }
 
@@ -634,7 +647,7 @@ mod tests {
         assert_eq!(sessions.judge(&with(7), 0), Verdict::Fenced { fence: 900 });
 
         assert_eq!(decode_session(&encode_fence(7)), Ok(SessionEntry::Fence(7)));
-        assert_eq!(decode_session(&[]), Ok(SessionEntry::Open(0)), "it opens a session");
+        assert_eq!(decode_session(&[]), Ok(SessionEntry::Open(0, Eviction::Global)), "it opens a session");
         for bad in [&encode_fence(7)[..15], &[0; 16], &[1]] {
             assert!(decode_session(bad).is_err(), "{bad:?}");
         }

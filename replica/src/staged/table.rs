@@ -39,13 +39,13 @@ pub struct TransactionalIds {
     rows: BTreeMap<Arc<str>, Row>,
     /// The total duration of all outages since the table was last empty.
     outages_ms: u64,
-    bytes: usize,
+    pub(crate) bytes: usize,
     /// The deadline of each id: for aborting its open transaction, or for removing the id if it is
     /// idle.
     due: Schedule,
     /// The ids with an unfinished transaction.
     open: BTreeSet<Arc<str>>,
-    pub(super) open_bytes: usize,
+    pub(crate) open_bytes: usize,
     pub(super) open_usage: Usage,
     /// For each client: the total size of the client's transactional ids that have no open
     /// transaction, and those ids ordered by last use.

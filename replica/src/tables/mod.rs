@@ -7,6 +7,7 @@
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
 pub(crate) mod table;
+mod usage;
 
 use graven_frame::{Frame, FrameError, Kind};
 
@@ -247,7 +248,7 @@ mod tests {
         // list.
         let uncounted = 4 + 9 + 17 + 7 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
-            sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
+            sessions::SHARED_SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
             CURSORS_MAX * 512,
             NAMES_MAX * 4096,

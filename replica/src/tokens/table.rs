@@ -149,7 +149,7 @@ impl Table for Tokens {
         let body = frame.body().concat();
         match decode_session(&body).ok()? {
             SessionEntry::Tokens => TokenCommand::decode(&body),
-            SessionEntry::Open(_) | SessionEntry::Fence(_) => Some(TokenCommand::Nothing),
+            SessionEntry::Open(..) | SessionEntry::Fence(_) => Some(TokenCommand::Nothing),
         }
     }
 

@@ -185,6 +185,10 @@ pub struct KafkaProducer {
 }
 
 impl Producers {
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     /// The idempotent producers of each stream in `streams`, keyed by stream id. Scans the whole
     /// table.
     pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {

@@ -204,9 +204,10 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             }
             Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
-            Step::Schedule(_) if std::mem::replace(&mut schedules, true) => {
-                Err(Rejection::refused(ErrorCode::Usage, "a transaction schedules records at most once"))
-            }
+            Step::Schedule(_) if std::mem::replace(&mut schedules, true) => Err(Rejection::refused(
+                ErrorCode::Usage,
+                "a transaction schedules records at most once: for one target and one time",
+            )),
             Step::Stream { .. } | Step::Lock(_) | Step::Refuse(_) | Step::Schedule(_) => Ok(()),
         };
         checked.map_err(|cause| cause.at_line(*line))?;

@@ -33,6 +33,8 @@ pub(super) struct ClusterFacts {
     /// The number of topics whose `cleanup.policy=compact` has no effect, and the names of some of
     /// those topics.
     pub(super) uncompacted: (u64, Vec<String>),
+    /// The usage of the shared tables; empty if the node did not report it.
+    pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
     /// The stream cursors with the largest lag.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
     /// The consumer groups with the largest lag; `None` if the node did not describe its consumer

@@ -14,6 +14,7 @@ use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
 use graven_protocol::stream_retention::DescribeFront;
+use graven_protocol::tables::DescribeTables;
 use graven_protocol::topic_info::DescribeGroups;
 use graven_wal::{OpenError, RealDisk};
 use tokio::task::JoinSet;
@@ -50,6 +51,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 members: None,
                 front: None,
                 uncompacted: Default::default(),
+                tables: Vec::new(),
                 cursors: Vec::new(),
                 groups: None,
                 client: credentials,
@@ -77,6 +79,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         members: None,
         front: None,
         uncompacted: Default::default(),
+        tables: Vec::new(),
         cursors: Vec::new(),
         groups: None,
         client: credentials,
@@ -88,6 +91,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
         facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
+        facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }

@@ -22,6 +22,7 @@
 //! | `lag` | warning | a member lacks entries that were committed half a second ago |
 //! | `falling_behind` | warning | a member's lag grows, or it needs checkpoint after checkpoint |
 //! | `queue_full` | warning | a work queue gives out no new records |
+//! | `table_full` | warning | a shared table is three quarters full |
 //! | `long_transaction` | warning | a Kafka transaction has been open for 15 minutes |
 //! | `few_voters` | warning | one loss stops the cluster |
 //! | `zone_majority` | warning | the loss of one of several zones stops the cluster |
@@ -38,6 +39,7 @@
 mod cluster;
 mod network;
 mod node;
+mod tables;
 
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 use serde::Serialize;
@@ -82,6 +84,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
+        tables::judge(&cluster.tables, &mut found);
     }
     if let Some(files) = &facts.files {
         node::judge_files(files, facts.now_ms, &mut found);

@@ -42,7 +42,9 @@ impl Doctor {
         };
         let findings = judge::judge(&facts);
         let checked = checked(&facts);
-        out::print_result(global, &json!({"findings": findings, "checked": checked}), || text(&findings, &checked))?;
+        let tables = facts.cluster.as_ref().map(|cluster| &cluster.tables);
+        let report = json!({"findings": findings, "checked": checked, "tables": tables});
+        out::print_result(global, &report, || text(&findings, &checked))?;
         Ok(judge::exit_code(&findings).into())
     }
 }

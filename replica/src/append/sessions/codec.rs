@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SESSIONS_MAX, Session, Sessions};
+use super::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, SHARED_SESSIONS_MAX, Session, Sessions};
 use crate::codec::{Fields, put_varint};
 
 /// Flag in the delta encoding of an append result. It means that the sequence number is not the
@@ -75,7 +75,7 @@ impl Sessions {
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<Sessions> {
         let mut sessions = Sessions { fence: from.u64()?, ..Sessions::default() };
         let count = from.u32()? as usize;
-        if count > SESSIONS_MAX {
+        if count > SHARED_SESSIONS_MAX {
             return None;
         }
         for _ in 0..count {
@@ -120,7 +120,7 @@ impl Sessions {
     /// Decodes the output of [`Sessions::encode_deltas`]; `None` if it is malformed.
     pub(crate) fn decode_deltas(from: &mut Fields<'_>) -> Option<Sessions> {
         let mut sessions = Sessions { fence: from.varint_u64()?, ..Sessions::default() };
-        let count = from.varint_u64().filter(|count| *count <= SESSIONS_MAX as u64)?;
+        let count = from.varint_u64().filter(|count| *count <= SHARED_SESSIONS_MAX as u64)?;
         let mut before: Option<u64> = None;
         for _ in 0..count {
             let id = before.unwrap_or(0).wrapping_add(from.varint_u64()?);

@@ -78,6 +78,7 @@ fn well() -> ClusterFacts {
         client: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
         front: None,
         uncompacted: Default::default(),
+        tables: Vec::new(),
         cursors: Vec::new(),
         groups: None,
         refused: None,

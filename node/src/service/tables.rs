@@ -1,0 +1,31 @@
+//! Reports the usage of the shared tables.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, Failure};
+use graven_protocol::tables::{DescribeTables, TableUsage};
+
+use super::execute::Execute;
+use crate::ask::look;
+use crate::context::NodeContext;
+use crate::handle::NodeHandle;
+use crate::range::now_ms;
+use crate::refused::Refused;
+
+impl Execute for DescribeTables {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<TableUsage>, Refused> {
+        Ok(usage(context).await?)
+    }
+}
+
+impl NodeHandle {
+    /// How full each shared table is, from this node's local state.
+    pub fn table_usage(&self) -> BoxFuture<'_, Result<Vec<TableUsage>, Failure>> {
+        Box::pin(usage(&self.context))
+    }
+}
+
+async fn usage(context: &NodeContext) -> Result<Vec<TableUsage>, Failure> {
+    look(context, |replica| replica.table_usage(now_ms())).await
+}
