@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
@@ -54,6 +55,19 @@ class Server:
             yield
         finally:
             self.process.send_signal(signal.SIGCONT)
+
+    def keys(self, folder: str) -> list[str]:
+        """The first thousand keys in a folder below the prefix."""
+        prefix = f"test/{folder}/".replace("/", "%2F")
+        listing = curl(f"{self.endpoint}/{BUCKET}?list-type=2&prefix={prefix}")
+        listing.check_returncode()
+        return re.findall("<Key>([^<]*)</Key>", listing.stdout.decode())
+
+    def overwrite(self, key: str) -> None:
+        curl(f"{self.endpoint}/{BUCKET}/{key}", "-XPUT", "-drotten").check_returncode()
+
+    def delete(self, key: str) -> None:
+        curl(f"{self.endpoint}/{BUCKET}/{key}", "-XDELETE").check_returncode()
 
     def env(self) -> dict[str, str]:
         """The environment of `graven restore`."""

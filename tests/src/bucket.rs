@@ -4,6 +4,7 @@
 //! deposed leader goes on with its round. After each deletion, all bases must still have their
 //! objects. At the end of a run, every kept base is restored.
 
+mod decay;
 mod store;
 
 use std::pin::{Pin, pin};
@@ -12,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 
 use graven_replica::bucket::restore::LogWalk;
 use graven_replica::bucket::{
-    Base, BaseName, BucketCommand, BucketKeeper, FilesLane, Listing, Name, Settings, Store as _, Time,
+    Base, BaseName, BucketCommand, BucketKeeper, FilesLane, Listing, MendLane, Name, Settings, Store as _, Time,
 };
 use graven_replica::disk::replay::ReplayedState;
 use graven_wal::LogReader;
@@ -22,8 +23,15 @@ pub(crate) use self::store::SimBucket;
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
 
-const SETTINGS: Settings =
-    Settings { every_ms: 80, keep_ms: 500, base_ms: 400, log_bytes: 32 << 10, sweep_ms: 250, grace_ms: 400 };
+const SETTINGS: Settings = Settings {
+    every_ms: 80,
+    keep_ms: 500,
+    base_ms: 400,
+    log_bytes: 32 << 10,
+    sweep_ms: 250,
+    grace_ms: 400,
+    scrub_ms: 1500,
+};
 /// How long a leader may take to catch up after the faults have ended.
 const CATCH_UP_US: u64 = 5_000_000;
 
@@ -36,6 +44,9 @@ pub(crate) struct BucketThread {
     /// The lane while no round has it.
     lane: Option<FilesLane>,
     files: Round<(FilesLane, u64, Option<BucketCommand>)>,
+    /// The lane that mends, while no round has it.
+    mender: Option<MendLane>,
+    mending: Round<MendLane>,
 }
 
 impl std::fmt::Debug for BucketThread {
@@ -47,7 +58,14 @@ impl std::fmt::Debug for BucketThread {
 impl BucketThread {
     pub(crate) fn new(disk: SimDisk, log: LogReader) -> BucketThread {
         let keeper = Rc::new(BucketKeeper::new(disk, log, SETTINGS));
-        BucketThread { keeper, log: None, lane: Some(FilesLane::default()), files: None }
+        BucketThread {
+            keeper,
+            log: None,
+            lane: Some(FilesLane::default()),
+            files: None,
+            mender: Some(MendLane::default()),
+            mending: None,
+        }
     }
 }
 
@@ -86,6 +104,18 @@ impl Cluster {
             let (keeper, bucket) = (Rc::clone(&thread.keeper), bucket.clone());
             thread.log = Some(Box::pin(async move { keeper.log_round(&bucket, &task, time).await }));
         }
+        if let Some(mut lane) = thread.mender.take() {
+            let keeper = Rc::clone(&thread.keeper);
+            let bucket = bucket.clone();
+            let task = process.replica.mend_task();
+            lane.suspect(process.records.take_suspects());
+            thread.mending = Some(Box::pin(async move {
+                keeper.mend_round(&mut lane, &bucket, &task, time).await;
+                lane
+            }));
+        }
+        thread.mender = poll(&mut thread.mending);
+
         if let Some(task) = process.replica.bucket_task()
             && let Some(mut lane) = thread.lane.take()
         {
@@ -121,6 +151,10 @@ impl Cluster {
         {
             return violated("P1", format!("the sweep deletes the listed file {key}"));
         }
+        if bucket.has_decayed() {
+            return Ok(());
+        }
+
         let listing = at_once(Listing::read(bucket, cluster)).unwrap_or_default();
         let (reached, mut complete) = (listing.reached_bases(), Vec::new());
         for name in listing.bases() {

@@ -61,7 +61,8 @@ impl Cluster {
         self.crash(node, power);
         self.healed_at = Some(self.now_us);
         self.run_until_done()?;
-        self.checkers.linearizable()
+        self.checkers.linearizable()?;
+        self.live_with_bad_objects()
     }
 
     /// Runs until all requests are complete, and compares the files of all nodes.

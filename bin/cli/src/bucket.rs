@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, ClusterStatus, NodeStatus};
 use graven_net::tls::UnixTime;
+use graven_node::bucket::BUCKET_LISTS;
 use graven_node::internals::{BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL};
 use graven_protocol::NodeValue;
 use graven_protocol::bucket::VerifyBucket;
@@ -44,6 +45,28 @@ pub(crate) struct Uploads {
     pub(crate) every_ms: u64,
     pub(crate) inherited_files: u64,
     pub(crate) problem: Option<String>,
+    findings: Vec<Finding>,
+    failing: Vec<FailingTask>,
+}
+
+/// A needed object that is missing, damaged or refused.
+#[derive(Debug, Serialize)]
+struct Finding {
+    object: String,
+    problem: String,
+}
+
+#[derive(Debug, Serialize)]
+struct FailingTask {
+    task: String,
+    problem: String,
+}
+
+/// Parses one of [`BUCKET_LISTS`].
+fn list<T>(node: &NodeStatus, field: &str, item: impl Fn(String, String) -> T) -> Vec<T> {
+    let Some(Some(NodeValue::Text(text))) = node.more.get(field) else { return Vec::new() };
+    let lines = text.lines().filter_map(|line| line.split_once('\t'));
+    lines.map(|(subject, problem)| item(out::printable(subject).into(), out::printable(problem).into())).collect()
 }
 
 fn text(node: &NodeStatus, field: &str) -> Option<String> {
@@ -77,6 +100,8 @@ impl Uploads {
                 every_ms: every_ms?,
                 inherited_files: inherited?,
                 problem: text(node, BUCKET_PROBLEM),
+                findings: list(node, BUCKET_LISTS[0], |object, problem| Finding { object, problem }),
+                failing: list(node, BUCKET_LISTS[1], |task, problem| FailingTask { task, problem }),
             })
         };
         let rank = |node: &NodeStatus| (node.term, status.leader.as_ref() == Some(&node.name));
@@ -109,7 +134,11 @@ impl Uploads {
             (self.inherited_files > 0).then(|| format!("inherited files {}\n", self.inherited_files)),
             self.problem.as_ref().map(|problem| format!("problem         {problem}\n")),
         ];
-        lines.into_iter().flatten().collect()
+
+        let failing =
+            self.failing.iter().map(|failed| format!("failing         {}: {}\n", failed.task, failed.problem));
+        let findings = self.findings.iter().map(|finding| format!("{:16}{}\n", finding.problem, finding.object));
+        lines.into_iter().flatten().chain(failing).chain(findings).collect()
     }
 }
 

@@ -1,12 +1,14 @@
 //! `graven restore`: creates a new cluster from a backup.
 
 mod bucket;
+mod losses;
 
 use std::path::PathBuf;
 
 use clap::Args;
 use graven_net::tls::UnixTime;
 use graven_node::backup::{Backup, Prefix, Until};
+use graven_node::bucket::restore::Loss;
 use graven_node::init::NewCluster;
 use graven_node::init::restore::{Restoration, RestoreError};
 use graven_node::range::parse_time;
@@ -21,7 +23,7 @@ use super::{Global, backup, init, out};
 /// Create a new cluster from a backup
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, or else as `--set bucket.credentials=..` says. The new cluster uses it too."
+    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL, or else as `--set bucket.credentials=..` says. The new cluster uses it too. Failed requests are repeated for --timeout, and the same command continues an interrupted restore."
 )]
 pub(crate) struct Restore {
     /// The backup's directory, or s3://BUCKET/PREFIX
@@ -33,6 +35,9 @@ pub(crate) struct Restore {
     /// The cluster to restore, if the bucket has several
     #[arg(long, value_name = "ID", value_parser = bucket::parse_cluster)]
     cluster: Option<u128>,
+    /// Restore what a damaged bucket still has, and list the missing streams and offsets
+    #[arg(long)]
+    allow_loss: bool,
     /// Keep the access tokens, also those that were revoked after the backup was made
     #[arg(long)]
     keep_tokens: bool,
@@ -48,16 +53,15 @@ impl Restore {
         if source.is_none() && self.cluster.is_some() {
             return Err(Failure::usage("--cluster goes with s3://BUCKET/PREFIX; a directory has only one cluster"));
         }
+        if source.is_none() && self.allow_loss {
+            return Err(Failure::usage("--allow-loss goes with s3://BUCKET/PREFIX"));
+        }
+
         // Checks node names and the target directory first, because verifying the backup may read
         // gigabytes.
         let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
         if let Some(source) = source {
-            let fetched = source.fetch(&restoration.fetch_dir(), (self.cluster, self.until), global);
-            let done = fetched.and_then(|(it, undone)| {
-                source.note_fetched(&it, global);
-                self.create((&restoration, &cluster), &it.backup, (it.prefix, undone), global)
-            });
-            return done.inspect_err(|_| restoration.clean());
+            return self.restore_bucket(&source, &restoration, &cluster, global);
         }
         let (backup, replayed) = backup::verified(&self.backup, global)?;
         let point = match self.until {
@@ -68,7 +72,33 @@ impl Restore {
                 (prefix, undone)
             }
         };
-        self.create((&restoration, &cluster), &backup, point, global)
+        self.create((&restoration, &cluster), &backup, point, &[], global)
+    }
+
+    fn restore_bucket(
+        &self,
+        source: &bucket::BucketSource,
+        restoration: &Restoration,
+        cluster: &NewCluster,
+        global: &Global,
+    ) -> CliResult {
+        let dir = restoration.fetch_dir();
+        let done = source.fetch(&dir, (self.cluster, self.until), global).and_then(|(fetched, undone)| {
+            if !fetched.losses.is_empty() && !self.allow_loss {
+                return Err(losses::refusal(&fetched.losses));
+            }
+            source.note_fetched(&fetched, global);
+            self.create((restoration, cluster), &fetched.backup, (fetched.prefix, undone), &fetched.losses, global)
+        });
+
+        let is_fault_of_bucket = |code| matches!(code, ErrorCode::Unavailable | ErrorCode::Damaged);
+        if matches!(&done, Err(Failure::Error(error)) if is_fault_of_bucket(error.code)) && dir.exists() {
+            out::note(global, format_args!("{} keeps the fetched objects for the next attempt", dir.display()));
+        } else {
+            // Best effort: the directory has only copies of objects.
+            let _ = std::fs::remove_dir_all(&dir);
+        }
+        done.inspect_err(|_| restoration.clean())
     }
 
     fn create(
@@ -76,6 +106,7 @@ impl Restore {
         (restoration, cluster): (&Restoration, &NewCluster),
         backup: &Backup,
         (mut prefix, undone): (Prefix, Undone),
+        losses: &[Loss],
         global: &Global,
     ) -> CliResult {
         let manifest = backup.manifest();
@@ -98,6 +129,7 @@ impl Restore {
                 format_args!("offset {offset} is inside a transaction; the log ends before it, at {end}"),
             );
         }
+        let has_consumers = prefix.state.has_consumer_groups();
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
         drop(bar);
@@ -113,6 +145,7 @@ impl Restore {
             value["voided_tokens"] = json!(voided);
             value["trimmed_later"] = json!(undone.trimmed);
             value["dropped_later"] = json!(undone.dropped);
+            value["losses"] = losses::to_json(losses);
             return out::print_json(&value);
         }
         let done = format!(
@@ -122,6 +155,11 @@ impl Restore {
             offsets.end
         );
         init::next_steps(global, cluster, &created, done)?;
+        losses::print(losses, global)?;
+        if has_consumers {
+            let next = "restart Kafka consumers that assign partitions themselves, or they may skip records";
+            out::note(global, format_args!("the members of consumer groups join again by themselves; {next}"));
+        }
         backup::note_skipped(&missing, global);
         note_undone(&undone, offsets.start, global);
         note_voided(&voided, global);

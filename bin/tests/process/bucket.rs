@@ -1,5 +1,7 @@
 //! The continuous backup in a bucket, and restores from it.
 
+mod losses;
+
 use std::path::Path;
 
 use rustix::process::Signal;
@@ -162,20 +164,25 @@ fn appends_and_elections_go_on_while_the_bucket_hangs_or_refuses_and_it_catches_
     });
 }
 
-/// Checks that a verification finds a damaged or missing last log object, and that doctor agrees.
+/// Checks that a verification finds a damaged or missing last log object, which is then mended.
 fn check_lost_tail(minio: &Minio, dev: &Dev) {
     let bucket = minio.bucket();
     for word in ["damaged", "missing"] {
         // An election or a listing may repair the object first.
         wait_for(word, || {
+            dev.run(&["key", "put", "colour", word]).expect(0);
+            uploaded(|| dev.run(&STATUS));
+
             let objects = bucket.wait(bucket.list("", None)).expect("listed");
             let last = objects.iter().rfind(|object| object.name.contains("/log/")).expect("a log object");
             let zeros = vec![0; last.bytes as usize].into();
             let spoil = if word == "damaged" { bucket.put(&last.name, zeros) } else { bucket.delete(&last.name) };
             bucket.wait(spoil).expect("changed");
+
             let verified = dev.run(&["bucket", "verify"]);
-            (verified.code() == 6 && verified.stderr.contains(word) && dev.run(&["doctor"]).text().contains(word))
-                .then_some(())
+            (verified.code() == 6 && verified.stderr.contains(word)).then_some(())
         });
+        wait_for("the repair", || (dev.run(&["bucket", "verify"]).code() == 0).then_some(()));
+        wait_for("no findings", || json(dev.run(&STATUS))["findings"].as_array()?.is_empty().then_some(()));
     }
 }

@@ -40,7 +40,7 @@ fn check_client(minio: &Minio) {
         assert!(matches!(bucket.get("c/a/1").await, Err(BucketError::NotFound(_))));
         minio.set_secret("wrong");
         let Err(BucketError::Denied(said)) = bucket.get("c/a/1").await else { panic!("not refused") };
-        assert!(said.ends_with("403 Forbidden: SignatureDoesNotMatch") && !said.contains(KEY), "{said}");
+        assert!(said.contains("403 Forbidden: SignatureDoesNotMatch (") && !said.contains(KEY), "{said}");
         minio.set_secret(SECRET);
     });
 }
@@ -133,6 +133,14 @@ fn nodes_without_local_files_read_and_back_up_from_the_bucket_and_report_a_lost_
     assert_eq!(fetch(&dev, [("events", 0)]), [(storage_error, has_records)]);
     let failed = dev.run(&["read", "--stream", "events", "--json", "--timeout", "1s"]);
     assert!(failed.stdout.is_empty() && failed.error().to_string().contains("does not exist"), "{}", failed.error());
+    let is_found = || dev.run(&["bucket", "status", "--json"]).text().contains(r#""problem":"missing""#);
+    wait_for("a finding", || is_found().then_some(()));
+    wait_for("a warning", || dev.run(&["doctor"]).text().contains("bucket_failing").then_some(()));
+
+    // Without the stream, nothing needs the lost files, and there is a recovery point again.
+    dev.run(&["stream", "drop", "events"]).expect(0);
+    let is_whole = || dev.run(&["bucket", "status", "--json"]).text().contains(r#""waiting_bytes":0"#);
+    wait_for("a complete base", || is_whole().then_some(()));
 
     drop(dev);
     let (bare, _) = restored(&backup, 1);

@@ -111,7 +111,7 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    pub(crate) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
         move |cause| BackupError::Io { what, path: path.to_owned(), cause }
     }
 

@@ -6,12 +6,13 @@
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
@@ -19,12 +20,14 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::task::AbortHandle;
 
 use super::credentials::{self, Env, Unusable};
+use super::endpoint::{Endpoint, aws_url};
 use super::http::Connector;
-use crate::config::{BucketSection, is_region};
+use crate::config::BucketSection;
 
 /// A request is repeated at most this often, and not after `RETRY_TIMEOUT`.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const REDIRECTED: &str = "the server redirects; check bucket.region";
 
 /// A bucket. All names are relative to the configured prefix. Cheap to clone.
 #[derive(Clone)]
@@ -32,6 +35,10 @@ pub struct Bucket(Arc<Inner>);
 
 struct Inner {
     store: AmazonS3,
+    /// The same store, with a checksum header on each write. A bucket with Object Lock requires the
+    /// header, and some other servers refuse it.
+    checksummed: AmazonS3,
+    needs_checksums: AtomicBool,
     prefix: String,
     url: String,
     handle: Handle,
@@ -48,7 +55,7 @@ pub enum BucketError {
     /// The object is shorter than the requested range. The field is the object's URL.
     #[error("{0} is too short")]
     TooShort(String),
-    /// There are no credentials, or the server refuses them.
+    /// There are no credentials, or the server refuses the request for a lasting reason.
     #[error("{0}")]
     Denied(String),
     /// Any other failure. A write may have happened all the same.
@@ -85,34 +92,39 @@ impl Bucket {
     pub(super) fn with_env(section: &BucketSection, env: Env<'_>) -> Result<Bucket, BucketError> {
         let url = section.url();
         let failed = |why: String| BucketError::Unavailable(format!("cannot use {url}: {why}"));
-        let region = section.region.clone().or_else(|| env("AWS_REGION")).unwrap_or_else(|| "us-east-1".to_owned());
-        if !is_region(&region) {
-            return Err(failed("AWS_REGION must be a name such as eu-west-1".to_owned()));
-        }
-        let endpoint = section.endpoint.clone().or_else(|| env("AWS_ENDPOINT_URL"));
+        let endpoint = Endpoint::of(section, env).map_err(failed)?;
+
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..BackoffConfig::default() };
-        let mut builder = AmazonS3Builder::new()
+        let builder = AmazonS3Builder::new()
             .with_bucket_name(&section.name)
-            .with_region(region)
+            .with_region(&endpoint.region)
+            .with_endpoint(&endpoint.url)
+            .with_virtual_hosted_style_request(endpoint.is_virtual_hosted)
+            .with_config(AmazonS3ConfigKey::StsEndpoint, aws_url("sts", &endpoint.region))
             .with_http_connector(Connector::default())
             .with_retry(RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT })
             // Not all servers implement `DeleteObjects`.
-            .with_disable_bulk_delete(true)
-            // AWS's certificates do not cover a bucket's host name if the name has a dot.
-            .with_virtual_hosted_style_request(endpoint.is_none() && !section.name.contains('.'));
-        if let Some(endpoint) = &endpoint {
-            BucketSection::check_endpoint(endpoint).map_err(|why| failed(format!("the endpoint {why}")))?;
-            builder = builder.with_endpoint(endpoint);
-        }
-        let store = credentials::configure(builder, &section.credentials, env).build();
-        let store = store.map_err(|cause| failed(reason(&cause)))?;
+            .with_disable_bulk_delete(true);
+        let invalid = |cause| failed(reason(&cause));
+        let builder = credentials::configure(builder, &section.credentials, env).map_err(invalid)?;
+        let store = builder.clone().build().map_err(invalid)?;
+        let checksummed = builder.with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
+
         let runtime = (tokio::runtime::Builder::new_multi_thread().worker_threads(1).max_blocking_threads(4))
             .thread_name("s3")
             .enable_all()
             .build()
             .map_err(|cause| failed(cause.to_string()))?;
         let (prefix, handle) = (section.prefix.clone(), runtime.handle().clone());
-        Ok(Bucket(Arc::new(Inner { store, prefix, url, handle, runtime: Some(runtime) })))
+        Ok(Bucket(Arc::new(Inner {
+            store,
+            checksummed,
+            needs_checksums: AtomicBool::new(false),
+            prefix,
+            url,
+            handle,
+            runtime: Some(runtime),
+        })))
     }
 
     /// The bucket and the prefix, such as `s3://logs/prod`.
@@ -132,7 +144,26 @@ impl Bucket {
 
     /// Writes an object, or replaces it.
     pub fn put(&self, name: &str, bytes: Bytes) -> Request<()> {
-        self.request("write", name, |store, path| async move { store.put(&path, bytes.into()).await.map(drop) }.boxed())
+        let bucket = self.clone();
+        let name = name.to_owned();
+        Box::pin(async move {
+            let put = |store: &AmazonS3| {
+                let store = store.clone();
+                let payload = bytes.clone().into();
+                bucket
+                    .request("write", &name, |_, path| async move { store.put(&path, payload).await.map(drop) }.boxed())
+            };
+            if !bucket.0.needs_checksums.load(Ordering::Relaxed) {
+                match put(&bucket.0.store).await {
+                    Err(BucketError::Denied(why)) if why.contains(": 400 ") => {}
+                    done => return done,
+                }
+            }
+
+            put(&bucket.0.checksummed).await?;
+            bucket.0.needs_checksums.store(true, Ordering::Relaxed);
+            Ok(())
+        })
     }
 
     /// Reads an object.
@@ -241,12 +272,22 @@ fn relative(prefix: &str, path: &Path) -> String {
 fn classify(verb: &str, url: String, cause: &object_store::Error) -> BucketError {
     let why = reason(cause);
     let message = format!("cannot {verb} {url}: {why}");
-    match why.get(..3) {
+    let status = why.get(..3).and_then(|digits| digits.parse::<u16>().ok());
+    let code = why.split_once(": ").and_then(|(_, rest)| rest.split(' ').next()).unwrap_or("");
+
+    match (status, code) {
+        (Some(404), "NoSuchKey") if verb == "list" => {
+            BucketError::Denied(format!("{message}; check that the endpoint does not include the bucket's name"))
+        }
         // A proxy's 404, or a missing bucket, says nothing about the object.
-        Some("404") if why.ends_with("NoSuchKey") => BucketError::NotFound(url),
-        Some("416") => BucketError::TooShort(url),
-        Some("401" | "403") => BucketError::Denied(message),
-        _ if why.ends_with("ExpiredToken") || why.ends_with("InvalidToken") => BucketError::Denied(message),
+        (Some(404), "NoSuchKey") => BucketError::NotFound(url),
+        (Some(416), _) => BucketError::TooShort(url),
+        (Some(400), "AuthorizationHeaderMalformed") => {
+            BucketError::Denied(format!("{message}; check bucket.region or AWS_REGION"))
+        }
+        (Some(400), "RequestTimeout") => BucketError::Unavailable(message),
+        (Some(400 | 401 | 403), _) | (_, "NoSuchBucket") => BucketError::Denied(message),
+        _ if why == REDIRECTED => BucketError::Denied(message),
         _ => BucketError::Unavailable(message),
     }
 }
@@ -262,13 +303,13 @@ fn reason(error: &object_store::Error) -> String {
         if let Some(http) = cause.downcast_ref::<HttpError>().filter(|http| http.kind() != HttpErrorKind::Decode) {
             return std::error::Error::source(http).map(ToString::to_string).unwrap_or_default();
         }
-        // The connector has replaced the body with the error's code.
+        // The connector has replaced the body with the error's code and message.
         let text = cause.to_string();
         if let Some(status) = text.strip_prefix("Server returned non-2xx status code: ") {
             return status.trim_end_matches([':', ' ']).to_owned();
         }
         if text.starts_with("Received redirect") {
-            return "the server redirects; check bucket.region".to_owned();
+            return REDIRECTED.to_owned();
         }
         if text.starts_with("Failed to read") && text.contains(" token file ") {
             return "the token file cannot be read".to_owned();

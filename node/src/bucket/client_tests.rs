@@ -3,11 +3,14 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
 
 use graven_replica::archive::remote::{ObjectFault, Objects as _};
+use graven_replica::bucket::Store;
 use tokio::sync::{Semaphore, watch};
 
 use super::objects::ObjectReader;
+use super::restore::Downloads;
 use super::{Bucket, BucketError};
 use crate::config::{BucketSection, CredentialSource};
 use crate::disk_calls::with_permit;
@@ -17,16 +20,36 @@ const KEYS: &str =
 const ASSUMED: &str = "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>ROLE</AccessKeyId>\
     <SecretAccessKey>s3cret</SecretAccessKey><SessionToken>t0ken</SessionToken>\
     <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>";
+const WRONG_REGION: &str = "<Code>AuthorizationHeaderMalformed</Code><Message>KEY must sign for garage</Message>";
+const TRUNCATED: &str = "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>";
+const FIXED_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "KEY"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
 
 /// Serves all requests, and returns its URL and the head of each request.
 fn mock() -> (String, Receiver<String>) {
     let (listener, (heads, seen)) = (TcpListener::bind("127.0.0.1:0").expect("a free port"), channel());
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     std::thread::spawn(move || {
+        let mut paths = Vec::new();
+        let mut stalled = Vec::new();
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
             let head = lines.collect::<Vec<_>>().join("\n");
-            let (status, body) = match head.split(' ').nth(1).unwrap_or("") {
+            let path = head.split(' ').nth(1).unwrap_or("").to_owned();
+            let repeats = paths.iter().filter(|earlier| **earlier == path).count();
+            paths.push(path.clone());
+
+            let (status, body) = match path.as_str() {
+                "/b/stalls" if repeats == 0 => {
+                    stalled.push(stream);
+                    continue;
+                }
+                "/b/busy" if repeats < 6 => (503, "<Error><Code>SlowDown</Code></Error>".to_owned()),
+                "/b/locked" if !head.contains("x-amz-checksum-") => (400, "<Code>InvalidRequest</Code>".to_owned()),
+                "/b/copy" if !head.contains("content-length: 0") => (411, String::new()),
+                "/b/region" => (400, WRONG_REGION.to_owned()),
+                "/expiring" if repeats == 0 => (200, KEYS.replace("2999", "2001")),
+                "/expiring" => (403, String::new()),
+                path if path.contains("list-type=2") => (200, TRUNCATED.to_owned()),
                 "/b/echo" => (403, format!("<Error><Code>AccessDenied</Code>{head}</Error>")),
                 "/b/lost" => (404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
                 "/b/no-bucket" => (404, "<Error><Code>NoSuchBucket</Code></Error>".to_owned()),
@@ -38,7 +61,7 @@ fn mock() -> (String, Receiver<String>) {
             let _ = heads.send(head);
             let _ = write!(
                 stream,
-                "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+                "HTTP/1.1 {status} X\r\nconnection: close\r\netag: 1\r\ncontent-length: {}\r\n\r\n{body}",
                 body.len()
             );
         }
@@ -113,4 +136,45 @@ async fn a_reader_returns_its_permit_and_tells_a_lost_object_from_a_lost_bucket(
     let read = move || (["lost", "no-bucket"].map(|key| objects.read(key, 0..1, 1)), own.available_permits());
     let found = with_permit(&permits, read).await.expect("runs");
     assert!(matches!(found, ([Err(ObjectFault::Damaged(_)), Err(ObjectFault::Unavailable(_))], 1)), "{found:?}");
+}
+
+#[test]
+fn requests_meet_the_rules_of_other_servers_and_errors_name_the_cause() {
+    let (url, _seen) = mock();
+    let bucket = client(&url, CredentialSource::Env, &FIXED_KEYS);
+    assert_eq!(bucket.wait(bucket.put("locked", bytes::Bytes::new())), Ok(()));
+    assert_eq!(bucket.wait(bucket.copy("locked", "copy")), Ok(()));
+    assert_eq!(bucket.wait(bucket.get("stalls")), Ok("role".into()));
+
+    let said = bucket.wait(bucket.get("region")).expect_err("refused").to_string();
+    assert!(said.contains("(*** must sign for garage); check bucket.region"), "{said}");
+    let said = bucket.wait(bucket.list("", None)).expect_err("only a part").to_string();
+    assert!(said.contains("the listing is truncated"), "{said}");
+}
+
+#[test]
+fn a_failed_refresh_keeps_the_last_credentials() {
+    let (url, seen) = mock();
+    let token = tempfile::NamedTempFile::new().expect("a file");
+    let env = [
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.path().to_str().expect("UTF-8")),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{url}/expiring")),
+    ];
+    let bucket = client(&url, CredentialSource::Container, &env);
+
+    for _ in 0..2 {
+        assert_eq!(bucket.wait(bucket.get("object")), Ok("role".into()));
+    }
+    assert!(seen.try_iter().filter(|head| head.starts_with("GET /expiring")).count() > 1);
+}
+
+#[test]
+fn a_restore_waits_out_an_outage_but_not_a_refusal() {
+    let (url, _seen) = mock();
+    let bucket = client(&url, CredentialSource::Env, &FIXED_KEYS);
+    let temp = tempfile::tempdir().expect("a directory");
+    let downloads = Downloads::new(bucket.clone(), temp.path(), Duration::MAX, &|_| {});
+
+    assert_eq!(bucket.wait(Store::get(&downloads, "busy".to_owned())), Ok("role".into()));
+    assert!(bucket.wait(Store::get(&downloads, "echo".to_owned())).is_err());
 }

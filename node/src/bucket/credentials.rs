@@ -5,11 +5,18 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use object_store::CredentialProvider;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider};
+use tokio::sync::Mutex;
 
 use crate::config::{BucketSection, CredentialSource};
+
+/// The pause after a failed refresh of a role's credentials.
+const REFRESH_PAUSE: Duration = Duration::from_secs(10);
+/// `object_store` refreshes credentials this long before they expire.
+const REFRESH_LEAD: Duration = Duration::from_secs(300);
 
 /// Looks up a variable of the environment.
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -20,17 +27,65 @@ pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) struct Unusable(pub(super) String);
 
 /// Makes `builder` take its credentials from `source` only.
-pub(super) fn configure(builder: AmazonS3Builder, source: &CredentialSource, env: Env<'_>) -> AmazonS3Builder {
+pub(super) fn configure(
+    builder: AmazonS3Builder,
+    source: &CredentialSource,
+    env: Env<'_>,
+) -> object_store::Result<AmazonS3Builder> {
     let settings = match source {
-        CredentialSource::Env => return builder.with_credentials(Arc::new(Keys::Fixed(keys_in(env).map(Arc::new)))),
-        CredentialSource::File(path) => return builder.with_credentials(Arc::new(Keys::File(path.clone()))),
+        CredentialSource::Env => return Ok(builder.with_credentials(Arc::new(Keys::Fixed(keys_in(env).map(Arc::new))))),
+        CredentialSource::File(path) => return Ok(builder.with_credentials(Arc::new(Keys::File(path.clone())))),
         CredentialSource::WebIdentity => web_identity(env),
         CredentialSource::Container => container(env),
         CredentialSource::Instance => instance(env),
     };
-    match settings {
-        Ok(settings) => settings.into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value)),
-        Err(why) => builder.with_credentials(Arc::new(Keys::Fixed(Err(why)))),
+    let settings = match settings {
+        Ok(settings) => settings,
+        Err(why) => return Ok(builder.with_credentials(Arc::new(Keys::Fixed(Err(why))))),
+    };
+
+    let with_source =
+        settings.into_iter().fold(builder.clone(), |builder, (key, value)| builder.with_config(key, value));
+    let role = Role { source: Arc::clone(with_source.build()?.credentials()), state: Mutex::default() };
+    Ok(builder.with_credentials(Arc::new(role)))
+}
+
+/// A role's credentials. The last ones stay in use after a failed refresh, while they may be valid.
+#[derive(Debug)]
+struct Role {
+    source: AwsCredentialProvider,
+    state: Mutex<Option<LastKeys>>,
+}
+
+#[derive(Debug, Clone)]
+struct LastKeys {
+    keys: Arc<AwsCredential>,
+    failing_since: Option<Instant>,
+    next_refresh: Instant,
+}
+
+#[async_trait::async_trait]
+impl CredentialProvider for Role {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let mut state = self.state.lock().await;
+        if let Some(last) = state.as_ref().filter(|last| Instant::now() < last.next_refresh) {
+            return Ok(Arc::clone(&last.keys));
+        }
+
+        match (self.source.get_credential().await, &mut *state) {
+            (Ok(keys), state) => {
+                *state = Some(LastKeys { keys: Arc::clone(&keys), failing_since: None, next_refresh: Instant::now() });
+                Ok(keys)
+            }
+            (Err(_), Some(last)) if last.failing_since.is_none_or(|since| since.elapsed() < REFRESH_LEAD) => {
+                last.failing_since.get_or_insert_with(Instant::now);
+                last.next_refresh = Instant::now() + REFRESH_PAUSE;
+                Ok(Arc::clone(&last.keys))
+            }
+            (Err(cause), _) => Err(cause),
+        }
     }
 }
 

@@ -1,34 +1,39 @@
-//! The HTTP/1.1 transport of the S3 client. It follows no redirects and uses no proxy.
+//! The transport of the S3 client: hyper-util's pool of HTTP/1.1 connections, with limits on time
+//! and size. It follows no redirects and uses no proxy.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::Uri;
 use hyper::body::{Body as _, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{HOST, HeaderValue};
-use hyper_util::rt::TokioIo;
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderMap};
+use hyper::{Method, Response};
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::{self, connect};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
 };
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tokio::time::{sleep, timeout};
 
+/// The addresses of a host share this time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A read that has no answer after this time is also sent on another connection.
+const REPEAT_AFTER: Duration = Duration::from_secs(3);
 /// The longest wait for an answer, and for each further part of it.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// An upload gets one more second for each this many bytes.
 const UPLOAD_BYTES_PER_SECOND_MIN: usize = 256 << 10;
 /// No object is this large.
 const BODY_BYTES_MAX: usize = 1 << 30;
+/// The longest part of a server's message that an error repeats.
+const MESSAGE_CHARS_MAX: usize = 300;
 /// The number of idle connections, and their age. AWS closes them after 20 seconds.
 const IDLE_MAX: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,32 +45,12 @@ const ROOTS: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// A pool of connections.
-#[derive(Clone, Default)]
-pub(super) struct Connector(Arc<Pool>);
+type Pool = legacy::Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>;
 
-#[derive(Default)]
-struct Pool {
-    idle: Mutex<Vec<Idle>>,
-    tls: OnceLock<TlsConnector>,
-}
-
-struct Idle {
-    origin: String,
-    sender: Sender,
-    since: Instant,
-}
-
-type Sender = SendRequest<HttpRequestBody>;
-
-trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
-
-impl std::fmt::Debug for Connector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Connector")
-    }
-}
+/// A pool of connections. It is replaced after a certificate was refused, so that renewed root
+/// certificates need no restart.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Connector(Arc<Mutex<Option<Pool>>>);
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -76,80 +61,106 @@ impl HttpConnector for Connector {
 #[async_trait::async_trait]
 impl HttpService for Connector {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let uri = request.uri().clone();
-        let host = uri.authority().map_or("", |it| it.as_str());
-        let origin = format!("{}://{host}", uri.scheme_str().unwrap_or(""));
-        // Names only the origin, because a query may contain a token.
-        let failed = |kind, cause: io::Error| HttpError::new(kind, io::Error::other(format!("{origin}: {cause}")));
-        let mut sender = match self.take_idle(&origin) {
-            Some(sender) => sender,
-            None => (within(CONNECT_TIMEOUT, self.dial(&uri)).await.and_then(|it| it))
-                .map_err(|cause| failed(HttpErrorKind::Connect, cause))?,
-        };
-        if let Ok(host) = HeaderValue::from_str(host) {
-            request.headers_mut().entry(HOST).or_insert(host);
+        // Google Cloud Storage requires the header even for a copy, which has no body.
+        if request.method() == Method::PUT {
+            let length = request.body().content_length();
+            request.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
         }
-        *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        let upload = Duration::from_secs((request.body().content_length() / UPLOAD_BYTES_PER_SECOND_MIN) as u64);
-        let exchange = async {
-            let sent = async { sender.ready().await.map(|()| sender.send_request(request))?.await };
-            let (head, body) = within(SILENCE_MAX + upload, sent).await?.map_err(io::Error::other)?.into_parts();
-            Ok((head, collect(body).await?))
-        };
-        // All requests are idempotent, and this kind is always retried.
-        let (head, body) = exchange.await.map_err(|cause| failed(HttpErrorKind::Request, cause))?;
-        let mut idle = self.idle();
-        if idle.len() < IDLE_MAX {
-            idle.push(Idle { origin, sender, since: Instant::now() });
-        }
-        let body = if head.status.is_success() { body } else { error_code(&body) };
-        Ok(HttpResponse::from_parts(head, body.into()))
+
+        self.exchange(&request).await.map_err(|cause| {
+            // Names only the origin, because a query may contain a token.
+            let scheme = request.uri().scheme_str().unwrap_or("");
+            let host = request.uri().authority().map_or("", |authority| authority.as_str());
+            // All requests are idempotent, and this kind is always retried.
+            HttpError::new(HttpErrorKind::Request, io::Error::other(format!("{scheme}://{host}: {cause}")))
+        })
     }
 }
 
 impl Connector {
-    fn take_idle(&self, origin: &str) -> Option<Sender> {
-        let mut idle = self.idle();
-        idle.retain(|it| !it.sender.is_closed() && it.since.elapsed() < IDLE_TIMEOUT);
-        let at = idle.iter().rposition(|it| it.origin == origin)?;
-        Some(idle.remove(at).sender)
+    async fn exchange(&self, request: &HttpRequest) -> io::Result<HttpResponse> {
+        let upload = Duration::from_secs((request.body().content_length() / UPLOAD_BYTES_PER_SECOND_MIN) as u64);
+        let (head, body) = within(SILENCE_MAX + upload, self.send(request)).await??.into_parts();
+        let body = collect(body).await?;
+
+        if !head.status.is_success() {
+            let description = describe_error(&String::from_utf8_lossy(&body), request.headers());
+            return Ok(HttpResponse::from_parts(head, Bytes::from(description).into()));
+        }
+        if request.uri().query().is_some_and(|query| query.contains("list-type=2")) {
+            check_listing(&String::from_utf8_lossy(&body))?;
+        }
+        Ok(HttpResponse::from_parts(head, body.into()))
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
-        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn dial(&self, uri: &Uri) -> io::Result<Sender> {
-        let (host, is_plain) = (uri.host().unwrap_or("").trim_matches(['[', ']']), uri.scheme_str() == Some("http"));
-        let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 }))).await?;
-        tcp.set_nodelay(true)?;
-        let transport: Box<dyn Transport> = if is_plain {
-            Box::new(tcp)
-        } else {
-            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            Box::new(self.tls()?.connect(name, tcp).await?)
+    /// Sends a request. If a read is slow to answer, a second one races it.
+    async fn send(&self, request: &HttpRequest) -> io::Result<Response<Incoming>> {
+        let pool = self.pool()?;
+        let second = pin!(async {
+            sleep(REPEAT_AFTER).await;
+            pool.request(request.clone()).await
+        });
+        let answer = tokio::select! {
+            answer = pool.request(request.clone()) => answer,
+            Ok(answer) = second, if request.method() == Method::GET => Ok(answer),
         };
-        let (sender, connection) = http1::handshake(TokioIo::new(transport)).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
-        Ok(sender)
+        answer.map_err(|error| self.on_failure(&error))
     }
 
-    fn tls(&self) -> io::Result<&TlsConnector> {
-        if let Some(tls) = self.0.tls.get() {
-            return Ok(tls);
+    fn on_failure(&self, error: &legacy::Error) -> io::Error {
+        let mut cause: &dyn std::error::Error = error;
+        while let Some(source) = cause.source() {
+            cause = source;
         }
-        let mut roots = rustls::RootCertStore::empty();
-        let files = std::env::var("SSL_CERT_FILE").map_or(ROOTS.map(str::to_owned).to_vec(), |file| vec![file]);
-        if let Some(certificates) = files.iter().find_map(|file| CertificateDer::pem_file_iter(file).ok()) {
-            roots.add_parsable_certificates(certificates.map_while(Result::ok));
+
+        let cause = cause.to_string();
+        if cause.contains("certificate") {
+            *self.lock() = None;
         }
-        if roots.is_empty() {
-            return Err(io::Error::other("no root certificates; install ca-certificates, or set SSL_CERT_FILE"));
-        }
-        let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        Ok(self.0.tls.get_or_init(|| Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into()))
+        let advice = if cause.contains("CaUsedAsEndEntity") {
+            "; a self-signed certificate of a server needs basicConstraints=CA:FALSE"
+        } else if cause.contains("UnknownIssuer") {
+            "; install ca-certificates, or set SSL_CERT_FILE"
+        } else {
+            ""
+        };
+        io::Error::other(format!("{cause}{advice}"))
     }
+
+    fn pool(&self) -> io::Result<Pool> {
+        let mut pool = self.lock();
+        if let Some(pool) = &*pool {
+            return Ok(pool.clone());
+        }
+
+        let mut tcp = connect::HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+
+        let new = legacy::Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(IDLE_MAX)
+            .build(HttpsConnector::from((tcp, tls_config()?)));
+        Ok(pool.insert(new).clone())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn tls_config() -> io::Result<rustls::ClientConfig> {
+    let mut roots = rustls::RootCertStore::empty();
+    let files = std::env::var("SSL_CERT_FILE").map_or(ROOTS.map(str::to_owned).to_vec(), |file| vec![file]);
+    if let Some(certificates) = files.iter().find_map(|file| CertificateDer::pem_file_iter(file).ok()) {
+        roots.add_parsable_certificates(certificates.map_while(Result::ok));
+    }
+
+    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
 async fn within<T>(limit: Duration, future: impl Future<Output = T>) -> io::Result<T> {
@@ -169,10 +180,40 @@ async fn collect(mut body: Incoming) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// The `Code` of an error's body. The rest may repeat the key's id and the session's token.
-fn error_code(body: &[u8]) -> Bytes {
-    let text = String::from_utf8_lossy(body);
-    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
-    let code = code.filter(|code| code.len() <= 64 && code.bytes().all(|it| it.is_ascii_alphanumeric()));
-    code.unwrap_or("").to_owned().into()
+/// The text of the first XML element with this name; empty if there is none.
+fn element<'a>(xml: &'a str, name: &str) -> &'a str {
+    let rest = xml.split_once(&format!("<{name}>")).map_or("", |(_, rest)| rest);
+    rest.split_once('<').map_or("", |(text, _)| text.trim())
+}
+
+/// Refuses a page that `object_store` would take for the last one, although it is not.
+fn check_listing(xml: &str) -> io::Result<()> {
+    if element(xml, "IsTruncated") == "true" && element(xml, "NextContinuationToken").is_empty() {
+        let why = "the listing is truncated, but has no continuation token; the server must support ListObjectsV2";
+        return Err(io::Error::other(why));
+    }
+    Ok(())
+}
+
+/// Reduces an error's body to `Code (Message)`, without the credentials that the request has sent.
+/// The messages of services that give out credentials are left out.
+fn describe_error(xml: &str, sent: &HeaderMap) -> String {
+    let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let code = Some(element(xml, "Code")).filter(is_code).unwrap_or("");
+
+    let header = |name: &str| sent.get(name)?.to_str().ok();
+    let key_id = header(AUTHORIZATION.as_str()).and_then(|value| value.split_once("Credential=")?.1.split('/').next());
+    let mut message = element(xml, "Message").to_owned();
+    if key_id.is_none() || message.is_empty() {
+        return code.to_owned();
+    }
+
+    for secret in [header("x-amz-security-token"), key_id].into_iter().flatten() {
+        message = message.replace(secret, "***");
+    }
+    for quote in ["&apos;", "&#39;", "&quot;", "&#34;"] {
+        message = message.replace(quote, "'");
+    }
+    let message: String = message.replace(char::is_control, " ").chars().take(MESSAGE_CHARS_MAX).collect();
+    format!("{code} ({message})")
 }

@@ -4,9 +4,16 @@ pub mod client;
 #[cfg(test)]
 mod client_tests;
 mod credentials;
+mod endpoint;
+pub(crate) mod grace;
 mod http;
 pub(crate) mod objects;
 pub mod restore;
 mod store;
 
 pub use client::{Bucket, BucketError, Object};
+pub use endpoint::{ENDPOINT_VARIABLES, REGION_VARIABLES};
+
+/// The status fields with a leader's findings and its failing tasks. Each line has an object or a
+/// task, a tab, and the problem.
+pub const BUCKET_LISTS: [&str; 2] = ["bucket_findings", "bucket_failing_tasks"];

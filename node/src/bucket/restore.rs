@@ -1,22 +1,26 @@
 //! Fetches what a restore needs from a bucket into a temporary [backup](crate::backup).
+//!
+//! The restore begins at the newest base before the wanted moment. If that base lacks an object,
+//! an older base and more of the log may have the same records. What no base gives is a [`Loss`].
 
-use std::path::Path;
+mod downloads;
+mod files;
 
-use futures_util::StreamExt as _;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use graven_net::tls::UnixTime;
-use graven_replica::archive::table::{ArchiveFile, FileList};
+use graven_replica::archive::table::{ArchiveFile, FileId};
 use graven_replica::bucket::restore::{LogWalk, read_snapshot};
-use graven_replica::bucket::{Base, BucketError, Listing, Name, folder};
+use graven_replica::bucket::{Base, BaseName, BucketError, Listing, MissingRecords, Name, folder, missing_since};
 use graven_replica::disk::replay::ReplayedState;
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
 
+pub use self::downloads::Downloads;
 use super::Bucket;
-use super::store::failure;
 use crate::backup::{Backup, BackupError, BodyFile, FILE_BYTES, Prefix, Until, Writer};
 
-/// Number of archive files that are fetched at once.
-const FILES_AHEAD: usize = 4;
 /// Maximum number of folders that an error describes.
 const FOLDERS_SHOWN: usize = 32;
 
@@ -29,9 +33,6 @@ pub enum FetchError {
     Request(String),
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    /// The log can only be followed up to `offset`.
-    #[error("{cause}; `--until {offset}` restores everything before it")]
-    Broken { cause: BucketError, offset: u64 },
     #[error(transparent)]
     Backup(#[from] BackupError),
 }
@@ -45,203 +46,285 @@ pub enum History {
     Fetched,
 }
 
+impl History {
+    /// The name of what is fetched of `file`.
+    fn name_of(self, file: &ArchiveFile) -> String {
+        match self {
+            History::InPlace => file.id.index_name(),
+            History::Fetched => file.id.name(),
+        }
+    }
+}
+
 /// A temporary backup.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Fetched {
     pub backup: Backup,
     pub prefix: Prefix,
-    /// Removes the files when it is dropped.
-    pub files: Writer,
+    /// Empty if the backup has everything that the bucket shows.
+    pub losses: Vec<Loss>,
+    /// Removes its files when it is dropped.
+    _files: Writer,
+}
+
+/// Something that the cluster had, and that cannot be restored.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Loss {
+    pub cause: BucketError,
+    pub lost: Lost,
+    /// The affected records of streams, as far as the bucket shows them.
+    pub streams: Vec<MissingRecords>,
+}
+
+/// What a [`Loss`] takes.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum Lost {
+    /// The log from this offset on.
+    Tail(u64),
+    /// An archive file with these offsets of the log.
+    File(Range<u64>),
+    /// The snapshot with this name.
+    Snapshot(String),
+}
+
+/// What the attempts with newer bases have shown.
+#[derive(Default)]
+struct Attempts {
+    /// The attempt that restores most.
+    best: Option<Fetched>,
+    lost_files: BTreeSet<FileId>,
+    /// The entry after which the log was found broken.
+    log_end: Option<u64>,
 }
 
 /// One cluster's folder in a bucket.
 #[derive(Debug)]
-pub struct Source {
-    bucket: Bucket,
+pub struct Source<'a> {
+    downloads: Downloads<'a>,
     cluster: u128,
     listing: Listing,
+    history: History,
 }
 
-impl Source {
+impl<'a> Source<'a> {
     /// Lists the folder of `cluster`, or the only one.
     ///
     /// # Errors
     /// [`FetchError`].
-    pub async fn open(bucket: Bucket, cluster: Option<u128>) -> Result<Source, FetchError> {
+    pub async fn open(downloads: Downloads<'a>, cluster: Option<u128>, history: History) -> Result<Self, FetchError> {
         let cluster = match cluster {
             Some(cluster) => cluster,
-            None => only_cluster(&bucket).await?,
+            None => only_cluster(&downloads).await?,
         };
-        let listing = Listing::read(&bucket, cluster).await?;
+
+        let listing = Listing::read(&downloads, cluster).await?;
         if listing.bases().is_empty() {
-            let why = format!("{}/{} has no backup: there is no object in base/", bucket.url(), folder(cluster));
+            let url = downloads.bucket.url();
+            let why = format!("{url}/{} has no backup: there is no object in base/", folder(cluster));
             return Err(FetchError::Request(why));
         }
-        Ok(Source { bucket, cluster, listing })
+        Ok(Source { downloads, cluster, listing, history })
     }
 
-    /// The newest base before `until` that can be read, with its checkpoint and its files.
-    async fn base(&self, until: Option<Until>) -> Result<(Base, Option<Checkpoint>, FileList), FetchError> {
-        let (mut loss, mut oldest) = (None, None);
+    /// Fetches as much as possible of the state before `until`, or of the newest state.
+    ///
+    /// # Errors
+    /// [`FetchError`], if nothing can be restored, or a failed request may hide records.
+    pub async fn fetch(&self, until: Option<Until>) -> Result<Fetched, FetchError> {
+        let mut attempts = Attempts::default();
+        let mut loss = None;
+        let mut refusal = None;
+
         for name in self.listing.reached_bases() {
-            oldest = Some(name);
-            if matches!(until, Some(Until::Time(time)) if time <= name.timestamp_ms) {
+            let is_later = matches!(until, Some(Until::Time(time)) if time <= name.timestamp_ms);
+            if is_later || attempts.log_end.is_some_and(|end| end < name.index) {
                 continue;
             }
-            let read = async {
-                let base = Base::read(&self.bucket, self.cluster, name).await?;
-                if matches!(until, Some(Until::Offset(offset)) if offset < base.next_offset) {
-                    return Ok(None);
-                }
-                let list = self.listing.files_of(&base, self.cluster)?;
-                let checkpoint = base.read_checkpoint(&self.bucket, self.cluster).await?;
-                Ok::<_, BucketError>(Some((base, checkpoint, list)))
-            };
-            match read.await {
-                Ok(Some(found)) => return Ok(found),
+
+            match self.attempt(name, until, &mut attempts).await {
                 Ok(None) => {}
-                Err(cause) if cause.is_loss() => loss = loss.or(Some(cause)),
-                Err(cause) => return Err(cause.into()),
+                Ok(Some(fetched)) => {
+                    let has_files = !fetched.losses.iter().any(|loss| matches!(loss.lost, Lost::File(_)));
+                    let end = fetched.prefix.state.at().index;
+                    if attempts.best.as_ref().is_none_or(|best| has_files && best.prefix.state.at().index <= end) {
+                        attempts.best = Some(fetched);
+                    }
+                    if has_files {
+                        break;
+                    }
+                }
+                Err(FetchError::Bucket(cause)) if cause.is_loss() => loss = loss.or(Some(cause)),
+                // One base or checkpoint may be refused alone. A second refusal is not tried out.
+                Err(FetchError::Bucket(cause)) if refusal.is_none() && !self.downloads.has_timed_out() => {
+                    refusal = Some(cause);
+                }
+                Err(error) => return Err(error),
             }
         }
-        let Some(oldest) = oldest else {
-            let after = self.listing.bases().last().map_or(0, |base| base.checkpoint);
-            let next = self
-                .listing
-                .logs()
-                .fold(after + 1, |next, log| if log.first <= next { next.max(log.last + 1) } else { next });
-            return Err(self.missing_log(next).into());
+
+        let best = attempts.best.filter(|best| best.losses.is_empty() || refusal.is_none());
+        best.ok_or_else(|| refusal.or(loss).map_or_else(|| self.without_base(), FetchError::Bucket))
+    }
+
+    /// Why no base is a candidate.
+    fn without_base(&self) -> FetchError {
+        let Some(oldest) = self.listing.reached_bases().pop() else {
+            let first = self.listing.bases().last().map_or(0, |base| base.checkpoint) + 1;
+            let logs = self.listing.logs();
+            let next = logs.fold(first, |next, log| if log.first <= next { next.max(log.last + 1) } else { next });
+            return self.missing_log(next).into();
         };
+
+        let url = self.downloads.bucket.url();
         let earliest = UnixTime((oldest.timestamp_ms / 1000 + 1) as i64);
-        let why = format!("{} cannot be restored until then: the earliest moment is @{earliest}", self.bucket.url());
-        Err(loss.map_or(FetchError::Request(why), FetchError::Bucket))
+        FetchError::Request(format!("{url} cannot be restored until then: the earliest moment is @{earliest}"))
     }
 
     fn missing_log(&self, index: u64) -> BucketError {
         BucketError::Missing(format!("{}/log/{index:016x}-*", folder(self.cluster)))
     }
 
-    /// Fetches the state before `until`, or the newest one, into the new directory `dir`.
-    /// `progress` gets the number of bytes of entries so far.
-    ///
-    /// # Errors
-    /// [`FetchError`].
-    pub async fn fetch(
+    /// Fetches from one base; `None` if it is after `until`, or needs a file that is known as lost.
+    async fn attempt(
         &self,
-        dir: &Path,
-        (until, history): (Option<Until>, History),
-        progress: &dyn Fn(u64),
-    ) -> Result<Fetched, FetchError> {
-        let (base, checkpoint, list) = self.base(until).await?;
-        let checkpoint = checkpoint.map(|checkpoint| checkpoint.encode()).unwrap_or_default();
-        let mut writer = Writer::create(dir, self.cluster, &checkpoint, FILE_BYTES)?;
-        let mut walk = LogWalk::new(&self.bucket, self.cluster, &self.listing);
+        name: BaseName,
+        until: Option<Until>,
+        attempts: &mut Attempts,
+    ) -> Result<Option<Fetched>, FetchError> {
+        let base = Base::read(&self.downloads, self.cluster, name).await?;
+        let is_later = matches!(until, Some(Until::Offset(offset)) if offset < base.next_offset);
+        if is_later || base.list.files.iter().any(|file| attempts.lost_files.contains(&file.id)) {
+            return Ok(None);
+        }
+        let checkpoint = base.read_checkpoint(&self.downloads, self.cluster).await?;
+        let list = self.listing.locate_files(&base, self.cluster);
+
+        // An interrupted run may have left the directory. If its removal fails, so does the writer.
+        let dir = self.downloads.dir.join(format!("backup-{:016x}-{:016x}", name.index, name.digest));
+        let _ = std::fs::remove_dir_all(&dir);
+        let encoded = checkpoint.as_ref().map(Checkpoint::encode).unwrap_or_default();
+        let mut writer = Writer::create(&dir, self.cluster, &encoded, FILE_BYTES)?;
+
+        let broken = self.fetch_log(&mut writer, until).await?;
+        let at = *writer.at();
+        if at.index < name.index {
+            attempts.log_end = Some(at.index);
+            return Err(broken.unwrap_or_else(|| self.missing_log(at.index + 1)).into());
+        }
+        let end = match until {
+            Some(Until::Offset(offset)) if offset <= at.next_offset => Until::Offset(offset),
+            Some(Until::Offset(_)) if broken.is_none() => {
+                let why = format!("{} ends before offset {}", self.downloads.bucket.url(), at.next_offset);
+                return Err(FetchError::Request(why));
+            }
+            Some(Until::Time(time)) if time <= at.timestamp_ms => Until::Time(time),
+            _ => Until::Offset(at.next_offset),
+        };
+        let prefix = Prefix::until(&writer.so_far(&list)?, end)?;
+
+        let mut losses = self.fetch_snapshots(&mut writer, &prefix.state).await?;
+        let lost = self.fetch_files(&mut writer, &list, prefix.state.findings()).await?;
+        if !lost.is_empty() {
+            attempts.lost_files.extend(lost.keys());
+            losses.extend(self.describe_files(&list, &lost, &state_in(checkpoint.as_ref())?, &prefix.state)?);
+        }
+        if let Some(cause) = broken.filter(|_| until != Some(Until::Offset(at.next_offset))) {
+            let streams = missing_since(&prefix.state, &self.newest_state().await?.0);
+            losses.push(Loss { cause, lost: Lost::Tail(at.next_offset), streams });
+        }
+
+        let backup = writer.so_far(&self.restored_list(&list, &lost))?;
+        Ok(Some(Fetched { backup, prefix, losses, _files: writer }))
+    }
+
+    /// Follows the log beyond `until`, or to its end. Returns the lost object that ends it early.
+    async fn fetch_log(&self, writer: &mut Writer, until: Option<Until>) -> Result<Option<BucketError>, FetchError> {
+        let mut walk = LogWalk::new(&self.downloads, self.cluster, &self.listing);
         let is_beyond = |at: &LogBase| match until {
             Some(Until::Time(time)) => at.timestamp_ms >= time,
             Some(Until::Offset(offset)) => at.next_offset > offset,
             None => false,
         };
-        // If the log has a gap before this base, an older base can still restore up to the gap.
-        let has_older = self.listing.bases().first().is_some_and(|oldest| oldest.checkpoint < base.name.checkpoint);
-        let broken = |cause, at: LogBase| {
-            if at.index >= base.name.index || (has_older && at.next_offset < base.next_offset) {
-                FetchError::Broken { cause, offset: at.next_offset }
-            } else {
-                FetchError::Bucket(cause)
-            }
-        };
+
         while !is_beyond(writer.at()) {
-            let at = *writer.at();
-            let frames = match walk.next(&at).await {
-                Ok(frames) => frames,
-                Err(cause) if !cause.is_loss() => return Err(cause.into()),
-                Err(_) if until == Some(Until::Offset(at.next_offset)) && at.index >= base.name.index => break,
-                Err(cause) => return Err(broken(cause, at)),
-            };
-            if frames.is_empty() {
-                break;
+            match walk.next(writer.at()).await {
+                Ok(frames) if frames.is_empty() => break,
+                Ok(frames) => frames.iter().try_for_each(|frame| writer.push(frame))?,
+                Err(cause) if cause.is_loss() => return Ok(Some(cause)),
+                Err(cause) => return Err(cause.into()),
             }
-            frames.iter().try_for_each(|frame| writer.push(frame))?;
-            progress(writer.bytes());
         }
-        let at = *writer.at();
-        if at.index < base.name.index {
-            return Err(broken(self.missing_log(at.index + 1), at));
-        }
-        let end = match until {
-            Some(Until::Offset(offset)) if offset > at.next_offset => {
-                let why = format!("{} ends before offset {}", self.bucket.url(), at.next_offset);
-                return Err(FetchError::Request(why));
-            }
-            Some(Until::Time(time)) if time <= at.timestamp_ms => Until::Time(time),
-            Some(Until::Offset(offset)) => Until::Offset(offset),
-            _ => Until::Offset(at.next_offset),
-        };
-        let prefix = Prefix::until(&writer.so_far(&list)?, end)?;
-        self.fetch_snapshots(&mut writer, &prefix.state).await?;
-        self.fetch_files(&mut writer, &list, history).await?;
-        let list = if history == History::Fetched { list.without_homes() } else { list };
-        Ok(Fetched { backup: writer.so_far(&list)?, prefix, files: writer })
+        Ok(None)
     }
 
     /// Skips a snapshot that was not uploaded. The restore reports it as missing.
-    async fn fetch_snapshots(&self, writer: &mut Writer, state: &ReplayedState) -> Result<(), FetchError> {
+    async fn fetch_snapshots(&self, writer: &mut Writer, state: &ReplayedState) -> Result<Vec<Loss>, FetchError> {
+        let mut losses = Vec::new();
         for (name, meta) in state.snapshots().iter().filter(|(_, meta)| self.listing.parts_of(meta).is_some()) {
-            let (mut body, mut written) = (BodyFile::create(writer.dir(), name, meta)?, Ok(()));
+            let mut body = BodyFile::create(writer.dir(), name, meta)?;
+            let mut written = Ok(());
             let mut take = |bytes: &[u8]| {
                 if written.is_ok() {
                     written = body.write(bytes);
                 }
             };
-            read_snapshot((&self.bucket, self.cluster, &self.listing), meta, &mut take).await?;
-            written?;
-            writer.keep(body)?;
+
+            match read_snapshot((&self.downloads, self.cluster, &self.listing), meta, &mut take).await {
+                Ok(()) => written.and_then(|()| writer.keep(body))?,
+                Err(cause) if cause.is_loss() => {
+                    losses.push(Loss { cause, lost: Lost::Snapshot(name.clone()), streams: Vec::new() });
+                }
+                Err(cause) => return Err(cause.into()),
+            }
         }
-        Ok(())
+        Ok(losses)
     }
 
-    async fn fetch_files(&self, writer: &mut Writer, list: &FileList, history: History) -> Result<(), FetchError> {
-        let fetch = async |file: &ArchiveFile| {
-            let key = list.object_of(file).ok_or_else(|| BucketError::Missing(file.id.name()))?;
-            let (name, request) = match history {
-                History::InPlace => (file.id.index_name(), self.bucket.get_range(&key, file.index())),
-                History::Fetched => (file.id.name(), self.bucket.get(&key)),
-            };
-            let bytes = request.await.map_err(|cause| failure(key, &cause))?;
-            Ok::<_, BucketError>((name, bytes))
-        };
-        let mut files = futures_util::stream::iter(&list.files).map(&fetch).buffered(FILES_AHEAD);
-        while let Some((name, bytes)) = files.next().await.transpose()? {
-            writer.write_whole(&name, &bytes)?;
-        }
-        Ok(())
-    }
-
-    /// Replays the log to its end, to find the revocations after the restored point in time. If a
-    /// lost log object ends the replay early, also returns its error.
+    /// Replays the log from the newest checkpoint that can be read, to find what happened after the
+    /// restored point in time. If a lost log object ends the replay early, also returns its error.
     ///
     /// # Errors
     /// [`FetchError`].
     pub async fn newest_state(&self) -> Result<(ReplayedState, Option<BucketError>), FetchError> {
-        let (_, checkpoint, _) = self.base(None).await?;
-        let source = |cause: &dyn std::error::Error| BackupError::Source(cause.to_string());
-        let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| source(&cause))?;
-        let mut walk = LogWalk::new(&self.bucket, self.cluster, &self.listing);
+        let mut state = state_in(self.newest_checkpoint().await?.as_ref())?;
+        let mut walk = LogWalk::new(&self.downloads, self.cluster, &self.listing);
         loop {
             match walk.next(state.at()).await {
                 Err(cause) if !cause.is_loss() => return Err(cause.into()),
                 Ok(frames) if !frames.is_empty() => {
-                    frames.iter().try_for_each(|frame| state.push(frame)).map_err(|cause| source(&cause))?;
+                    let pushed = frames.iter().try_for_each(|frame| state.push(frame));
+                    pushed.map_err(|cause| BackupError::Source(cause.to_string()))?;
                 }
                 end => return Ok((state, end.err())),
             }
         }
     }
+
+    async fn newest_checkpoint(&self) -> Result<Option<Checkpoint>, BucketError> {
+        for name in self.listing.bases().into_iter().rev() {
+            let read = async {
+                let base = Base::read(&self.downloads, self.cluster, name).await?;
+                base.read_checkpoint(&self.downloads, self.cluster).await
+            };
+            match read.await {
+                Err(_) if !self.downloads.has_timed_out() => {}
+                read => return read,
+            }
+        }
+        Ok(None)
+    }
 }
 
-async fn only_cluster(bucket: &Bucket) -> Result<u128, FetchError> {
-    let mut names = bucket.directories().await.map_err(|cause| BucketError::Unavailable(cause.to_string()))?;
+fn state_in(checkpoint: Option<&Checkpoint>) -> Result<ReplayedState, BackupError> {
+    ReplayedState::new(checkpoint).map_err(|cause| BackupError::Source(cause.to_string()))
+}
+
+async fn only_cluster(downloads: &Downloads<'_>) -> Result<u128, FetchError> {
+    let bucket = &downloads.bucket;
+    let mut names = downloads.retry("", || bucket.directories()).await?;
     let id = |name: &String| u128::from_str_radix(name, 16).ok().filter(|id| folder(*id) == *name);
     let why = match names.iter().filter_map(id).collect::<Vec<_>>()[..] {
         [cluster] => return Ok(cluster),

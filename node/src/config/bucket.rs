@@ -15,9 +15,9 @@ pub struct BucketSection {
     pub name: String,
     /// The common start of all keys, without a slash at either end. May be empty.
     pub prefix: String,
-    /// With `None`, the region is `AWS_REGION`, or else `us-east-1`.
+    /// With `None`, the region is `AWS_REGION`, `AWS_DEFAULT_REGION`, or else `us-east-1`.
     pub region: Option<String>,
-    /// The URL of a server other than AWS. With `None`, it is `AWS_ENDPOINT_URL`, if that is set.
+    /// The URL of a server other than AWS. With `None`, the environment may name one.
     pub endpoint: Option<String>,
     /// The only source of credentials.
     pub credentials: CredentialSource,
@@ -25,6 +25,8 @@ pub struct BucketSection {
     pub every: Duration,
     /// How far back a restore can go.
     pub keep: Duration,
+    /// The period in which the leader reads and verifies every needed object once.
+    pub scrub: Duration,
 }
 
 /// The values of `bucket.credentials`.
@@ -89,6 +91,7 @@ impl BucketSection {
             credentials: CredentialSource::Env,
             every: Duration::from_secs(10),
             keep: Duration::from_secs(7 * 86_400),
+            scrub: Duration::from_secs(7 * 86_400),
         })
     }
 
@@ -127,6 +130,7 @@ pub(super) struct RawBucket {
     credentials: Option<String>,
     every: Option<String>,
     keep: Option<String>,
+    scrub: Option<String>,
 }
 
 impl RawBucket {
@@ -152,6 +156,7 @@ impl RawBucket {
             credentials: credentials.map_err(|why| ("bucket.credentials", why))?,
             every: duration("bucket.every", self.every, defaults.every, "1h")?,
             keep: duration("bucket.keep", self.keep, defaults.keep, "36500d")?,
+            scrub: duration("bucket.scrub", self.scrub, defaults.scrub, "36500d")?,
             ..defaults
         })
     }

@@ -10,6 +10,9 @@ use tokio::sync::watch;
 use crate::config::NodeConfig;
 use crate::range::now_ms;
 
+/// Maximum number of findings in the status, which must fit into one message.
+const FINDINGS_SHOWN: usize = 64;
+
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
     /// The progress, and since when this node reports it. Normally only the leader reports. If the
@@ -75,9 +78,28 @@ impl Uploads {
         })
     }
 
+    /// One line for each of the first findings: the object's key, a tab, and the problem.
+    pub(crate) fn findings(&self) -> Option<String> {
+        let progress = self.progress.borrow();
+        let findings = progress.as_ref()?.0.findings.keys().take(FINDINGS_SHOWN);
+        lines(findings.map(|(key, problem)| format!("{key}\t{}", problem.word())))
+    }
+
+    /// One line for each failing task: its name, a tab, and its last error.
+    pub(crate) fn failing_tasks(&self) -> Option<String> {
+        let progress = self.progress.borrow();
+        let (progress, _) = progress.as_ref()?;
+        let failing = progress.log_problem.iter().map(|cause| (&"log", cause)).chain(&progress.failing);
+        lines(failing.map(|(task, cause)| format!("{task}\t{cause}")))
+    }
+
     /// The recovery point and the earliest moment; on a follower, as last learned from the leader.
     pub(crate) fn moments_ms(&self) -> [Option<u64>; 2] {
         let own = self.summary().map(|it| [it.recovery_point_ms, it.earliest_ms]);
         own.or(self.extent().map(|it| [it.recovery_point_ms, it.earliest_ms])).unwrap_or_default()
     }
+}
+
+fn lines(lines: impl Iterator<Item = String>) -> Option<String> {
+    lines.reduce(|text, line| text + "\n" + &line)
 }

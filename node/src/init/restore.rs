@@ -6,6 +6,7 @@
 //!
 //! - a membership with the new nodes, which also voids the sessions;
 //! - the list of the backup's archive files, which replaces the list in the restored entries;
+//! - the removal of the members of consumer groups;
 //! - the removal of snapshot names for which the backup has no file;
 //! - the prohibitions from the rest of the backup, such as revoked access tokens.
 //!
@@ -139,14 +140,11 @@ impl Restoration {
         Ok(Restoration { cluster, was_there })
     }
 
-    /// A directory that does not exist, for the files from a bucket.
+    /// The directory for the files from a bucket. An earlier run may have left some in it.
     #[doc(hidden)]
     #[must_use]
     pub fn fetch_dir(&self) -> std::path::PathBuf {
-        let dir = self.cluster.dir.join(FETCHED);
-        // A killed run has left it. If this fails, so does the creation.
-        let _ = fs::remove_dir_all(&dir);
-        dir
+        self.cluster.dir.join(FETCHED)
     }
 
     /// Creates the cluster from the whole backup. `replayed` is the result of [`Backup::verify`].
@@ -212,10 +210,12 @@ impl Restoration {
                 });
                 log.fill(frames, base.as_ref(), &end, &mut wrote)?;
                 for file in &archive.files {
-                    // A file that stays in the bucket was fetched without its blocks.
+                    // A file that stays in the bucket was fetched without its blocks. The index of
+                    // a lost file is empty.
                     let stored = match archive.home_of(file) {
-                        Some(_) => fs::read(backup.dir().join(file.id.index_name()))
-                            .and_then(|index| store_index(&disk, file, index, &mut |_| {})),
+                        Some(_) => fs::read(backup.dir().join(file.id.index_name())).and_then(|index| {
+                            if index.is_empty() { Ok(()) } else { store_index(&disk, file, index, &mut |_| {}) }
+                        }),
                         None => store(&disk, file.id, &backup.archive_file(file)?, &mut |_| {}),
                     };
                     stored.map_err(InitError::io("write", &config.data_dir.join(file.id.name())))?;

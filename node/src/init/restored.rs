@@ -56,6 +56,7 @@ impl End {
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
             .chain(replayed.archive_entry().map(|entry| (Kind::Trim, entry.to_vec())))
             .chain(excluded.into_iter().chain(outage).map(|body| (Kind::Cursor, body)))
+            .chain(replayed.group_dismissals(now_ms).into_iter().map(|body| (Kind::Cursor, body)))
             .chain(words.into_iter().map(|word| (Kind::Snapshot, word)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));
         let mut entries = Vec::new();

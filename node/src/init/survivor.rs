@@ -65,14 +65,21 @@ impl<D: Disk> SurvivorLog<D> {
         let (mut wal, recovered) = change_identity::change_identity(disk, options, wanted)?;
         rename_checkpoints(wal.disk(), recovered.identity.cluster)?;
         rename_snapshots(wal.disk(), recovered.identity.cluster)?;
-        let mut state = if tokens == Tokens::Void { state_of(&wal, &recovered)? } else { ReplayedState::default() };
-        state.void_tokens();
+
+        let mut state = state_of(&wal, &recovered)?;
+        let mut voided = Vec::new();
+        if tokens == Tokens::Void {
+            state.void_tokens();
+            voided = state.tokens();
+        }
+
         let mut first: Vec<_> = state.prohibitions().iter().map(|body| (Kind::Session, body.clone())).collect();
+        first.extend(state.group_dismissals(now_ms).into_iter().map(|body| (Kind::Cursor, body)));
         if let SurvivorArchive::Earlier(entry) = examine(&wal, &recovered)? {
             first.push((Kind::Trim, entry));
         }
         let (members, index) = found_cluster(&mut wal, &recovered, me(&recovered.identity), first, now_ms)?;
-        Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, state.tokens()))
+        Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, voided))
     }
 
     /// Removes the marker file that records the truncation of a damaged log tail, if the file

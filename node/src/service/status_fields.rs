@@ -246,6 +246,16 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| Some(NodeValue::Number(context.uploads.extent()?.uploaded)),
     },
     StatusField {
+        name: crate::bucket::BUCKET_LISTS[0],
+        heading: None,
+        read: |context| context.uploads.findings().map(NodeValue::Text),
+    },
+    StatusField {
+        name: crate::bucket::BUCKET_LISTS[1],
+        heading: None,
+        read: |context| context.uploads.failing_tasks().map(NodeValue::Text),
+    },
+    StatusField {
         name: BUCKET_PROBLEM,
         heading: None,
         read: |context| {

@@ -1,5 +1,5 @@
-//! The bucket thread: runs the two lanes of the [keeper](graven_replica::bucket) while this node
-//! leads, and the verification on demand.
+//! The bucket thread: runs the lanes of the [keeper](graven_replica::bucket), the verification on
+//! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
 //! They retain the entries that are not uploaded yet, and know the recovery point if they are
@@ -13,16 +13,17 @@ use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_replica::bucket::restore::{Verified, verify};
 use graven_replica::bucket::{
-    BucketError, BucketKeeper, BucketTask, FilesLane, Listing, Progress, Settings, Time, folder,
+    BucketError, BucketKeeper, BucketTask, FilesLane, Findings, Listing, MendLane, Progress, Settings, Time, folder,
 };
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use crate::ask::look;
 use crate::bucket::Bucket;
+use crate::bucket::grace::{GRACE_MS, GraceFile};
 use crate::config::{BucketSection, NodeConfig};
 use crate::context::NodeContext;
 use crate::context::uploads::Extent;
@@ -35,9 +36,15 @@ use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL}
 const IDLE: Duration = Duration::from_millis(200);
 const BUSY: Duration = Duration::from_millis(10);
 const FAILED: Duration = Duration::from_secs(1);
+/// Pause after a round of the scrub that had nothing to do, or that failed.
+const MEND_IDLE: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
-/// The grace period in which a reader or a restore can finish with an unreferenced object.
-const GRACE_MS: u64 = 6 * HOUR_MS;
+/// Interval at which the grace periods are saved.
+const SAVE_EVERY: Duration = Duration::from_secs(60);
+/// How long a node that stops tries to upload its last entries.
+const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
+/// How long a verification waits until its findings are committed.
+const COMMIT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The interval between sweeps, as a multiple of `bucket.every`: an hour by default.
 const SWEEP_INTERVALS: u64 = 360;
 /// Maximum size of the log that is kept only because it may not be uploaded.
@@ -69,17 +76,27 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
         log_bytes: context.config.archive.log_bytes,
         sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
         grace_ms: GRACE_MS,
+        scrub_ms: section.scrub.as_millis() as u64,
     };
     let keeper = BucketKeeper::new(RealDisk::open(&context.config.data_dir), context.reader.clone(), settings);
-    let thread = BucketThread { context, bucket, keeper, has_idle_leader: Cell::default(), loss: RefCell::default() };
+    let thread =
+        BucketThread { context, bucket, keeper, has_idle_leader: Cell::default(), findings: RefCell::default() };
+
+    let mut grace = GraceFile::open(&context.config.data_dir, context.identity.cluster);
+    let mut lane = FilesLane::resuming(grace.unneeded(thread.time().steady_ms));
     runtime.block_on(async {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             _ = thread.upload_log() => {}
-            _ = thread.upload_files() => {}
+            _ = thread.upload_files(&mut lane, &mut grace) => {}
+            _ = thread.mend() => {}
             _ = thread.watch() => {}
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
+        }
+        grace.save(lane.unneeded(), thread.time().steady_ms);
+        if let Err(cause) = thread.upload_rest().await {
+            warn!("the last entries may not be in the bucket: {cause}");
         }
     });
 }
@@ -96,15 +113,20 @@ struct BucketThread<'a> {
     keeper: BucketKeeper<RealDisk>,
     /// Whether another node leads, and has no bucket.
     has_idle_leader: Cell<bool>,
-    /// The first loss that the last verification found, and the term in which it began.
-    loss: RefCell<Option<(u64, BucketError)>>,
+    /// The committed findings.
+    findings: RefCell<Findings>,
 }
 
 impl BucketThread<'_> {
+    /// The steady clock begins at [`GRACE_MS`], so that a grace period can predate the process.
+    fn time(&self) -> Time {
+        Time { wall_ms: now_ms(), steady_ms: GRACE_MS + self.context.started.elapsed().as_millis() as u64 }
+    }
+
     /// Waits until this node leads.
     async fn task(&self) -> Option<(BucketTask, Time)> {
         loop {
-            let time = Time { wall_ms: now_ms(), steady_ms: self.context.started.elapsed().as_millis() as u64 };
+            let time = self.time();
             if let Some(task) = look(self.context, Replica::bucket_task).await.ok()? {
                 return Some((task, time));
             }
@@ -124,15 +146,53 @@ impl BucketThread<'_> {
         }
     }
 
-    async fn upload_files(&self) -> Option<()> {
-        let mut lane = FilesLane::default();
+    /// Uploads the committed entries that are not known to be in the bucket. Every node does so
+    /// when it stops, because the last node of a cluster has no majority, and so no leader.
+    async fn upload_rest(&self) -> Result<(), String> {
+        let extent = self.context.uploads.extent();
+        let uploaded = extent.map_or(0, |extent| extent.uploaded);
+        let committed = self.context.view.borrow().readable_index;
+        if uploaded >= committed {
+            return Ok(());
+        }
+        // Only a recovery point proves that a leader has found the folder to be this cluster's.
+        if extent.is_none_or(|extent| extent.recovery_point_ms.is_none()) {
+            return Err("this node knows no recovery point".to_owned());
+        }
+
+        let upload = self.keeper.upload_rest(&self.bucket, self.context.identity.cluster, uploaded, committed);
+        match timeout(LAST_UPLOAD_MAX, upload).await {
+            Ok(done) => done.map_err(|cause| cause.to_string()),
+            Err(_) => Err(format!("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())),
+        }
+    }
+
+    async fn mend(&self) -> Option<()> {
+        let mut lane = MendLane::default();
         loop {
-            let (task, time) = self.task().await?;
+            let time = self.time();
+            let task = look(self.context, Replica::mend_task).await.ok()?;
+            lane.suspect(self.context.records.take_suspects());
+            let is_busy = self.keeper.mend_round(&mut lane, &self.bucket, &task, time).await;
+            sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
+        }
+    }
+
+    async fn upload_files(&self, lane: &mut FilesLane, grace: &mut GraceFile) -> Option<()> {
+        let mut saved = Instant::now();
+        loop {
+            if saved.elapsed() >= SAVE_EVERY {
+                grace.save(lane.unneeded(), self.time().steady_ms);
+                saved = Instant::now();
+            }
+
+            let Ok(task) = timeout(SAVE_EVERY, self.task()).await else { continue };
+            let (task, time) = task?;
             let term = task.term();
-            if let Some(command) = self.keeper.files_round(&mut lane, &self.bucket, &task, time).await {
+            if let Some(command) = self.keeper.files_round(lane, &self.bucket, &task, time).await {
                 self.change(move |replica, now| replica.bucket_kept(now, term, command)).await?;
             }
-            sleep(pause(lane.is_busy, self.keeper.progress(term).files_problem.is_some())).await;
+            sleep(if lane.is_busy { BUSY } else { IDLE }).await;
         }
     }
 
@@ -147,6 +207,7 @@ impl BucketThread<'_> {
         let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.config));
         let (mut since, mut told, mut held) = (None, None::<Instant>, None);
         loop {
+            self.findings.replace(look(self.context, Replica::mend_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
             let after = progress.as_ref().and_then(|it| it.uploaded).unwrap_or_else(|| self.known_uploaded());
@@ -188,6 +249,8 @@ impl BucketThread<'_> {
             progress.recovery_point_ms = uploads.extent().and_then(|extent| extent.recovery_point_ms);
             progress.earliest_ms = uploads.extent().and_then(|extent| extent.earliest_ms);
             progress.waiting_log_bytes = self.keeper.bytes_from(self.known_uploaded() + 1).max(1);
+            progress.findings = self.findings.borrow().clone();
+            progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
         let level = self.context.members.borrow().feature_level;
         if term.is_none() {
@@ -199,10 +262,6 @@ impl BucketThread<'_> {
             );
             progress.log_problem = Some(BucketError::Unavailable(why));
         }
-        let loss = self.loss.borrow().clone().filter(|(found_in, _)| Some(*found_in) == term);
-        let loss =
-            loss.map(|(_, loss)| BucketError::Unavailable(format!("at the last `graven bucket verify`, {loss}")));
-        progress.files_problem = progress.files_problem.or(loss);
         Some(progress)
     }
 
@@ -255,7 +314,7 @@ impl BucketThread<'_> {
             let term = self.context.view.borrow().term.0;
             let verdict = match Box::pin(self.verify_once(term)).await {
                 Ok(found) => {
-                    self.loss.replace(found.losses.first().map(|loss| (term, loss.clone())));
+                    self.adopt(&found.losses).await?;
                     BucketVerdict {
                         objects: found.objects,
                         bytes: found.bytes,
@@ -271,6 +330,19 @@ impl BucketThread<'_> {
             uploads.progress.send_replace(self.progress().zip(since));
             uploads.verdict.send_replace((run, verdict));
         }
+    }
+
+    /// Makes findings of a verification's losses, and gives them time to be committed.
+    async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
+        let Some(task) = look(self.context, Replica::bucket_task).await.ok()? else { return Some(()) };
+        self.keeper.on_verified(&task, losses);
+
+        let began = Instant::now();
+        while self.keeper.progress(task.term()).findings != *self.findings.borrow() && began.elapsed() < COMMIT_WAIT_MAX
+        {
+            sleep(BUSY).await;
+        }
+        Some(())
     }
 
     /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a

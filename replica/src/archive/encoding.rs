@@ -10,6 +10,7 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
+use crate::bucket::Findings;
 use crate::bucket::table::{BucketCommand, Claims};
 
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
@@ -38,9 +39,16 @@ enum Stored {
     Bucket(BucketCommand),
 }
 
-/// The archive's checkpoint section: the file list, the pending step, the ids of the format 1
-/// files whose records all belong to streams, and the claimed bases.
-pub(super) type Section = (FileList, Option<Step>, BTreeSet<FileId>, Claims);
+/// The archive's checkpoint section.
+#[derive(Default)]
+pub(super) struct Section {
+    pub(super) list: FileList,
+    pub(super) offered: Option<Step>,
+    /// The format 1 files whose records all belong to streams.
+    pub(super) stream_files: BTreeSet<FileId>,
+    pub(super) claims: Claims,
+    pub(super) findings: Findings,
+}
 
 pub(crate) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
     let stored = match command {
@@ -80,8 +88,12 @@ pub(super) fn encode_section(
     offered: Option<&Step>,
     stream_files: &BTreeSet<FileId>,
     claims: &Claims,
+    findings: &Findings,
 ) -> Vec<u8> {
-    let encoded = if !list.homes.is_empty() || !claims.is_empty() {
+    let encoded = if !findings.is_empty() {
+        let packed = (PACKED_SECTION, new_list(list), offered.map(new_step), stream_files);
+        wire::encode::<DECODED_BYTES_MAX>(&(packed, &list.homes, claims, findings))
+    } else if !list.homes.is_empty() || !claims.is_empty() {
         let packed = (PACKED_SECTION, new_list(list), offered.map(new_step), stream_files);
         wire::encode::<DECODED_BYTES_MAX>(&(packed, &list.homes, claims))
     } else if list.is_packed() || offered.is_some_and(|step| step.packed.is_some()) {
@@ -96,18 +108,27 @@ pub(super) fn encode_section(
 
 pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
     if let Some(bytes) = bytes.strip_prefix(&[PACKED_SECTION]) {
-        let ((list, offered, files), homes, claims): ((_, Option<_>, _), _, _) =
-            match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-                Ok(packed) => (packed, Vec::new(), Claims::default()),
-                Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
-            };
-        return Some((FileList { homes, ..list_of(list) }, offered.map(step_of), files, claims));
+        let (packed, homes, claims, findings) = if let Ok(packed) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+            (packed, Vec::new(), Claims::default(), Findings::default())
+        } else if let Ok((packed, homes, claims)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+            (packed, homes, claims, Findings::default())
+        } else {
+            wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?
+        };
+        let (list, offered, stream_files): (_, Option<_>, _) = packed;
+        let list = FileList { homes, ..list_of(list) };
+        return Some(Section { list, offered: offered.map(step_of), stream_files, claims, findings });
     }
     let (list, offered, files): (_, Option<_>, _) = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
         Ok((list, offered)) => (list, offered, BTreeSet::new()),
         Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
     };
-    Some((list_of_old(list), offered.map(step_of_old), files, Claims::default()))
+    Some(Section {
+        list: list_of_old(list),
+        offered: offered.map(step_of_old),
+        stream_files: files,
+        ..Section::default()
+    })
 }
 
 fn old_file(file: &ArchiveFile) -> OldFile {

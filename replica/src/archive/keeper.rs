@@ -20,9 +20,9 @@ use super::lost::stream_in;
 use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
-use super::remote::has_intact_index;
+use super::remote::{ObjectFault, has_intact_index};
 use super::steps::{Demand, Steps, Timing};
-use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, FileList, Lane, PackedStep, Step};
+use super::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
@@ -235,7 +235,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         let offered_files = || offered.into_iter().flat_map(Step::files);
         let wanted = || list.files.iter().chain(offered_files());
         let cold = self.cold_files(list);
-        let lacks_room = self.fetch(wanted().filter(|file| !self.has(file)).collect(), (list, &cold), peers, round);
+        let lacks_room =
+            self.fetch(wanted().filter(|file| !self.has(file)).collect(), &task.archive, &cold, peers, round);
         round.missing = list.files.iter().filter(|file| !self.has(file)).count();
         round.report.held.extend((list.serial > 0).then(|| list.fingerprint().wrapping_add(round.missing as u64)));
         let lacks_offered = offered_files().any(|file| !self.has(file));
@@ -258,7 +259,7 @@ impl<D: Disk> ArchiveKeeper<D> {
             let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
             // Keep files with a higher serial number than the file list's: a log entry that has not
             // arrived yet may list them.
-            self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
+            self.remove(&task.archive, |id| id.serial <= list.serial && !wanted.contains(id))?;
             self.refill_reserve()?;
         }
         self.place(task, &cold, peers, round);
@@ -356,16 +357,18 @@ impl<D: Disk> ArchiveKeeper<D> {
     fn fetch(
         &mut self,
         mut files: Vec<&ArchiveFile>,
-        (list, cold): (&FileList, &BTreeSet<FileId>),
+        archive: &Archive,
+        cold: &BTreeSet<FileId>,
         peers: &mut impl Peers,
         round: &mut Round,
     ) -> bool {
+        let list = archive.list();
         // Start at a different file each round, so that unavailable files do not block the others.
         let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
         files.rotate_left(first);
         for file in files.into_iter().take(FETCHES_MAX) {
             let (name, mut fault) = (file.id.name(), None);
-            if cold.contains(&file.id) && self.may_drop(list, file) {
+            if cold.contains(&file.id) && self.may_drop(archive, file) {
                 match self.keep_index(list, file, peers) {
                     Ok(_) => {
                         round.fetched += 1;
@@ -389,6 +392,11 @@ impl<D: Disk> ArchiveKeeper<D> {
                     Err(cause) => return Unfetched::Disk(cause).report(file, round),
                 },
                 Err(Range { start, end }) => {
+                    if let Some(loss @ ObjectFault::Damaged(_)) = &fault
+                        && !self.is_at_home(list, file)
+                    {
+                        self.records.note_loss(file.id, loss.clone());
+                    }
                     let (first, next) = (file.first_offset, file.next_offset);
                     let fault = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
                     round.problem = Some(format!(
@@ -428,7 +436,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         Ok(())
     }
 
-    fn remove(&mut self, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
+    fn remove(&mut self, archive: &Archive, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
+        assert!(!archive.files().any(|file| is_obsolete(&file.id)), "a listed or offered file would be deleted");
         self.remove_indexes(&is_obsolete)?;
         self.remove_whole(is_obsolete)
     }
@@ -455,7 +464,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         let list = task.archive.list();
         // A leader has all committed entries, so a file with a higher serial number than the file
         // list's is a leftover: this node wrote it but never announced it in the log.
-        self.remove(|id| id.serial > list.serial)?;
+        self.remove(&task.archive, |id| id.serial > list.serial)?;
         let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
             Ok(Some(built)) => built,
             Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
@@ -474,6 +483,8 @@ impl<D: Disk> ArchiveKeeper<D> {
                 return Err(io::Error::other(cause));
             }
         };
+
+        assert!(!list.is_split_by(&step), "{step:?} would lose the end of a file");
         for (file, bytes) in step.files().zip(bytes) {
             if !file.is_valid() {
                 return Err(io::Error::other(format!("{} would have {} bytes", file.id.name(), file.bytes)));
@@ -577,7 +588,7 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use super::*;
-    use crate::archive::table::{Archive, ArchiveCommand, Change, FileList};
+    use crate::archive::table::{ArchiveCommand, Change, FileList};
     use crate::tables::table::Table as _;
     use crate::testing::{START, TestNode};
 

@@ -205,10 +205,15 @@ impl<D: Disk> Packer<'_, D> {
     ) -> Result<(), RecordReadError> {
         let Planner { records, live, .. } = *self.planner;
         let damaged = || records.damaged(file.id, file.first_offset);
-        let entries = file.entries().ok_or_else(damaged)?;
+        let rows = file.rows().ok_or_else(damaged)?;
+
+        // A file without live records needs only its index, so a lost object cannot keep it.
+        let has_live = rows.iter().any(|row| live.has_any(row.stream, row.offsets.clone(), row.log_end));
+        let entries = if has_live { file.entries().ok_or_else(damaged)? } else { Vec::new() };
         let chain_of =
             |index| entries.binary_search_by_key(&index, |it| it.index).map_or(Chain::START, |at| entries[at].chain);
-        for row in file.rows().ok_or_else(damaged)? {
+
+        for row in rows {
             if !live.has_any(row.stream, row.offsets.clone(), row.log_end) {
                 self.omit(0..row.log_end);
                 continue;

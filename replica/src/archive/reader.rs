@@ -91,6 +91,10 @@ struct Shelf {
     open: BTreeMap<FileId, Opened>,
     /// Files that a reader could not read since the last [`RecordReader::take_damaged`].
     damaged: BTreeSet<FileId>,
+    /// Files whose objects a read has found bad since the last [`RecordReader::take_suspects`].
+    suspects: BTreeSet<FileId>,
+    /// Inherited files that neither the bucket nor a node can supply, each with the bucket's fault.
+    lost: BTreeMap<FileId, ObjectFault>,
 }
 
 /// The result of a read from the archive: all records from the requested offset up to `end`.
@@ -221,6 +225,7 @@ impl RecordReader {
         let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut shelf, file))).collect();
         drop(shelf);
         let (streams, mut missing) = (Vec::from_iter(streams), offset >= list.front);
+        let mut loss = None;
         for (file, opened) in opened {
             let found = match opened {
                 Some(Opened::Mapped(mapped)) => {
@@ -240,10 +245,11 @@ impl RecordReader {
                 None => {
                     self.note_damage(file.id);
                     missing = true;
+                    loss = loss.or_else(|| self.loss_of(file.id));
                 }
             }
         }
-        if missing { Err(RecordReadError::Missing { offset }) } else { Ok(InArchive::Nothing) }
+        if missing { Err(loss.unwrap_or(RecordReadError::Missing { offset })) } else { Ok(InArchive::Nothing) }
     }
 
     /// A lower bound for the log offset at which the append containing `offset` begins: the first
@@ -375,10 +381,32 @@ impl RecordReader {
     /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
     pub(crate) fn damaged(&self, id: FileId, offset: u64) -> RecordReadError {
         if let Some(fault) = take_fault(id) {
+            self.note_fault(id, &fault);
             return RecordReadError::Bucket(fault);
         }
         self.note_damage(id);
-        RecordReadError::Missing { offset }
+        self.loss_of(id).unwrap_or(RecordReadError::Missing { offset })
+    }
+
+    fn loss_of(&self, id: FileId) -> Option<RecordReadError> {
+        self.shelf().lost.get(&id).cloned().map(RecordReadError::Bucket)
+    }
+
+    /// Makes reads of a file fail with `fault`, until the file is stored.
+    pub(super) fn note_loss(&self, id: FileId, fault: ObjectFault) {
+        self.shelf().lost.insert(id, fault);
+    }
+
+    pub(super) fn note_fault(&self, id: FileId, fault: &ObjectFault) {
+        if matches!(fault, ObjectFault::Damaged(_)) {
+            self.shelf().suspects.insert(id);
+        }
+    }
+
+    /// The files whose objects a read has found missing or damaged since the last call.
+    #[must_use]
+    pub fn take_suspects(&self) -> BTreeSet<FileId> {
+        std::mem::take(&mut self.shelf().suspects)
     }
 
     pub(super) fn note_damage(&self, id: FileId) {
@@ -395,6 +423,7 @@ impl RecordReader {
         let mut shelf = self.shelf();
         shelf.open.remove(&id);
         shelf.damaged.remove(&id);
+        shelf.lost.remove(&id);
     }
 
     /// The list of archive files that this reader currently uses.

@@ -14,7 +14,7 @@ use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile};
 
 use super::file::store_as;
-use super::packed::PackedFile;
+use super::packed::{PackedFile, Row};
 use super::table::{ArchiveFile, FileId, PACKED_BYTES_MAX};
 
 /// A node's access to the archive's files in the bucket. Its reads block.
@@ -89,6 +89,13 @@ impl Remote {
         index_file(file, read?).ok_or_else(|| damaged(key, &range))
     }
 
+    /// Like [`Remote::index`], but reads and verifies the whole object.
+    pub(super) fn index_of_intact(&self, key: &str, file: &ArchiveFile) -> Result<Vec<u8>, ObjectFault> {
+        let whole = self.read(key, 0..file.bytes, file.id.crc, file.bytes)?;
+        self.objects()?.discard(key);
+        index_file(file, whole[file.index().start as usize..].to_vec()).ok_or_else(|| damaged(key, &file.index()))
+    }
+
     fn objects(&self) -> Result<&dyn Objects, ObjectFault> {
         let unset = || ObjectFault::Unavailable("this node's configuration has no [bucket]".to_owned());
         self.objects.get().map(Arc::as_ref).ok_or_else(unset)
@@ -138,16 +145,28 @@ impl ArchiveFile {
     pub fn index(&self) -> Range<u64> {
         self.bytes.saturating_sub(self.packed.map_or(0, |packed| packed.index_bytes))..self.bytes
     }
+
+    /// Whether `bytes` are the range [`ArchiveFile::index`] of this file.
+    #[must_use]
+    pub fn has_index(&self, bytes: &[u8]) -> bool {
+        rows_in(self, bytes).is_some()
+    }
 }
 
-/// The bytes of the index file; `None` if `index` is not that of `file`.
-fn index_file(file: &ArchiveFile, mut index: Vec<u8>) -> Option<Vec<u8>> {
-    let (Range { start, end }, bytes) = (file.index(), Bytes::copy_from_slice(&index));
+/// The verified rows of an index; `None` if `index` is not that of `file`.
+pub(crate) fn rows_in(file: &ArchiveFile, index: &[u8]) -> Option<Vec<Row>> {
+    let Range { start, end } = file.index();
+    let bytes = Bytes::copy_from_slice(index);
     let read = move |range: Range<u64>, _| {
         let part = bytes.get(range.start.checked_sub(start)? as usize..range.end.checked_sub(start)? as usize)?;
         Some(bytes.slice_ref(part))
     };
-    PackedFile::new(file, Box::new(read)).filter(|_| index.len() as u64 == end - start)?.rows()?;
+    PackedFile::new(file, Box::new(read)).filter(|_| index.len() as u64 == end - start)?.rows()
+}
+
+/// The bytes of the index file; `None` if `index` is not that of `file`.
+fn index_file(file: &ArchiveFile, mut index: Vec<u8>) -> Option<Vec<u8>> {
+    rows_in(file, &index)?;
     index.extend(crc32fast::hash(&index).to_le_bytes());
     Some(index)
 }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use graven_frame::{Frame, Kind};
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{ONLY_STREAMS, decode_command, decode_section, encode_command, encode_section};
+use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
+use crate::bucket::Findings;
 use crate::bucket::table::{BucketCommand, Claims};
 use crate::codec::Fields;
 use crate::staged::entry::changes_transactional_ids;
@@ -259,6 +260,15 @@ impl FileList {
         FileList { serial: step.serial, front, as_of, whole_offsets, files, homes }
     }
 
+    /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
+    pub(super) fn is_split_by(&self, step: &Step) -> bool {
+        let splits = |lane, range: &Range<u64>| {
+            self.lane(lane).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
+        };
+        splits(Lane::Main, &step.replaces)
+            || step.packed.as_ref().is_some_and(|packed| splits(Lane::Compacted, &packed.replaces))
+    }
+
     /// A hash of the file names. A node reports this hash to tell the leader that it has all these
     /// files.
     #[must_use]
@@ -388,6 +398,7 @@ pub struct Archive {
     /// streams.
     stream_files: Arc<BTreeSet<FileId>>,
     pub(crate) claims: Claims,
+    pub(crate) findings: Arc<Findings>,
 }
 
 impl Archive {
@@ -401,6 +412,11 @@ impl Archive {
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
         self.offered.as_ref().map(|(step, _)| &**step)
+    }
+
+    /// The files that are listed or offered.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
+        self.list.files.iter().chain(self.offered().into_iter().flat_map(Step::files))
     }
 
     /// Whether `file` is known to have only records of streams. If so, the stream table shows
@@ -501,6 +517,9 @@ impl Table for Archive {
                 Arc::make_mut(&mut self.list).set_home(*home, |file| files.contains(&file.id));
             }
             Change::Command(ArchiveCommand::Bucket(BucketCommand::Claim(base))) => self.claims.add(*base),
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Findings(findings))) => {
+                self.findings = Arc::new(findings.clone());
+            }
             Change::Command(_) => {}
             Change::Trim { before, index } => return self.trim(*before, *index),
         }
@@ -508,14 +527,20 @@ impl Table for Archive {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        (self.list.serial > 0 || !self.claims.is_empty())
-            .then(|| encode_section(&self.list, self.offered(), &self.stream_files, &self.claims))
+        (self.list.serial > 0 || !self.claims.is_empty() || !self.findings.is_empty())
+            .then(|| encode_section(&self.list, self.offered(), &self.stream_files, &self.claims, &self.findings))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Archive> {
         let bytes = from.bytes(from.rest().len())?;
-        let (list, offered, stream_files, claims) = decode_section(bytes)?;
-        let mut archive = Archive { list: Arc::new(list), offered: None, stream_files: Arc::new(stream_files), claims };
+        let Section { list, offered, stream_files, claims, findings } = decode_section(bytes)?;
+        let mut archive = Archive {
+            list: Arc::new(list),
+            offered: None,
+            stream_files: Arc::new(stream_files),
+            claims,
+            findings: Arc::new(findings),
+        };
         archive.offer(offered.map(Arc::new));
         archive.prune();
         (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)

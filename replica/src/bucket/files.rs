@@ -1,6 +1,6 @@
 //! The lane that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 
 use bytes::Bytes;
@@ -8,7 +8,8 @@ use graven_snapshot::body::{self, BodyReader};
 use graven_wal::Disk;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::keeper::{BucketKeeper, Ledger, Time};
+use super::backoff::Backoff;
+use super::keeper::{BucketKeeper, Ledger, Settings, Time};
 use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store, put_verified};
@@ -23,6 +24,29 @@ use crate::snapshots::table::SnapshotMeta;
 const PART_BYTES: u64 = 64 << 20;
 /// Maximum number of files in one [`BucketCommand::Uploaded`].
 const UPLOADED_MAX: usize = 64;
+/// A failing job pauses for at most three intervals of uploads, and at most this long.
+const PAUSE_MS_MAX: u64 = 30_000;
+
+/// A piece of work that fails and is retried independently of all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Listing,
+    Deletion,
+    Base,
+    Upload(Name),
+}
+
+impl Job {
+    /// The name of the job's task in the status.
+    fn task(self) -> &'static str {
+        match self {
+            Job::Listing => "listing",
+            Job::Deletion => "deletion",
+            Job::Base => "base",
+            Job::Upload(_) => "files",
+        }
+    }
+}
 
 /// The state of the lane that uploads everything but the log.
 #[derive(Debug, Default)]
@@ -33,33 +57,48 @@ pub struct FilesLane {
     verified: BTreeSet<FileId>,
     /// The base that waits for its claim and its entries.
     planned: Option<(Base, Bytes)>,
-    /// The objects that were unreadable, missing or damaged since the last listing. They are
-    /// skipped, so that they do not block the others.
-    skipped: BTreeSet<Name>,
-    /// The error of the object that was skipped last.
-    loss: Option<BucketError>,
+    /// The error of each job whose last attempt has failed.
+    failed: BTreeMap<Job, BucketError>,
+    backoff: Backoff<Job>,
+    /// The jobs that have failed in the last round. Their pauses begin with the next round,
+    /// because a failure may take longer than its pause.
+    just_failed: Vec<Job>,
+    /// When a claim may be repeated next. The log's time may ignore a leader whose clock is ahead.
+    next_repeat_ms: u64,
     /// The inherited files that the newest base of their source cluster refers to; reset to `None`
     /// by each listing. They are copied last, because that cluster deletes the other files first.
-    lasting: Option<BTreeSet<FileId>>,
+    pub(super) lasting: Option<BTreeSet<FileId>>,
     /// Whether the last round has done something, so that the next should follow soon.
     pub is_busy: bool,
 }
 
 impl FilesLane {
-    /// Lets the next rounds try all skipped objects again.
-    pub(super) fn start_over(&mut self) {
-        (self.loss, self.skipped, self.lasting) = Default::default();
+    fn is_due(&self, job: Job, time: Time) -> bool {
+        self.backoff.due_ms(&job) <= time.steady_ms && !self.just_failed.contains(&job)
     }
 
-    fn skip_on_loss(&mut self, name: Name, result: Result<(), BucketError>) -> Result<(), BucketError> {
-        match result {
-            Err(cause @ (BucketError::Local(_) | BucketError::Missing(_) | BucketError::Damaged(_))) => {
-                self.skipped.insert(name);
-                self.loss = Some(cause);
-                Ok(())
+    /// Records the result of a job, which is `Ok(false)` if the job had nothing to do. Returns
+    /// whether it did something.
+    fn record(&mut self, job: Job, result: Result<bool, BucketError>) -> bool {
+        match &result {
+            Ok(false) => {}
+            Ok(true) => _ = self.failed.remove(&job),
+            Err(cause) => {
+                self.failed.insert(job, cause.clone());
+                self.just_failed.push(job);
             }
-            result => result,
         }
+        result == Ok(true)
+    }
+
+    fn pause_failed_jobs(&mut self, time: Time, settings: &Settings) {
+        for job in std::mem::take(&mut self.just_failed) {
+            // A lost source seldom comes back, and each attempt may transfer a whole file.
+            let is_lost = matches!(job, Job::Upload(_)) && self.failed.get(&job).is_some_and(BucketError::is_loss);
+            let max_ms = if is_lost { settings.sweep_ms } else { PAUSE_MS_MAX.min(3 * settings.every_ms) };
+            self.backoff.postpone(job, time.steady_ms, settings, max_ms);
+        }
+        self.backoff.retain(|job| self.failed.contains_key(job));
     }
 }
 
@@ -103,18 +142,32 @@ impl<D: Disk> BucketKeeper<D> {
         if lane.term != task.term() {
             *lane = FilesLane { term: task.term(), sweeps: lane.sweeps.for_new_term(), ..FilesLane::default() };
         }
-        lane.is_busy = true;
-        let done = match self.survey(lane, store, task, time).await {
-            Ok(true) => Ok(()),
-            Ok(false) => self.upload(lane, store, task, time).await,
-            Err(cause) => Err(cause),
-        };
-        lane.is_busy &= done.is_ok();
-        let foreign = lane.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
+        lane.pause_failed_jobs(time, &self.settings);
+        if let Some(mut ledger) = self.ledger(task) {
+            ledger.review(task);
+        }
+
+        lane.is_busy = false;
+        if lane.is_due(Job::Listing, time) {
+            let surveyed = self.survey(lane, store, task, time).await;
+            // A listing has succeeded only when the next round has evaluated it.
+            lane.is_busy = lane.sweeps.has_listing() || lane.record(Job::Listing, surveyed);
+        }
+        if !lane.is_busy {
+            lane.is_busy = self.upload(lane, store, task, time).await;
+        }
+
+        let command = self.conclude(lane, task, time);
+        lane.is_busy |= command.is_some();
+        command
+    }
+
+    /// Updates the progress after a round, and chooses the command to propose.
+    fn conclude(&self, lane: &mut FilesLane, task: &BucketTask, time: Time) -> Option<BucketCommand> {
         let mut shared = self.shared(task)?;
-        let hole = shared.ledger.as_ref().and_then(Ledger::hole).map(|log| BucketError::Missing(log.key(task.cluster)));
-        let loss = lane.loss.clone().or(hole).or_else(|| lane.sweeps.loss.clone());
-        shared.progress.files_problem = foreign.or(done.err()).or(loss);
+        shared.progress.files_problem = lane.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
+        shared.progress.failing = lane.failed.iter().map(|(job, cause)| (job.task(), cause.clone())).collect();
+
         let list = task.archive.list();
         let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
         shared.progress.inherited_files = elsewhere().filter(|file| list.home_of(file).is_some()).count() as u64;
@@ -122,72 +175,105 @@ impl<D: Disk> BucketKeeper<D> {
         let snapshots = task.snapshots.iter().filter(|meta| objects.is_some_and(|it| it.parts_of(meta).is_none()));
         shared.progress.waiting_file_bytes =
             elsewhere().map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
-        let objects = &shared.ledger.as_ref()?.objects;
+
+        let ledger = shared.ledger.as_ref()?;
+        let objects = &ledger.objects;
         let is_verified = |file: &&ArchiveFile| lane.verified.contains(&file.id) && objects.has_file(file);
         lane.verified = elsewhere().filter(is_verified).map(|file| file.id).collect();
         let claim = lane.planned.as_ref().map(|(base, _)| base.name).filter(|it| !task.archive.claims.contains(it));
         let files: Vec<FileId> = lane.verified.iter().copied().take(UPLOADED_MAX).collect();
         let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
-        let command = claim.map(BucketCommand::Claim).or(uploaded);
-        lane.is_busy |= command.is_some();
-        command
+
+        let findings = ledger.published(task.cluster);
+        let has_news = task.replicates_findings && findings != *task.archive.findings;
+        let findings = has_news.then_some(BucketCommand::Findings(findings));
+
+        if let Some(command) = claim.map(BucketCommand::Claim).or(findings).or(uploaded) {
+            return Some(command);
+        }
+
+        // Bases are written and expire by the log's time. A repeated claim moves it on.
+        let is_quiet = time.wall_ms.saturating_sub(task.at.timestamp_ms) >= self.settings.base_ms;
+        let newest = ledger.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= lane.next_repeat_ms)?;
+        lane.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
+        Some(BucketCommand::Claim(newest.name))
     }
 
-    async fn upload(
-        &self,
-        lane: &mut FilesLane,
-        store: &dyn Store,
-        task: &BucketTask,
-        time: Time,
-    ) -> Result<(), BucketError> {
+    /// Deletes some objects, and uploads one. Returns whether either has succeeded.
+    async fn upload(&self, lane: &mut FilesLane, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
         // Deletions go first, because a full bucket refuses the uploads.
-        let deleted = self.delete_some(lane, store, task).await;
-        if self.maybe_write_base(lane, store, task).await? {
-            return Ok(());
+        let mut has_deleted = false;
+        if lane.is_due(Job::Deletion, time) {
+            let deleted = self.delete_some(lane, store, task).await;
+            has_deleted = deleted == Ok(true);
+            lane.record(Job::Deletion, deleted.map(|_| true));
         }
-        if lane.lasting.is_none() {
+
+        if lane.is_due(Job::Base, time) {
+            let written = self.maybe_write_base(lane, store, task).await;
+            if lane.record(Job::Base, written) {
+                return true;
+            }
+        }
+
+        if lane.lasting.is_none() && self.ledger(task).is_some() {
             lane.lasting = Some(lasting_files(store, task).await);
         }
-        let work = self.ledger(task).map_or(Work::Nothing, |ledger| self.next_work(lane, &ledger, task));
-        match work {
+        let work = self.ledger(task).map_or(Work::Nothing, |ledger| self.next_work(lane, &ledger, task, time));
+        let (job, done) = match work {
             Work::File(file) => {
                 let done = self.upload_file(store, task, file).await;
                 lane.verified.extend(done.is_ok().then_some(file.id));
-                lane.skip_on_loss(Name::Archive(file.id), done)
+                (Job::Upload(Name::Archive(file.id)), done)
             }
-            Work::Snapshot(meta) => lane.skip_on_loss(first_part(meta), self.upload_snapshot(store, task, meta).await),
-            Work::Base => self.plan_base(lane, store, task).await,
-            Work::Nothing => {
-                if !lane.skipped.is_empty() {
-                    lane.sweeps.hasten(time, &self.settings);
-                }
-                lane.is_busy = deleted?;
-                Ok(())
-            }
-        }
+            Work::Snapshot(meta) => (Job::Upload(first_part(meta)), self.upload_snapshot(store, task, meta).await),
+            Work::Base => (Job::Base, self.plan_base(lane, store, task).await),
+            Work::Nothing => return has_deleted,
+        };
+        lane.record(job, done.map(|()| true)) || has_deleted
     }
 
-    fn next_work<'a>(&self, lane: &FilesLane, ledger: &Ledger, task: &'a BucketTask) -> Work<'a> {
+    /// Chooses the next upload, and forgets the failures of those that are no longer wanted.
+    fn next_work<'a>(&self, lane: &mut FilesLane, ledger: &Ledger, task: &'a BucketTask, time: Time) -> Work<'a> {
         let list = task.archive.list();
+        let job_of = |file: &ArchiveFile| Job::Upload(Name::Archive(file.id));
+        let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
+        // Only another node or an operator can bring such a file back, so nothing waits for it.
+        let is_lost = |file: &ArchiveFile| {
+            list.home_of(file) == Some(task.cluster)
+                && ledger.findings.contains_key(&Name::Archive(file.id))
+                && self.disk.open(&file.id.name(), None).is_err()
+        };
         let is_open = |file: &&ArchiveFile| {
             let is_there = list.home_of(file) == Some(task.cluster) || lane.verified.contains(&file.id);
-            file.packed.is_some() && !(is_there && ledger.objects.has_file(file))
+            file.packed.is_some() && !(is_there && ledger.objects.has_file(file)) && !is_lost(file)
         };
-        let open = || list.files.iter().filter(is_open).filter(|it| !lane.skipped.contains(&Name::Archive(it.id)));
-        let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
-        let is_wanted =
-            |meta: &&SnapshotMeta| ledger.objects.parts_of(meta).is_none() && !lane.skipped.contains(&first_part(meta));
-        let is_stored = |file| is_inherited(file) || (list.home_of(file).is_some() && ledger.objects.has_file(file));
-        if let Some(meta) = task.snapshots.iter().find(is_wanted) {
+        let is_settled = |file: &ArchiveFile| {
+            let is_tried = ledger.objects.has_file(file) || lane.failed.contains_key(&job_of(file));
+            is_inherited(file) || (list.home_of(file).is_some() && is_tried) || is_lost(file)
+        };
+
+        let files: Vec<&ArchiveFile> = list.files.iter().filter(is_open).collect();
+        let mut snapshots = task.snapshots.iter().filter(|meta| ledger.objects.parts_of(meta).is_none());
+        let wants_base = lane.planned.is_none()
+            && (list.files.iter().all(is_settled) || self.is_first_base(ledger))
+            && self.is_base_due(ledger, task);
+
+        let mut open = BTreeSet::from([Job::Listing, Job::Deletion]);
+        open.extend(files.iter().map(|file| job_of(file)));
+        open.extend(snapshots.clone().map(|meta| Job::Upload(first_part(meta))));
+        open.extend((wants_base || lane.planned.is_some()).then_some(Job::Base));
+        lane.failed.retain(|job, _| open.contains(job));
+
+        if let Some(meta) = snapshots.find(|meta| lane.is_due(Job::Upload(first_part(meta)), time)) {
             Work::Snapshot(meta)
-        } else if lane.planned.is_none()
-            && (list.files.iter().all(is_stored) || self.is_first_base(ledger))
-            && self.is_base_due(ledger, task)
-        {
+        } else if wants_base && lane.is_due(Job::Base, time) {
             Work::Base
         } else {
-            let lasts = |file: &ArchiveFile| lane.lasting.as_ref().is_some_and(|it| it.contains(&file.id));
-            open().min_by_key(|file| (is_inherited(file), lasts(file))).map_or(Work::Nothing, Work::File)
+            let lasts = |file: &ArchiveFile| lane.lasting.as_ref().is_some_and(|lasting| lasting.contains(&file.id));
+            let rank = |file: &&ArchiveFile| (lane.backoff.due_ms(&job_of(file)), is_inherited(file), lasts(file));
+            let due = files.into_iter().filter(|file| lane.is_due(job_of(file), time));
+            due.min_by_key(rank).map_or(Work::Nothing, Work::File)
         }
     }
 
@@ -239,7 +325,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     fn is_base_due(&self, ledger: &Ledger, task: &BucketTask) -> bool {
-        let Some(base) = ledger.continued(&self.log).filter(|_| !ledger.is_spoiled) else {
+        let Some(base) = ledger.continued(&self.log).filter(|_| !ledger.needs_new_base) else {
             return task.checkpoint.is_some() || self.log.base().index == 0;
         };
         let (age_ms, list) = (task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms), task.archive.list());
@@ -267,7 +353,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Uploads the checkpoint of the next base, and describes that base.
     async fn plan_base(&self, lane: &mut FilesLane, store: &dyn Store, task: &BucketTask) -> Result<(), BucketError> {
         let Some((is_first, before)) = self.ledger(task).map(|ledger| {
-            let before = ledger.continued(&self.log).filter(|_| !ledger.is_spoiled);
+            let before = ledger.continued(&self.log).filter(|_| !ledger.needs_new_base);
             (self.is_first_base(&ledger), before.and_then(|base| base.checkpoint))
         }) else {
             return Ok(());
@@ -326,7 +412,7 @@ impl<D: Disk> BucketKeeper<D> {
         // The log's lane continues from the anchor, so it fills no gap before that.
         let is_viable = |ledger: &Ledger| {
             ledger.runs.end(base.name.checkpoint) >= ledger.anchor(&self.log, task)
-                && ledger.objects.lacks(base, task.cluster).is_none()
+                && !ledger.lacks_avoidably(base, task)
         };
         let Some(is_reached) = self.ledger(task).filter(|it| is_viable(it)).map(|it| it.runs.reach(&base.name)) else {
             lane.planned = None;
@@ -344,7 +430,10 @@ impl<D: Disk> BucketKeeper<D> {
         put_verified(store, Name::Base(base.name).key(task.cluster), bytes.clone()).await?;
         if let (Some(mut ledger), Some((base, bytes))) = (self.ledger(task), lane.planned.take()) {
             ledger.add(Name::Base(base.name), bytes.len() as u64);
-            (ledger.newest, ledger.is_spoiled) = (Some(base), false);
+            ledger.newest = Some(base);
+            ledger.review(task);
+            // The new base may make bad objects unneeded.
+            ledger.wants_sweep |= !ledger.findings.is_empty();
         }
         Ok(true)
     }

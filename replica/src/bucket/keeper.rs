@@ -1,12 +1,14 @@
-//! The state that the leader's two lanes share: one uploads the [log](super::log), the other
-//! everything else, so that large files do not delay the recovery point.
+//! The state that the leader's lanes share. One uploads the [log](super::log), one everything else,
+//! so that large files do not delay the recovery point, and one [mends](super::mend).
 
 use std::cell::{RefCell, RefMut};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use graven_wal::{Disk, LogReader};
 
+use super::backoff::Backoff;
+use super::findings::{Findings, Problem};
 use super::listing::{Listing, Runs};
 use super::names::{LogName, Name};
 use super::objects::Base;
@@ -28,6 +30,8 @@ pub struct Settings {
     pub sweep_ms: u64,
     /// An object is deleted when it was unneeded in all sweeps for this long.
     pub grace_ms: u64,
+    /// The period in which the scrub reads every needed object once.
+    pub scrub_ms: u64,
 }
 
 /// The clocks at the start of a round, read before its task.
@@ -44,7 +48,7 @@ pub struct Time {
 pub struct Progress {
     /// A restore has everything that was committed up to this time; `None` if that is unknown.
     pub recovery_point_ms: Option<u64>,
-    /// The earliest moment that a restore reaches.
+    /// A restore reaches every moment from this time up to the recovery point.
     pub earliest_ms: Option<u64>,
     /// The last entry of the log that needs no upload; `None` before the first listing.
     pub uploaded: Option<u64>,
@@ -56,8 +60,12 @@ pub struct Progress {
     pub inherited_files: u64,
     /// The error of the log lane's last round.
     pub log_problem: Option<BucketError>,
-    /// The error of the lane that uploads files.
+    /// The first error of the other tasks, or else the first finding.
     pub files_problem: Option<BucketError>,
+    /// The last error of each failing task other than the log's, by the name of the task.
+    pub failing: BTreeMap<&'static str, BucketError>,
+    /// The leader's findings, including those that are not committed yet.
+    pub findings: Findings,
 }
 
 /// Uploads a leader's data. Its rounds block on the disk, so the daemon gives it a thread.
@@ -73,6 +81,7 @@ pub struct BucketKeeper<D> {
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     term: u64,
+    cluster: u128,
     /// `None` until the names in the bucket were found to fit the log. Nothing is written then.
     pub(super) ledger: Option<Ledger>,
     pub(super) progress: Progress,
@@ -81,6 +90,7 @@ pub(super) struct Shared {
     pub(super) next_log_ms: u64,
     /// Number of rounds of the log's lane that have failed in a row.
     pub(super) failures: u32,
+    pub(super) scrub_problem: Option<BucketError>,
 }
 
 /// The objects that this leader relies on.
@@ -94,8 +104,14 @@ pub(super) struct Ledger {
     pub(super) newest: Option<Base>,
     /// Whether that base lacks an object.
     pub(super) is_spoiled: bool,
-    /// The log objects that have vanished in this term, while a base needed them.
-    pub(super) lost: BTreeSet<LogName>,
+    /// Whether that base lacks an object that a new base would not need.
+    pub(super) needs_new_base: bool,
+    /// The needed objects that are bad. None of them is in `objects`.
+    pub(super) findings: BTreeMap<Name, Problem>,
+    /// When the objects of the findings are read again.
+    pub(super) rechecks: Backoff<Name>,
+    /// Whether the next sweep should not wait for its interval.
+    pub(super) wants_sweep: bool,
     /// The ids of the named snapshots whose parts were all listed after the election.
     pub(super) found_snapshots: BTreeSet<u64>,
 }
@@ -104,14 +120,58 @@ impl Ledger {
     pub(super) fn add(&mut self, name: Name, bytes: u64) {
         self.objects.0.insert(name, bytes);
         self.fresh.insert(name);
+        self.findings.remove(&name);
         if let Name::Log(log) = name {
             self.runs.add(log);
         }
     }
 
-    /// A lost log object whose last entry was not uploaded again.
-    pub(super) fn hole(&self) -> Option<Name> {
-        self.lost.iter().find(|log| self.runs.end(log.last - 1) < log.last).copied().map(Name::Log)
+    /// Records a finding. [`Ledger::review`] must follow.
+    pub(super) fn report(&mut self, name: Name, problem: Problem) {
+        self.fresh.remove(&name);
+        self.findings.entry(name).or_insert(problem);
+        if self.objects.0.remove(&name).is_some() && matches!(name, Name::Log(_)) {
+            self.runs = self.objects.runs();
+        }
+    }
+
+    /// Records a finding, if this leader relies on the object. A snapshot is bad as a whole.
+    pub(super) fn distrust(&mut self, name: Name, problem: Problem, task: &BucketTask) {
+        for (name, _) in self.objects.siblings(name).collect::<Vec<_>>() {
+            self.report(name, problem);
+        }
+        self.review(task);
+    }
+
+    /// Ends the findings of log objects whose needed entries are in other objects, and judges the
+    /// newest base.
+    pub(super) fn review(&mut self, task: &BucketTask) {
+        let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
+        let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
+        let begins = checkpoints.min().unwrap_or(0);
+        let is_covered = |log: &LogName| self.runs.end(begins.max(log.first.saturating_sub(1))) >= log.last;
+        self.findings.retain(|name, _| !matches!(name, Name::Log(log) if is_covered(log)));
+        self.rechecks.retain(|name| self.findings.contains_key(name));
+
+        let Some(base) = &self.newest else { return };
+        let is_gone = !self.objects.0.contains_key(&Name::Base(base.name));
+        self.is_spoiled = is_gone || self.objects.lacks(base, task.cluster).next().is_some();
+        self.needs_new_base = is_gone || (self.is_spoiled && self.lacks_avoidably(base, task));
+    }
+
+    /// Whether `base` lacks anything but files of the current list, which every new base needs too.
+    pub(super) fn lacks_avoidably(&self, base: &Base, task: &BucketTask) -> bool {
+        let unavoidable: BTreeSet<Name> = self.objects.lacks_files(task.archive.list(), task.cluster).collect();
+        self.objects.lacks(base, task.cluster).any(|name| !unavoidable.contains(&name))
+    }
+
+    pub(super) fn has_finding_in(&self, entries: LogName) -> bool {
+        self.findings.keys().any(|name| matches!(name, Name::Log(log) if log.overlaps(entries)))
+    }
+
+    /// The findings as they are replicated.
+    pub(super) fn published(&self, cluster: u128) -> Findings {
+        Findings::new(cluster, self.findings.iter().map(|(name, problem)| (*name, *problem)))
     }
 
     /// The newest base, unless `log` has lost entries that must follow it in the bucket.
@@ -138,14 +198,25 @@ impl<D: Disk> BucketKeeper<D> {
     /// The state of the uploads in `term`.
     pub fn progress(&self, term: u64) -> Progress {
         let shared = self.shared.borrow();
-        if shared.term == term { shared.progress.clone() } else { Progress::default() }
+        if shared.term != term {
+            return Progress::default();
+        }
+
+        let mut progress = shared.progress.clone();
+        if let Some(ledger) = &shared.ledger {
+            progress.findings = ledger.published(shared.cluster);
+        }
+        progress.failing.extend(shared.scrub_problem.clone().map(|cause| ("scrub", cause)));
+        let failure = progress.files_problem.take().or_else(|| progress.failing.values().next().cloned());
+        progress.files_problem = failure.or_else(|| progress.findings.first_error());
+        progress
     }
 
     /// The shared state of the task's term; `None` if a later term has begun.
     pub(super) fn shared(&self, task: &BucketTask) -> Option<RefMut<'_, Shared>> {
         let mut shared = self.shared.borrow_mut();
         if shared.term < task.term() {
-            *shared = Shared { term: task.term(), ..Shared::default() };
+            *shared = Shared { term: task.term(), cluster: task.cluster, ..Shared::default() };
         }
         Some(shared).filter(|shared| shared.term == task.term())
     }

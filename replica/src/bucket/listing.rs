@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::names::{BaseName, LogName, Name, folder};
 use super::objects::Base;
 use super::store::{BucketError, Store};
-use crate::archive::table::ArchiveFile;
+use crate::archive::table::{ArchiveFile, FileList};
 use crate::snapshots::table::SnapshotMeta;
 
 /// The objects of one cluster, with their sizes. Keys that are no [`Name`] are left out, and so
@@ -54,11 +54,26 @@ impl Listing {
         is_whole.then(|| parts.into_iter().map(|(name, _)| *name).collect())
     }
 
-    /// A checkpoint, or a file in the folder of `cluster`, that `base` needs and the listing lacks.
-    pub(super) fn lacks(&self, base: &Base, cluster: u128) -> Option<Name> {
-        let checkpoint = base.checkpoint.map(|it| it.name()).filter(|name| !self.0.contains_key(name));
-        let mut own = base.list.files.iter().filter(|file| base.list.home_of(file) == Some(cluster));
-        checkpoint.or_else(|| own.find(|file| !self.has_file(file)).map(|file| Name::Archive(file.id)))
+    /// The listed parts of the same snapshot with their sizes, or else only `name` if it is listed.
+    pub(super) fn siblings(&self, name: Name) -> impl Iterator<Item = (Name, u64)> + '_ {
+        let with_part = |part| match name {
+            Name::Snapshot { id, timestamp_ms, .. } => Name::Snapshot { id, timestamp_ms, part },
+            other => other,
+        };
+        self.0.range(with_part(0)..=with_part(u64::MAX)).map(|(name, bytes)| (*name, *bytes))
+    }
+
+    /// The checkpoint, and the files in the folder of `cluster`, that `base` needs and the listing
+    /// lacks.
+    pub(super) fn lacks<'a>(&'a self, base: &'a Base, cluster: u128) -> impl Iterator<Item = Name> + 'a {
+        let checkpoint = base.checkpoint.map(|checkpoint| checkpoint.name()).filter(|name| !self.0.contains_key(name));
+        checkpoint.into_iter().chain(self.lacks_files(&base.list, cluster))
+    }
+
+    /// The files that `list` places in the folder of `cluster`, and that the listing lacks.
+    pub(super) fn lacks_files<'a>(&'a self, list: &'a FileList, cluster: u128) -> impl Iterator<Item = Name> + 'a {
+        let own = list.files.iter().filter(move |file| list.home_of(file) == Some(cluster));
+        own.filter(|file| !self.has_file(file)).map(|file| Name::Archive(file.id))
     }
 }
 

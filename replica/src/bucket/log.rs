@@ -35,6 +35,27 @@ impl<D: Disk> BucketKeeper<D> {
         true
     }
 
+    /// Uploads the committed entries after `uploaded` up to `committed`, for a node that stops. The
+    /// caller must know that the folder fits this log, and has the entries up to `uploaded`.
+    ///
+    /// # Errors
+    /// [`BucketError`].
+    pub async fn upload_rest(
+        &self,
+        store: &dyn Store,
+        cluster: u128,
+        mut uploaded: u64,
+        committed: u64,
+    ) -> Result<(), BucketError> {
+        while uploaded < committed {
+            let rest = build_log(&self.log, uploaded + 1, committed);
+            let (name, bytes) = rest.map_err(|index| BucketError::Local(format!("the entry {index}")))?;
+            put_verified(store, Name::Log(name).key(cluster), bytes).await?;
+            uploaded = name.last;
+        }
+        Ok(())
+    }
+
     fn next_object(&self, task: &BucketTask, time: Time) -> Result<Option<(LogName, Bytes)>, BucketError> {
         let Some(mut shared) = self.shared(task) else { return Ok(None) };
         let Some(uploaded) = self.measure(&mut shared, task, time) else { return Ok(None) };
@@ -57,8 +78,12 @@ impl<D: Disk> BucketKeeper<D> {
         let next = self.log.header(uploaded + 1).ok().filter(|_| uploaded < task.at.index);
         progress.uploaded = Some(uploaded);
         progress.waiting_log_bytes = next.map_or(0, |next| self.bytes_from(next.index).max(next.frame_len() as u64));
+        // The moments in a gap of the log cannot be restored, so the promise begins after the last.
+        let newest = ledger.newest.as_ref().map_or(0, |base| base.name.index);
         let mut bases = ledger.objects.bases().into_iter();
-        progress.earliest_ms = bases.find(|base| ledger.runs.reach(base)).map(|base| base.timestamp_ms + 1);
+        let earliest = bases.find(|base| ledger.runs.end(base.checkpoint) >= newest.max(base.index));
+        progress.earliest_ms = earliest.map(|base| base.timestamp_ms + 1);
+
         let continued = ledger.continued(&self.log).filter(|base| !ledger.is_spoiled && uploaded >= base.name.index);
         progress.recovery_point_ms = match (continued, next) {
             (Some(_), None) if uploaded >= task.at.index => Some(time.wall_ms),

@@ -6,17 +6,21 @@
 //!
 //! - A [`Name`] determines its content, and only committed data is uploaded. So a deposed leader's
 //!   late write is harmless.
-//! - An object counts only after it was read back.
+//! - An object counts only after it was read back, and while no [finding](Findings) names it.
 //! - A cluster writes and deletes only in its own folder, and only while the names there fit its
 //!   own log.
 //! - An object outlives every base that needs it by at least [`Settings::grace_ms`].
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/bucket.md`.
 
+mod backoff;
 mod files;
+mod findings;
 mod keeper;
 mod listing;
 mod log;
+mod mend;
+mod missing;
 mod names;
 mod objects;
 pub mod restore;
@@ -28,11 +32,14 @@ mod task;
 mod tests;
 
 pub use files::FilesLane;
+pub use findings::{Findings, Problem};
 pub use keeper::{BucketKeeper, Progress, Settings, Time};
 pub use listing::Listing;
+pub use mend::MendLane;
+pub use missing::{Coverage, MissingRecords, missing_since};
 pub use names::{BaseName, LogName, Name, folder};
 pub use objects::Base;
 pub use store::{BucketError, Pending, Store};
 pub use table::BucketCommand;
-pub use task::BucketTask;
 pub(crate) use task::LogHold;
+pub use task::{BucketTask, MendTask};

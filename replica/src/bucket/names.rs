@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::table::FileId;
 
-/// The name of an object in a cluster's folder.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The name of an object in a cluster's folder. Part of the log format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants are named after their content")]
 pub enum Name {
     Base(BaseName),
@@ -16,13 +16,28 @@ pub enum Name {
 }
 
 /// The name of an object with consecutive committed entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LogName {
     pub first: u64,
     pub last: u64,
     /// The chain value of the entry `last`.
     pub chain: u64,
+}
+
+impl LogName {
+    /// Stands for missing objects with these entries, whose names are unknown.
+    pub(super) fn gap(first: u64, last: u64) -> LogName {
+        LogName { first, last, chain: 0 }
+    }
+
+    pub(super) fn is_gap(self) -> bool {
+        self.chain == 0
+    }
+
+    pub(super) fn overlaps(self, other: LogName) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
 }
 
 /// The name of a base, from which every moment after one entry can be restored.
@@ -63,6 +78,14 @@ impl Name {
             Name::Snapshot { id, timestamp_ms, part } => format!("snapshot/{id:016x}-{timestamp_ms:016x}-{part:08x}"),
         };
         format!("{}/{name}", folder(cluster))
+    }
+
+    /// The key for messages, which is a pattern for a gap in the log.
+    pub(super) fn pattern(&self, cluster: u128) -> String {
+        match self {
+            Name::Log(log) if log.is_gap() => log_keys(cluster, log.first),
+            _ => self.key(cluster),
+        }
     }
 
     /// Parses the output of [`Name::key`]; `None` for any other key.

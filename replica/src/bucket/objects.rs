@@ -146,3 +146,22 @@ pub(super) async fn read_file(store: &dyn Store, home: u128, file: &ArchiveFile)
     let is_intact = bytes.len() as u64 == file.bytes && crc32fast::hash(&bytes) == file.id.crc;
     if is_intact { Ok(bytes) } else { Err(BucketError::Damaged(key)) }
 }
+
+impl Name {
+    /// Whether `bytes` can be the object with this name. Any bytes can be a part of a snapshot.
+    #[must_use]
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        match *self {
+            Name::Archive(id) => crc32fast::hash(bytes) == id.crc,
+            Name::Base(BaseName { digest, .. }) | Name::Checkpoint { digest, .. } => xxh3_64(bytes) == digest,
+            Name::Log(log) => decode_log(log, bytes).is_some(),
+            Name::Snapshot { .. } => true,
+        }
+    }
+}
+
+/// Reads any object, and verifies it against its name.
+pub(super) async fn read_object(store: &dyn Store, cluster: u128, name: Name) -> Result<Bytes, BucketError> {
+    let bytes = store.get(name.key(cluster)).await?;
+    if name.matches(&bytes) { Ok(bytes) } else { Err(BucketError::Damaged(name.key(cluster))) }
+}

@@ -34,12 +34,18 @@ impl Listing {
     /// # Errors
     /// [`BucketError::Missing`]: this listing of that cluster lacks an object of the base.
     pub fn files_of(&self, base: &Base, cluster: u128) -> Result<FileList, BucketError> {
-        if let Some(name) = self.lacks(base, cluster) {
+        if let Some(name) = self.lacks(base, cluster).next() {
             return Err(BucketError::Missing(name.key(cluster)));
         }
+        Ok(self.locate_files(base, cluster))
+    }
+
+    /// Like [`Listing::files_of`], but also if objects are missing.
+    #[must_use]
+    pub fn locate_files(&self, base: &Base, cluster: u128) -> FileList {
         let mut list = base.list.clone();
         list.set_home(cluster, |file| self.has_file(file));
-        Ok(list)
+        list
     }
 }
 
@@ -50,6 +56,8 @@ pub struct LogWalk<'a> {
     /// The objects that were not tried, with their sizes, ascending.
     left: VecDeque<(LogName, u64)>,
     fetched: BTreeMap<LogName, Result<Bytes, BucketError>>,
+    /// The entry of the newest base. A base is written only after the log up to its entry.
+    known_end: u64,
 }
 
 impl std::fmt::Debug for LogWalk<'_> {
@@ -63,7 +71,8 @@ impl<'a> LogWalk<'a> {
     #[must_use]
     pub fn new(store: &'a dyn Store, cluster: u128, listing: &Listing) -> LogWalk<'a> {
         let left = listing.logs().map(|log| (log, listing.0[&Name::Log(log)])).collect();
-        LogWalk { store, cluster, left, fetched: BTreeMap::new() }
+        let known_end = listing.bases().last().map_or(0, |base| base.index);
+        LogWalk { store, cluster, left, fetched: BTreeMap::new(), known_end }
     }
 
     /// Some verified entries that follow `at`; none at the end of the log.
@@ -73,6 +82,8 @@ impl<'a> LogWalk<'a> {
     /// object has the next entry.
     pub async fn next(&mut self, at: &LogBase) -> Result<Vec<Frame>, BucketError> {
         let (next, mut failure) = (at.index + 1, None);
+        // An overlapping object may stand in for a refused one.
+        let mut refusal = None;
         while let Some((name, _)) = self.left.front().copied().filter(|(name, _)| name.first <= next) {
             if name.last >= next && !self.fetched.contains_key(&name) {
                 self.fetch_ahead().await;
@@ -88,11 +99,13 @@ impl<'a> LogWalk<'a> {
                     failure = Some(BucketError::Damaged(Name::Log(name).key(self.cluster)));
                 }
                 Err(cause) if cause.is_loss() => failure = Some(cause),
-                Err(cause) => return Err(cause),
+                Err(cause) => refusal = Some(cause),
             }
         }
-        let gap = self.left.front().map(|_| BucketError::Missing(log_keys(self.cluster, next)));
-        failure.or(gap).map_or(Ok(Vec::new()), Err)
+
+        let goes_on = !self.left.is_empty() || next <= self.known_end;
+        let gap = goes_on.then(|| BucketError::Missing(log_keys(self.cluster, next)));
+        refusal.or(failure).or(gap).map_or(Ok(Vec::new()), Err)
     }
 
     async fn fetch_ahead(&mut self) {

@@ -9,23 +9,24 @@
 //! | snapshot | if the table or a base names it, or it is not older than the oldest base |
 //!
 //! Of the complete bases in one sweep interval, only the first, the last and those after a gap in
-//! the log are needed.
+//! the log are needed. An incomplete base is not needed if the log leads from an earlier complete
+//! base to a later one. A base is incomplete if a finding names any of its objects.
 //!
 //! Every base in the listing counts, also one that is about to be deleted. An object is deleted
 //! when it was unneeded in all sweeps for [`Settings::grace_ms`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use graven_wal::Disk;
 
 use super::files::FilesLane;
+use super::findings::{Problem, inspect};
 use super::keeper::{BucketKeeper, Ledger, Settings, Time};
 use super::listing::{Listing, Runs};
-use super::names::{BaseName, LogName, Name, log_keys};
+use super::names::{BaseName, LogName, Name};
 use super::objects::{Base, read_log};
 use super::store::{BucketError, Store};
 use super::task::BucketTask;
-use crate::archive::table::Step;
 
 /// Maximum number of objects that one round deletes.
 const DELETES_MAX: usize = 16;
@@ -46,8 +47,6 @@ pub(super) struct Sweeps {
     next_sweep_ms: u64,
     /// Number of listings since the last sweep.
     retries: u32,
-    /// An object that a base needs, and that the last sweep has found missing or damaged.
-    pub(super) loss: Option<BucketError>,
     /// A listing that the next round evaluates, against a state that is newer than the listing.
     listing: Option<Listing>,
     /// An object that does not fit this cluster's log.
@@ -58,7 +57,23 @@ pub(super) struct Sweeps {
     /// The unneeded objects, each with the time of the sweep that first found it so.
     unneeded: BTreeMap<Name, u64>,
     /// The objects to delete.
-    doomed: Vec<Name>,
+    doomed: VecDeque<Name>,
+}
+
+impl FilesLane {
+    /// A lane that continues the grace periods of an earlier process; see [`FilesLane::unneeded`].
+    #[must_use]
+    pub fn resuming(unneeded: BTreeMap<Name, u64>) -> FilesLane {
+        let mut lane = FilesLane::default();
+        lane.sweeps.unneeded = unneeded;
+        lane
+    }
+
+    /// The unneeded objects, each with the [`Time::steady_ms`] at which its grace period began.
+    #[must_use]
+    pub fn unneeded(&self) -> &BTreeMap<Name, u64> {
+        &self.sweeps.unneeded
+    }
 }
 
 impl Sweeps {
@@ -66,7 +81,11 @@ impl Sweeps {
         Sweeps { contradiction: self.contradiction, unneeded: std::mem::take(&mut self.unneeded), ..Sweeps::default() }
     }
 
-    pub(super) fn hasten(&mut self, time: Time, settings: &Settings) {
+    pub(super) fn has_listing(&self) -> bool {
+        self.listing.is_some()
+    }
+
+    fn hasten(&mut self, time: Time, settings: &Settings) {
         let pause_ms = (RETRY_INTERVALS * settings.every_ms).saturating_mul(2_u64.saturating_pow(self.retries));
         self.next_ms = self.next_ms.min(time.steady_ms.saturating_add(pause_ms));
     }
@@ -106,18 +125,30 @@ impl Needs {
         self.complete.windows(3).filter(is_surplus).map(|it| it[1]).collect()
     }
 
-    fn unneeded(mut self, listing: &Listing, task: &BucketTask, time: Time, settings: &Settings) -> Vec<Name> {
-        let (list, bases) = (task.archive.list(), listing.bases());
-        let Some(newest) = self.complete.last() else { return Vec::new() };
-        let files = list.files.iter().chain(task.archive.offered().into_iter().flat_map(Step::files));
-        self.named.extend(files.map(|file| Name::Archive(file.id)));
+    /// Whether `base` is incomplete, and the complete bases around it restore all its moments.
+    fn is_bridged(&self, base: &BaseName, runs: &Runs) -> bool {
+        let Err(at @ 1..) = self.complete.binary_search(base) else { return false };
+        self.complete.get(at).is_some_and(|later| runs.end(self.complete[at - 1].checkpoint) >= later.index)
+    }
+
+    fn add_current(&mut self, task: &BucketTask) {
+        self.named.extend(task.archive.files().map(|file| Name::Archive(file.id)));
         self.snapshots.extend(task.snapshots.iter().map(|meta| meta.id));
+    }
+
+    /// The unneeded objects of `known`. `runs` has the entries of the sound log objects.
+    fn unneeded(&self, known: &Listing, runs: &Runs, task: &BucketTask, time: Time, settings: &Settings) -> Vec<Name> {
+        let list = task.archive.list();
+        let bases = known.bases();
+        let Some(newest) = self.complete.last() else { return Vec::new() };
+
         // The log's time stays ahead after a wrong clock was corrected.
         let horizon_ms = task.at.timestamp_ms.min(time.wall_ms).saturating_sub(settings.keep_ms);
-        let surplus = self.surplus(&listing.runs(), settings.sweep_ms.min(settings.keep_ms));
+        let surplus = self.surplus(runs, settings.sweep_ms.min(settings.keep_ms));
         let oldest_kept = self.complete.iter().rfind(|base| base.timestamp_ms < horizon_ms && !surplus.contains(base));
         let log_begins = bases.iter().map(|base| base.checkpoint).min().unwrap_or(0);
         let is_unneeded = |name: &Name| match *name {
+            Name::Base(base) if self.is_bridged(&base, runs) => true,
             Name::Base(base) => surplus.contains(&base) || oldest_kept.is_some_and(|kept| base.index < kept.index),
             _ if self.is_uncertain || self.named.contains(name) => false,
             Name::Archive(id) => id.serial < list.serial,
@@ -127,7 +158,7 @@ impl Needs {
                 !self.snapshots.contains(&id) && bases.iter().all(|base| timestamp_ms < base.timestamp_ms)
             }
         };
-        listing.0.keys().copied().filter(is_unneeded).collect()
+        known.0.keys().copied().filter(is_unneeded).collect()
     }
 }
 
@@ -149,7 +180,7 @@ impl<D: Disk> BucketKeeper<D> {
                 (lane.sweeps.unneeded, lane.sweeps.doomed, lane.sweeps.next_sweep_ms) = Default::default();
                 lane.sweeps.next_ms = time.steady_ms + RETRY_INTERVALS * self.settings.every_ms;
             } else {
-                lane.start_over();
+                lane.lasting = None;
                 self.update_ledger(&listing, store, task).await?;
                 lane.sweeps.retries += 1;
                 if lane.sweeps.listed_ms >= lane.sweeps.next_sweep_ms {
@@ -163,6 +194,11 @@ impl<D: Disk> BucketKeeper<D> {
         if self.shared(task).is_some_and(|shared| shared.failures >= FAILURES_MAX) {
             lane.sweeps.hasten(time, &self.settings);
         }
+        if let Some(mut ledger) = self.ledger(task).filter(|ledger| ledger.wants_sweep) {
+            ledger.wants_sweep = false;
+            lane.sweeps.next_ms = 0;
+            lane.sweeps.next_sweep_ms = 0;
+        }
         if time.steady_ms < lane.sweeps.next_ms {
             return Ok(false);
         }
@@ -175,7 +211,7 @@ impl<D: Disk> BucketKeeper<D> {
         Ok(true)
     }
 
-    /// An object that no leader of this log can have written before `task`.
+    /// An object that no node of this log can have written before `task`.
     fn foreign_in(&self, listing: &Listing, sweeps: &mut Sweeps, task: &BucketTask) -> Option<Name> {
         let base = self.log.base();
         let contradicts = |log: &LogName| match log.last {
@@ -185,7 +221,7 @@ impl<D: Disk> BucketKeeper<D> {
         };
         sweeps.contradiction = sweeps.contradiction.filter(|name| listing.0.contains_key(name));
         sweeps.contradiction = sweeps.contradiction.or_else(|| listing.logs().find(contradicts).map(Name::Log));
-        let ahead = listing.logs().find(|log| log.last > task.at.index).map(Name::Log);
+        let ahead = listing.logs().find(|log| log.last > task.commit).map(Name::Log);
         let unclaimed = listing.bases().into_iter().find(|base| task.archive.claims.excludes(base)).map(Name::Base);
         sweeps.contradiction.or(ahead).or(unclaimed)
     }
@@ -201,18 +237,27 @@ impl<D: Disk> BucketKeeper<D> {
         }
         if let Some(mut ledger) = self.ledger(task) {
             // Objects of other leaders are not added, because nobody may have read them back.
-            let Ledger { objects, runs, fresh, newest, is_spoiled, lost, .. } = &mut *ledger;
+            let Ledger { objects, runs, fresh, findings, .. } = &mut *ledger;
+            let problem = |name: &Name| if listing.0.contains_key(name) { Problem::Damaged } else { Problem::Missing };
             objects.0.retain(|name, bytes| {
                 let is_there = listing.0.get(name) == Some(bytes) || fresh.contains(name);
-                if let (Name::Log(log), false) = (name, is_there) {
-                    lost.insert(*log);
+                if !is_there {
+                    findings.insert(*name, problem(name));
                 }
                 is_there
             });
             *runs = objects.runs();
-            *is_spoiled = newest.as_ref().is_some_and(|base| {
-                !objects.0.contains_key(&Name::Base(base.name)) || objects.lacks(base, task.cluster).is_some()
-            });
+
+            for name in ledger.objects.lacks_files(task.archive.list(), task.cluster).collect::<Vec<_>>() {
+                ledger.report(name, problem(&name));
+            }
+            // An object that may fill a gap counts as missing until it is rechecked.
+            for log in listing.logs() {
+                if !ledger.objects.0.contains_key(&Name::Log(log)) && ledger.has_finding_in(log) {
+                    ledger.report(Name::Log(log), Problem::Missing);
+                }
+            }
+            ledger.review(task);
         }
         Ok(())
     }
@@ -225,46 +270,54 @@ impl<D: Disk> BucketKeeper<D> {
         task: &BucketTask,
         time: Time,
     ) -> Result<(), BucketError> {
-        let (mut needs, runs, mut loss) = (Needs::default(), listing.runs(), None);
-        for name in listing.bases() {
-            match Base::read(store, task.cluster, name).await {
-                Ok(base) => {
-                    needs.add(&base);
-                    if let Some(lacking) = listing.lacks(&base, task.cluster) {
-                        loss = Some(BucketError::Missing(lacking.key(task.cluster)));
-                    } else if !runs.reach(&name) {
-                        loss = Some(BucketError::Missing(log_keys(task.cluster, runs.end(name.checkpoint) + 1)));
-                    } else if base.list.files.iter().all(|file| listing.has_file(file)) {
-                        needs.complete.push(name);
-                    }
-                }
-                Err(cause) if cause.is_loss() => {
-                    (needs.is_uncertain, loss) = (true, Some(cause));
-                    if let Some(mut ledger) = self.ledger(task) {
-                        ledger.is_spoiled |= ledger.newest.as_ref().is_some_and(|newest| newest.name == name);
-                    }
-                }
-                Err(cause) => return Err(cause),
-            }
+        let mut sound = listing.clone();
+        if let Some(ledger) = self.ledger(task) {
+            sound.0.retain(|name, _| !ledger.findings.contains_key(name));
         }
-        lane.sweeps.loss = loss;
+        let runs = sound.runs();
+        let ReadBases { mut needs, newest, found, gaps } = read_bases(store, task.cluster, listing, &sound).await?;
+        needs.add_current(task);
         if let Some(planned) = lane.planned() {
             needs.add(planned);
         }
-        let mut unneeded = needs.unneeded(listing, task, time, &self.settings);
-        if let Some(mut ledger) = self.ledger(task) {
-            // The next base may begin earlier than all others, if this node's log is longer.
-            let begins =
-                lane.planned().map_or(u64::MAX, |base| base.name.checkpoint).min(ledger.anchor(&self.log, task));
-            unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
-            // Nothing may come to rely on an object that this or another leader is about to delete.
-            for name in &unneeded {
-                ledger.objects.0.remove(name);
+
+        let Some(mut ledger) = self.ledger(task) else { return Ok(()) };
+        ledger.findings.retain(|name, _| !matches!(name, Name::Log(log) if log.is_gap()));
+        for (name, problem) in found {
+            if !ledger.fresh.contains(&name) {
+                ledger.report(name, problem);
             }
-            ledger.runs = ledger.objects.runs();
-            let oldest = listing.bases().iter().map(|base| base.checkpoint).min();
-            ledger.lost.retain(|log| oldest.is_some_and(|checkpoint| log.last > checkpoint));
         }
+        for gap in gaps {
+            if !ledger.has_finding_in(gap) {
+                ledger.report(Name::Log(gap), Problem::Missing);
+            }
+        }
+
+        // A missing object expires like a listed one. An operator may put a missing base back.
+        let mut known = listing.clone();
+        known.0.extend(ledger.findings.keys().map(|name| (*name, 0)));
+        needs.is_uncertain |= known.bases() != listing.bases();
+        let mut unneeded = needs.unneeded(&known, &runs, task, time, &self.settings);
+
+        // The next base may begin earlier than all others, if this node's log is longer.
+        let begins = lane.planned().map_or(u64::MAX, |base| base.name.checkpoint).min(ledger.anchor(&self.log, task));
+        unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
+        assert_spared(newest.as_ref(), &unneeded);
+
+        // Nothing may come to rely on an object that this or another leader is about to delete.
+        for name in &unneeded {
+            ledger.objects.0.remove(name);
+            ledger.findings.remove(name);
+        }
+        ledger.findings.retain(|name, _| match name {
+            Name::Archive(_) | Name::Checkpoint { .. } => needs.is_uncertain || needs.named.contains(name),
+            _ => true,
+        });
+        ledger.runs = ledger.objects.runs();
+        ledger.review(task);
+
+        unneeded.retain(|name| listing.0.contains_key(name));
         lane.sweeps.mark(unneeded.into_iter(), time.steady_ms, self.settings.grace_ms);
         Ok(())
     }
@@ -276,31 +329,110 @@ impl<D: Disk> BucketKeeper<D> {
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
-        let count = lane.sweeps.doomed.len().min(DELETES_MAX);
-        for name in lane.sweeps.doomed.drain(..count).collect::<Vec<_>>() {
+        let sweeps = &mut lane.sweeps;
+        let count = sweeps.doomed.len().min(DELETES_MAX);
+        for _ in 0..count {
+            let Some(name) = sweeps.doomed.pop_front() else { break };
             // An object that this leader has written again since the listing is needed again.
-            if self.ledger(task).is_some_and(|ledger| !ledger.fresh.contains(&name)) {
-                store.delete(name.key(task.cluster)).await?;
+            if self.ledger(task).is_none_or(|ledger| ledger.fresh.contains(&name)) {
+                continue;
+            }
+
+            assert!(task.archive.files().all(|file| Name::Archive(file.id) != name), "{name:?} is listed or offered");
+            let grace_ends_ms = sweeps.unneeded.get(&name).map_or(u64::MAX, |since| since + self.settings.grace_ms);
+            assert!(grace_ends_ms <= sweeps.listed_ms, "{name:?} is in its grace period");
+
+            if let Err(cause) = store.delete(name.key(task.cluster)).await {
+                sweeps.doomed.push_back(name);
+                return Err(cause);
             }
         }
         Ok(count > 0)
     }
 }
 
+/// Asserts that `unneeded` has no object of `newest`, the newest complete base.
+fn assert_spared(newest: Option<&Base>, unneeded: &[Name]) {
+    let Some(base) = newest else { return assert_eq!(unneeded, [], "no base is complete") };
+    let files: BTreeSet<_> = base.list.files.iter().map(|file| file.id).collect();
+    for name in unneeded {
+        let is_needed = match name {
+            Name::Base(other) => *other == base.name,
+            Name::Archive(id) => files.contains(id),
+            Name::Checkpoint { index, .. } => *index == base.name.checkpoint,
+            Name::Log(log) => log.last > base.name.checkpoint,
+            Name::Snapshot { id, .. } => base.snapshots.contains(id),
+        };
+        assert!(!is_needed, "{name:?} belongs to the newest complete base");
+    }
+}
+
+/// The result of [`read_bases`].
+#[derive(Default)]
+struct ReadBases {
+    needs: Needs,
+    /// The newest complete base.
+    newest: Option<Base>,
+    /// The unreadable bases, and the objects that the others need and the listing lacks.
+    found: BTreeMap<Name, Problem>,
+    /// The first missing entries of each base that the log objects do not reach.
+    gaps: BTreeSet<LogName>,
+}
+
+/// Reads all bases of `listing`. `sound` has the listed objects that no finding names.
+async fn read_bases(
+    store: &dyn Store,
+    cluster: u128,
+    listing: &Listing,
+    sound: &Listing,
+) -> Result<ReadBases, BucketError> {
+    let mut read = ReadBases::default();
+    let runs = sound.runs();
+    for name in listing.bases() {
+        let base = match inspect(store, cluster, async || Base::read(store, cluster, name).await).await? {
+            Ok(base) => base,
+            Err(problem) => {
+                read.needs.is_uncertain = true;
+                read.found.insert(Name::Base(name), problem);
+                continue;
+            }
+        };
+        read.needs.add(&base);
+        read.found.extend(listing.lacks(&base, cluster).map(|lacking| (lacking, Problem::Missing)));
+
+        let has_files = base.list.files.iter().all(|file| sound.has_file(file));
+        if !runs.reach(&name) {
+            let first = runs.end(name.checkpoint) + 1;
+            let last = sound.logs().find(|log| log.first > first).map_or(name.index, |log| log.first - 1);
+            read.gaps.insert(LogName::gap(first, last.min(name.index)));
+        } else if has_files && sound.lacks(&base, cluster).next().is_none() {
+            read.needs.complete.push(name);
+            read.newest = Some(base);
+        }
+    }
+    Ok(read)
+}
+
 /// The ledger of a new leader. The last objects of earlier leaders may not have been read back, so
 /// this reads each log object that no other continues.
 async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask) -> Result<Ledger, BucketError> {
+    let mut findings: BTreeMap<Name, Problem> = task.archive.findings.of(task.cluster).collect();
+    objects.0.retain(|name, _| !findings.contains_key(name));
+
     let mut intact = BTreeSet::new();
     loop {
         let firsts: BTreeSet<u64> = objects.logs().map(|log| log.first).collect();
         let is_doubtful = |log: &LogName| !firsts.contains(&(log.last + 1)) && !intact.contains(log);
         let Some(last) = objects.logs().find(is_doubtful) else { break };
-        match read_log(store, task.cluster, last).await {
+        match inspect(store, task.cluster, async || read_log(store, task.cluster, last).await).await? {
             Ok(_) => _ = intact.insert(last),
-            Err(cause) if cause.is_loss() => _ = objects.0.remove(&Name::Log(last)),
-            Err(cause) => return Err(cause),
+            Err(problem) => {
+                objects.0.remove(&Name::Log(last));
+                findings.insert(Name::Log(last), problem);
+            }
         }
     }
+
     let found_snapshots = task.snapshots.iter().filter(|it| objects.parts_of(it).is_some()).map(|it| it.id).collect();
     // The parts of a snapshot are uploaded in order. The last one that exists is uploaded again.
     for meta in &task.snapshots {
@@ -311,14 +443,16 @@ async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask
     }
     let (runs, mut newest) = (objects.runs(), None);
     for name in objects.bases().into_iter().rev().filter(|base| runs.reach(base)) {
-        match Base::read(store, task.cluster, name).await {
+        match inspect(store, task.cluster, async || Base::read(store, task.cluster, name).await).await? {
             Ok(base) => {
                 newest = Some(base);
                 break;
             }
-            Err(cause) if cause.is_loss() => objects.0.remove(&Name::Base(name)),
-            Err(cause) => return Err(cause),
-        };
+            Err(problem) => {
+                objects.0.remove(&Name::Base(name));
+                findings.insert(Name::Base(name), problem);
+            }
+        }
     }
-    Ok(Ledger { objects, runs, newest, found_snapshots, ..Ledger::default() })
+    Ok(Ledger { objects, runs, newest, findings, found_snapshots, ..Ledger::default() })
 }

@@ -1,8 +1,9 @@
-//! The replicated part: which archive files are in the bucket, and which bases are this cluster's.
-//! Both are stored in the [archive's table](crate::archive::table).
+//! The replicated part: which archive files are in the bucket, which bases are this cluster's, and
+//! the findings. All are stored in the [archive's table](crate::archive::table).
 
 use serde::{Deserialize, Serialize};
 
+use super::findings::Findings;
 use super::names::BaseName;
 use crate::archive::table::{ArchiveFile, FileId, FileList};
 
@@ -17,6 +18,8 @@ pub enum BucketCommand {
     Uploaded(u128, Vec<FileId>),
     /// The leader is about to write this base.
     Claim(BaseName),
+    /// Replaces all findings. Needs the feature level 13.
+    Findings(Findings),
 }
 
 /// The newest bases that the cluster's leaders have announced.
@@ -66,7 +69,7 @@ impl FileList {
     }
 
     /// Records that the selected files are in the folder of the cluster `home`.
-    pub(crate) fn set_home(&mut self, home: u128, is_selected: impl Fn(&ArchiveFile) -> bool) {
+    pub fn set_home(&mut self, home: u128, is_selected: impl Fn(&ArchiveFile) -> bool) {
         let at = self.homes.iter().position(|known| *known == home).unwrap_or(self.homes.len());
         let Ok(prefix) = u16::try_from(at + 1) else { return };
         for packed in self.files.iter_mut().filter(|file| is_selected(file)).filter_map(|file| file.packed.as_mut()) {

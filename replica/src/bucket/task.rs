@@ -3,7 +3,9 @@
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
 
+use super::findings::{FINDINGS_LEVEL, Findings};
 use super::table::BucketCommand;
+use crate::Replica;
 use crate::archive::table::{Archive, ArchiveCommand};
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::Kept;
@@ -17,6 +19,8 @@ pub struct BucketTask {
     pub(super) cluster: u128,
     /// The last entry that is committed and durable here. Its term is the leader's.
     pub(super) at: Mark,
+    /// The last committed entry. A follower that stops may upload it before it is durable here.
+    pub(super) commit: u64,
     pub(super) archive: Archive,
     pub(super) first_offset: u64,
     /// The newest local checkpoint from which a base may begin.
@@ -25,6 +29,7 @@ pub struct BucketTask {
     pub(super) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
     pub(super) snapshots: Vec<SnapshotMeta>,
+    pub(super) replicates_findings: bool,
 }
 
 impl BucketTask {
@@ -46,11 +51,13 @@ impl BucketTask {
         Some(BucketTask {
             cluster: ctx.config.cluster,
             at,
+            commit: ctx.core.commit().0,
             archive,
             first_offset,
             checkpoint,
             checkpoint_offset,
             snapshots,
+            replicates_findings: ctx.feature_level() >= FINDINGS_LEVEL,
         })
     }
 
@@ -58,6 +65,39 @@ impl BucketTask {
     #[must_use]
     pub fn term(&self) -> u64 {
         self.at.term
+    }
+}
+
+/// The input of [`BucketKeeper::mend_round`](super::BucketKeeper::mend_round): the committed state
+/// of any node.
+#[derive(Debug)]
+pub struct MendTask {
+    pub(super) cluster: u128,
+    /// The last entry that is committed and durable here.
+    pub(super) committed: u64,
+    pub(super) archive: Archive,
+    /// `None` unless this node leads.
+    pub(super) leading: Option<BucketTask>,
+}
+
+impl MendTask {
+    /// The committed findings about this cluster's folder.
+    #[must_use]
+    pub fn findings(&self) -> Findings {
+        Findings::new(self.cluster, self.archive.findings.of(self.cluster))
+    }
+}
+
+impl Replica {
+    /// The work for the lane that scrubs and mends the bucket.
+    #[must_use]
+    pub fn mend_task(&self) -> MendTask {
+        MendTask {
+            cluster: self.ctx.config.cluster,
+            committed: self.ctx.log.readable().index,
+            archive: self.tables.archive.visible().clone(),
+            leading: self.bucket_task(),
+        }
     }
 }
 

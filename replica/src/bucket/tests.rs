@@ -1,5 +1,6 @@
 //! The keeper of a single node, with a bucket in memory.
 
+mod findings;
 mod sweeps;
 
 use std::cell::{Cell, RefCell};
@@ -20,8 +21,15 @@ use crate::effect::RequestId;
 use crate::snapshots::table::SnapshotMeta;
 use crate::testing::{START, TestNode};
 
-const SETTINGS: Settings =
-    Settings { every_ms: 10, keep_ms: 300, base_ms: 200, log_bytes: u64::MAX, sweep_ms: 50, grace_ms: 1000 };
+const SETTINGS: Settings = Settings {
+    every_ms: 10,
+    keep_ms: 300,
+    base_ms: 200,
+    log_bytes: u64::MAX,
+    sweep_ms: 50,
+    grace_ms: 1000,
+    scrub_ms: 1 << 50,
+};
 /// Settings with which no base expires, and none is due by its age.
 const LASTING: Settings = Settings { keep_ms: 1 << 40, base_ms: 1 << 40, ..SETTINGS };
 const CLUSTER: u128 = 7;
@@ -31,17 +39,20 @@ struct Memory {
     objects: RefCell<BTreeMap<String, Bytes>>,
     damages_writes: Cell<bool>,
     is_full: Cell<bool>,
+    /// A request fails if its verb, a space and its key begin with one of these.
+    refused: RefCell<Vec<String>>,
     /// Each request's verb and key.
     requests: RefCell<Vec<(&'static str, String)>>,
 }
 
 impl Store for Memory {
     fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()> {
-        if self.is_full.get() {
+        if self.is_full.get() || self.refuses("put", &key) {
             return self.answer("put", key, Err(BucketError::Unavailable("full".to_owned())));
         }
         let bytes = if self.damages_writes.get() { vec![0; bytes.len()].into() } else { bytes };
         self.objects.borrow_mut().insert(key.clone(), bytes);
+        self.refused.borrow_mut().retain(|refused| *refused != format!("get {key}"));
         self.answer("put", key, Ok(()))
     }
 
@@ -58,7 +69,9 @@ impl Store for Memory {
     }
 
     fn delete(&self, key: String) -> Pending<'_, ()> {
-        self.objects.borrow_mut().remove(&key);
+        if !self.refuses("delete", &key) {
+            self.objects.borrow_mut().remove(&key);
+        }
         self.answer("delete", key, Ok(()))
     }
 
@@ -68,7 +81,13 @@ impl Store for Memory {
 }
 
 impl Memory {
+    fn refuses(&self, verb: &str, key: &str) -> bool {
+        self.refused.borrow().iter().any(|start| format!("{verb} {key}").starts_with(start))
+    }
+
     fn answer<T: 'static>(&self, verb: &'static str, key: String, result: Result<T, BucketError>) -> Pending<'_, T> {
+        let result =
+            if self.refuses(verb, &key) { Err(BucketError::Unavailable("refused".to_owned())) } else { result };
         self.requests.borrow_mut().push((verb, key));
         Box::pin(std::future::ready(result))
     }
@@ -114,6 +133,7 @@ struct Leader {
     node: TestNode,
     keeper: BucketKeeper<SimDisk>,
     lane: FilesLane,
+    mender: MendLane,
     /// Named snapshots that each task gets, and that have no files.
     snapshots: Vec<SnapshotMeta>,
 }
@@ -127,13 +147,14 @@ impl Leader {
         let disk = SimDisk::new(1);
         let node = TestNode::start(&disk, 1, START);
         let keeper = BucketKeeper::new(disk, node.wal.reader(), settings);
-        Leader { node, keeper, lane: FilesLane::default(), snapshots: Vec::new() }
+        Leader { node, keeper, lane: FilesLane::default(), mender: MendLane::default(), snapshots: Vec::new() }
     }
 
     /// Forgets what a new leader does not know.
     fn restart_keeper(&mut self) {
         self.keeper = BucketKeeper::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
         self.lane = FilesLane::default();
+        self.mender = MendLane::default();
     }
 
     fn task(&self) -> (BucketTask, Time) {
@@ -147,6 +168,7 @@ impl Leader {
             self.node.pass(10);
             let (task, time) = self.task();
             at_once(self.keeper.log_round(bucket, &task, time));
+            at_once(self.keeper.mend_round(&mut self.mender, bucket, &self.node.replica.mend_task(), time));
             if let Some(command) = at_once(self.keeper.files_round(&mut self.lane, bucket, &task, time)) {
                 self.node.replica.bucket_kept(self.node.now, task.term(), command);
                 self.node.settle();

@@ -41,6 +41,7 @@ const DELTAS_LEVEL: u32 = 3;
 /// are allowed because under load the next checkpoint is due before the previous checkpoint is
 /// durable.
 pub(crate) const SAVING_MAX: usize = 4;
+const DAY_MS: u64 = 86_400_000;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
 /// tables, which can take ten milliseconds.
 const ROOM_US: u64 = 1_000_000;
@@ -161,6 +162,8 @@ pub(crate) struct Checkpoints {
     pub(crate) finished_up_to: u64,
     /// The entries that may not be in the bucket yet.
     pub(crate) hold: Option<LogHold>,
+    /// The day, by the log's time, of the last checkpoint or else of the first entry that was seen.
+    day: Option<u64>,
     /// The log's first offset, shared with reader threads. This value is raised before any log
     /// segment is deleted.
     pub(crate) first_offset: Arc<AtomicU64>,
@@ -183,6 +186,7 @@ impl Checkpoints {
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
         let kept = Kept::of(&checkpoint.base);
         (self.kept, self.grown, self.refused) = (vec![kept], 0, None);
+        self.day = Some(checkpoint.base.timestamp_ms / DAY_MS);
         (self.released, self.log_begins) = (kept.index, kept.next_offset);
     }
 
@@ -199,7 +203,11 @@ impl Checkpoints {
         // cannot cover them, so they count towards the next checkpoint. Otherwise a node with a
         // slow disk could go without a checkpoint for many log segments.
         let grown = self.grown.saturating_sub(ctx.log.tail_bytes() as u64);
-        if grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
+        // A bucket's log objects expire only up to a checkpoint, so a quiet log gets one a day.
+        let today = (at.timestamp_ms > 0).then_some(at.timestamp_ms / DAY_MS);
+        self.day = self.day.or(today);
+        let is_daily = self.hold.is_some() && self.day < today;
+        if !is_daily && grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
             return;
         }
         let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
@@ -210,6 +218,7 @@ impl Checkpoints {
         let Some(state) = state else { return };
         let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
         self.grown -= grown;
+        self.day = today;
         self.saving += 1;
         ctx.chore(Chore::Save(Arc::clone(&checkpoint)), After::Saved(Kept::of(&checkpoint.base), grown));
     }

@@ -12,8 +12,10 @@ pub use undone::Undone;
 
 use crate::append::sessions::Sessions;
 use crate::archive::table::{ArchiveCommand, FileList};
+use crate::bucket::Findings;
 use crate::disk::checkpoint::{State, StateError, encode_state};
 use crate::entry::{apply_to_sessions, members_of};
+use crate::groups::table::{GroupBatch, GroupChange, GroupCommand};
 use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::membership::Members;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta};
@@ -134,6 +136,32 @@ impl ReplayedState {
         self.archive_entry.as_deref()
     }
 
+    /// The findings about the bucket at this point of the log.
+    #[must_use]
+    pub fn findings(&self) -> &Findings {
+        &self.tables.archive.visible().findings
+    }
+
+    /// Whether any consumer group exists.
+    #[must_use]
+    pub fn has_consumer_groups(&self) -> bool {
+        self.tables.stream_cursors.visible().groups().iter().next().is_some()
+    }
+
+    /// Bodies of the `Cursor` entries that remove the members of all consumer groups. A consumer
+    /// that outlives a restore may be ahead of the restored log, so it must join again.
+    #[must_use]
+    pub fn group_dismissals(&self, now_ms: u64) -> Vec<Vec<u8>> {
+        let time_ms = now_ms.max(self.at.timestamp_ms);
+        let groups = self.tables.stream_cursors.visible().groups().iter();
+        let commands = groups.filter(|(_, group)| !group.members.is_empty()).map(|(name, group)| GroupCommand {
+            name: name.clone(),
+            change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
+            owner: group.owner,
+        });
+        commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
+    }
+
     /// The audit log.
     #[must_use]
     pub fn audit(&self) -> &crate::audit::table::Audit {
@@ -200,5 +228,32 @@ impl ReplayedState {
         let sessions = self.sessions.as_of(self.at.index);
         let state = encode_state((*index, members), &sessions, &self.tables)?;
         Some(Checkpoint { cluster, base: self.at, state })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, HeaderSpec, Kind};
+
+    use super::*;
+
+    fn push(state: &mut ReplayedState, body: Vec<u8>) {
+        let index = state.at.index + 1;
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let body = Body::from_chunks(vec![bytes::Bytes::from(body)]);
+        let crc = body.crc();
+        state.push(&Frame::seal(spec, state.at.chain, body, crc)).expect("it follows");
+    }
+
+    #[test]
+    fn a_dismissal_removes_the_members_of_a_group() {
+        let mut state = ReplayedState::default();
+        let join = GroupCommand::new("billing".to_owned(), GroupChange::Members("consumer".to_owned(), vec![1]));
+        push(&mut state, GroupBatch { time_ms: 1, commands: vec![join] }.encode().expect("small"));
+
+        let [dismissal] = &state.group_dismissals(2)[..] else { panic!("one group has members") };
+        push(&mut state, dismissal.clone());
+        let group = state.tables.stream_cursors.visible().groups().get("billing");
+        assert!(group.is_none_or(|group| group.members.is_empty()), "{group:?}");
     }
 }

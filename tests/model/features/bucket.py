@@ -46,6 +46,33 @@ def hang_bucket(world: World) -> None:
     world.audit()
 
 
+@event(2)
+def spoil_object(world: World) -> None:
+    """An object rots or vanishes. The cluster mends or reports it, and a later restore is whole."""
+    if not (bucket := world.cluster.bucket):
+        return
+    world.restart()
+
+    # The bucket has the only copy of an archive file, whose loss the model cannot follow.
+    folder = world.random.choice(("log", "base", "checkpoint"))
+    cluster_id = world.get("/v1/status").json()["cluster_id"]
+    if not (keys := bucket.keys(f"{cluster_id}/{folder}")):
+        return
+    key = world.random.choice(keys[-3:])
+    spoil = world.random.choice((bucket.overwrite, bucket.delete))
+    world.log(f"{spoil.__name__} {key}")
+    spoil(key)
+
+    # A new leader lists the folder, and so notices a base that has vanished.
+    world.restart(*NODES)
+    for _ in patiently(Rule.LIVE, "the object to be mended or reported"):
+        if world.cli(ADMIN, "bucket", "verify").is_done:
+            break
+        status = world.cli(ADMIN, "bucket", "status")
+        if status.is_done and status.json()["findings"]:
+            break
+
+
 @event(1)
 def restore_from_bucket(world: World) -> None:
     """All machines are lost, after the recovery point has passed the last write. Nothing is missing."""

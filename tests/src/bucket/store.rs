@@ -9,7 +9,7 @@ use bytes::Bytes;
 use graven_frame::Frame;
 use graven_replica::archive::remote::{ObjectFault, Objects};
 use graven_replica::archive::table::ArchiveCommand;
-use graven_replica::bucket::{BaseName, BucketCommand, BucketError, Name, Pending, Store};
+use graven_replica::bucket::{BaseName, BucketCommand, BucketError, Name, Pending, Problem, Store};
 
 use super::SETTINGS;
 use crate::rng::Rng;
@@ -46,6 +46,10 @@ struct State {
     damaged: BTreeSet<BaseName>,
     /// The bases that a deposed leader wrote after the grace, so that no sweep had to know them.
     overdue: BTreeSet<BaseName>,
+    /// The keys that cannot be read until they are written again.
+    refused: BTreeSet<String>,
+    /// Whether a stored object was spoiled, so that any base may be incomplete.
+    has_decayed: bool,
 }
 
 impl State {
@@ -67,7 +71,15 @@ impl State {
                 self.overdue.insert(base);
             }
         }
+        self.refused.remove(&key);
         self.objects.insert(key, bytes);
+    }
+
+    fn read(&self, key: &str) -> Result<Bytes, BucketError> {
+        if self.refused.contains(key) {
+            return Err(BucketError::Unavailable(format!("{key} is refused")));
+        }
+        self.objects.get(key).cloned().ok_or_else(|| BucketError::Missing(key.to_owned()))
     }
 
     fn damage(&mut self, bytes: &[u8]) -> Bytes {
@@ -93,6 +105,8 @@ impl SimBucket {
             claims: BTreeMap::new(),
             damaged: BTreeSet::new(),
             overdue: BTreeSet::new(),
+            refused: BTreeSet::new(),
+            has_decayed: false,
         };
         SimBucket { state: Arc::new(Mutex::new(state)), has_faults: true }
     }
@@ -104,6 +118,24 @@ impl SimBucket {
 
     pub(crate) fn heal(&self) {
         self.state().is_healed = true;
+    }
+
+    /// Gives a stored object a problem.
+    pub(super) fn spoil(&self, key: String, problem: Problem) {
+        let state = &mut *self.state();
+        state.has_decayed = true;
+        match problem {
+            Problem::Missing => _ = state.objects.remove(&key),
+            Problem::Refused => _ = state.refused.insert(key),
+            Problem::Damaged => {
+                let damaged = state.read(&key).map(|bytes| (key, state.damage(&bytes)));
+                state.objects.extend(damaged);
+            }
+        }
+    }
+
+    pub(super) fn has_decayed(&self) -> bool {
+        self.state().has_decayed
     }
 
     /// Moves the time on. Returns the keys that were deleted since the last call.
@@ -192,7 +224,7 @@ impl Store for SimBucket {
     fn get(&self, key: String) -> Pending<'_, Bytes> {
         self.request(move |state| {
             self.maybe_lose(state)?;
-            let bytes = state.objects.get(&key).cloned().ok_or(BucketError::Missing(key))?;
+            let bytes = state.read(&key)?;
             Ok(self.maybe_damaged(state, bytes))
         })
     }
@@ -224,7 +256,10 @@ impl Objects for SimBucket {
     fn read(&self, key: &str, range: Range<u64>, _: u64) -> Result<Vec<u8>, ObjectFault> {
         let state = &mut *self.state();
         self.maybe_lose(state).map_err(|cause| ObjectFault::Unavailable(cause.to_string()))?;
-        let object = state.objects.get(key).ok_or_else(|| ObjectFault::Damaged(format!("{key} is missing")))?;
+        let object = state.read(key).map_err(|cause| match cause {
+            BucketError::Unavailable(why) => ObjectFault::Unavailable(why),
+            loss => ObjectFault::Damaged(loss.to_string()),
+        })?;
         let bytes = object.slice(range.start as usize..range.end as usize);
         Ok(self.maybe_damaged(state, bytes).into())
     }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use graven_net::tls::UnixTime;
 use graven_node::backup::Until;
-use graven_node::bucket::Bucket;
-use graven_node::bucket::restore::{FetchError, Fetched, History, Source};
+use graven_node::bucket::restore::{Downloads, FetchError, Fetched, History, Source};
+use graven_node::bucket::{Bucket, ENDPOINT_VARIABLES, REGION_VARIABLES};
 use graven_node::config::{BucketSection, CredentialSource};
 use graven_node::init::{NewCluster, Setting};
 use graven_replica::disk::replay::Undone;
@@ -22,6 +22,8 @@ pub(super) struct BucketSource {
     has_limit: bool,
     /// Whether they take their credentials from the environment.
     uses_env: bool,
+    /// Whether they get another bucket, but this bucket's endpoint.
+    inherits_endpoint: bool,
 }
 
 impl BucketSource {
@@ -31,8 +33,11 @@ impl BucketSource {
         let mut section = BucketSection::of_url(url).map_err(|why| Failure::usage(format!("the bucket {why}")))?;
         let env = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let set = |key: &str| cluster.settings.iter().rfind(|it| it.key == key)?.value.as_str().map(str::to_owned);
-        section.endpoint = env("AWS_ENDPOINT_URL").or_else(|| set("bucket.endpoint"));
-        section.region = env("AWS_REGION").or_else(|| set("bucket.region"));
+        // An empty endpoint stands for AWS.
+        let new_endpoint = set("bucket.endpoint");
+        section.endpoint =
+            ENDPOINT_VARIABLES.into_iter().find_map(env).or(new_endpoint.clone().filter(|url| !url.is_empty()));
+        section.region = REGION_VARIABLES.into_iter().find_map(env).or_else(|| set("bucket.region"));
         if let Some(source) = set("bucket.credentials").filter(|_| env("AWS_ACCESS_KEY_ID").is_none()) {
             let source = CredentialSource::parse(&source, Path::new("."));
             section.credentials = source.map_err(|why| Failure::usage(format!("bucket.credentials {why}")))?;
@@ -40,7 +45,10 @@ impl BucketSource {
         let has_limit = cluster.settings.iter().any(|setting| setting.key == "archive.local_bytes");
         let uses_env = set("bucket.credentials").is_none_or(|source| source == "env");
         let is_same = set("bucket.url").is_none_or(|other| other.trim_end_matches('/') == section.url());
-        let is_in_place = is_same && set("bucket.endpoint").is_none_or(|other| Some(other) == section.endpoint);
+        let endpoint = section.endpoint.as_deref().unwrap_or("").trim_end_matches('/');
+        let is_in_place = is_same && new_endpoint.as_ref().is_none_or(|other| other.trim_end_matches('/') == endpoint);
+        let inherits_endpoint = !is_same && new_endpoint.is_none();
+
         let own =
             [("url", Some(section.url())), ("endpoint", section.endpoint.clone()), ("region", section.region.clone())];
         let own = own
@@ -48,8 +56,10 @@ impl BucketSource {
             .filter_map(|(key, value)| Some(Setting { key: format!("bucket.{key}"), value: value?.into() }));
         let unset: Vec<Setting> = own.filter(|setting| set(&setting.key).is_none()).collect();
         cluster.settings.extend(unset);
+        cluster.settings.retain(|setting| setting.key != "bucket.endpoint" || new_endpoint.as_deref() != Some(""));
+
         let history = if is_in_place { History::InPlace } else { History::Fetched };
-        Ok(BucketSource { section, history, has_limit, uses_env })
+        Ok(BucketSource { section, history, has_limit, uses_env, inherits_endpoint })
     }
 
     /// Fetches into `dir`. With `until`, later revocations are carried over and returned.
@@ -61,11 +71,14 @@ impl BucketSource {
     ) -> CliResult<(Fetched, Undone)> {
         let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;
         let bar = Progress::new(global, 0, "{bytes} {msg} {elapsed}");
+        let progress = |bytes| bar.show(bytes, "fetched");
+        let downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress);
+
         let fetch = async {
-            let source = Source::open(bucket.clone(), cluster).await?;
-            let mut fetched = source.fetch(dir, (until, self.history), &|bytes| bar.show(bytes, "fetched")).await?;
+            let source = Source::open(downloads, cluster, self.history).await?;
+            let mut fetched = source.fetch(until).await?;
             let mut undone = Undone::default();
-            if until.is_some() {
+            if until.is_some() || !fetched.losses.is_empty() {
                 let (newest, loss) = source.newest_state().await?;
                 if let Some(loss) = loss {
                     let effect = "tokens that were revoked after it, and a fence that was raised, are not known";
@@ -101,6 +114,10 @@ impl BucketSource {
         if bytes > 0 && self.history == History::InPlace && !self.has_limit {
             let (size, next) = (out::human_size(bytes), "if that is too much for its disk, set archive.local_bytes");
             out::note(global, format_args!("each node will fetch {size} of archive files from the bucket; {next}"));
+        }
+        if let Some(endpoint) = self.section.endpoint.as_ref().filter(|_| self.inherits_endpoint) {
+            let next = "for AWS, remove it from their graven.toml, or restore with `--set bucket.endpoint=`";
+            out::note(global, format_args!("the nodes look for their new bucket at the endpoint {endpoint}; {next}"));
         }
         if self.uses_env {
             out::note(global, "the nodes need AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or bucket.credentials");

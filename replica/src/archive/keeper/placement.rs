@@ -1,7 +1,8 @@
 //! Decides which files stay whole on the disk, and exchanges the others for their indexes.
 //!
 //! A copy is deleted only if the committed list says that the object is in this cluster's own
-//! folder, and this node has just read the object's index itself. The index file is durable first.
+//! folder, no finding names the object, and this node has just read and verified all of it. The
+//! index file is durable first.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +16,8 @@ use crate::archive::file::assemble;
 use crate::archive::holders::ArchiveTask;
 use crate::archive::remote::{ObjectFault, Objects};
 use crate::archive::steps::Timing;
-use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::archive::table::{Archive, ArchiveFile, FileId, FileList};
+use crate::bucket::Name;
 
 /// The settings of a node with a bucket.
 #[derive(Debug, Clone, Copy)]
@@ -66,8 +68,16 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     /// Whether an index may take the place of whatever this node has of `file`. The cluster from
     /// which a file is inherited may delete its object.
-    pub(super) fn may_drop(&self, list: &FileList, file: &ArchiveFile) -> bool {
-        !self.is_stored(file.id) || self.placement.is_some_and(|it| list.home_of(file) == Some(it.cluster))
+    pub(super) fn may_drop(&self, archive: &Archive, file: &ArchiveFile) -> bool {
+        !self.is_stored(file.id) || (self.is_at_home(archive.list(), file) && !self.has_finding(archive, file))
+    }
+
+    pub(super) fn is_at_home(&self, list: &FileList, file: &ArchiveFile) -> bool {
+        self.placement.is_some_and(|placement| list.home_of(file) == Some(placement.cluster))
+    }
+
+    fn has_finding(&self, archive: &Archive, file: &ArchiveFile) -> bool {
+        self.placement.is_some_and(|placement| archive.findings.names(placement.cluster, Name::Archive(file.id)))
     }
 
     /// Exchanges some cold files for their indexes, and fetches one file that is not cold any more.
@@ -83,7 +93,9 @@ impl<D: Disk> ArchiveKeeper<D> {
         if self.placement.is_none() || !Arc::ptr_eq(&self.records.list(), list) {
             return;
         }
-        let is_surplus = |it: &&ArchiveFile| cold.contains(&it.id) && self.is_stored(it.id) && self.may_drop(list, it);
+        let is_surplus = |file: &&ArchiveFile| {
+            cold.contains(&file.id) && self.is_stored(file.id) && self.may_drop(&task.archive, file)
+        };
         let is_lacking = |it: &&ArchiveFile| !cold.contains(&it.id) && !self.has_whole(it.id) && self.has(it);
         let mut files: Vec<_> = list.files.iter().filter(is_surplus).collect();
         let drops = !files.is_empty();
@@ -109,10 +121,16 @@ impl<D: Disk> ArchiveKeeper<D> {
     /// Fetches the index of `file` from the bucket, and deletes any copy of the whole file.
     pub(super) fn keep_index(&mut self, list: &FileList, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
         let Some(key) = list.object_of(file) else { return Ok(false) };
-        let index = self.records.remote().index(&key, file).map_err(Unfetched::Bucket)?;
+        let remote = self.records.remote();
+        let has_copy = self.is_stored(file.id);
+        let index = if has_copy { remote.index_of_intact(&key, file) } else { remote.index(&key, file) };
+        let index = index.inspect_err(|fault| self.records.note_fault(file.id, fault)).map_err(Unfetched::Bucket)?;
+
         self.indexes.insert(file.id, false);
         self.write(&file.id.index_name(), &index, pace).map_err(Unfetched::Disk)?;
         self.indexes.insert(file.id, true);
+
+        assert!(!has_copy || self.is_at_home(list, file), "{key} is not in this cluster's folder");
         // Power fails here: both files exist, and the next start repeats the exchange.
         self.remove_whole(|id| *id == file.id).map_err(Unfetched::Disk)?;
         self.records.reopen(file.id);

@@ -11,7 +11,7 @@ use super::*;
 use crate::archive::Placement;
 use crate::archive::remote::{ObjectFault, Objects};
 use crate::archive::table::{ArchiveCommand, ArchiveFile, Change};
-use crate::bucket::{BucketCommand, Name};
+use crate::bucket::{BucketCommand, Findings, Name, Problem};
 use crate::tables::table::Table as _;
 
 const CLUSTER: u128 = 1;
@@ -41,6 +41,7 @@ struct Tiered {
     bucket: Arc<Memory>,
     file: ArchiveFile,
     home: u128,
+    findings: Findings,
 }
 
 impl Tiered {
@@ -52,7 +53,7 @@ impl Tiered {
         let (file, bucket) = (archiver.node.replica.archive().files[0].clone(), Arc::new(Memory::default()));
         let bytes = assemble(&archiver.disk, &file, |_, _| None).expect("intact");
         bucket.objects.lock().expect("not poisoned").insert(Name::Archive(file.id).key(home), bytes);
-        let mut tiered = Tiered { archiver, bucket, file, home };
+        let mut tiered = Tiered { archiver, bucket, file, home, findings: Findings::default() };
         tiered.restart(0);
         tiered
     }
@@ -70,6 +71,7 @@ impl Tiered {
         let mut task = node.replica.archive_task(Some(u64::MAX));
         task.archive
             .apply(&Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(self.home, vec![self.file.id]))));
+        task.archive.findings = Arc::new(self.findings.clone());
         task.timing = Timing { time_ms: node.now.wall_ms, ..*timing };
         let round = keeper.round(&task, &mut Alone);
         node.replica.archive_kept(node.now, round.report);
@@ -104,12 +106,17 @@ fn a_copy_is_dropped_only_after_the_commit_and_a_read_of_the_clusters_own_object
     tiered.set_down(true);
     tiered.round();
     tiered.set_down(false);
-    for at in tiered.file.index() {
+    for at in 0..tiered.file.bytes {
         tiered.flip(at);
         tiered.round();
         tiered.flip(at);
     }
+    assert_eq!(tiered.archiver.reader.take_suspects(), [tiered.file.id].into());
+    tiered.findings = Findings::new(CLUSTER, [(Name::Archive(tiered.file.id), Problem::Refused)]);
+    tiered.round();
     assert_eq!(tiered.stored(), [true, false]);
+
+    tiered.findings = Findings::default();
     tiered.round();
     assert_eq!((tiered.stored(), tiered.archiver.offsets()), ([false, true], vec![0, 1, 2]));
 
@@ -136,6 +143,9 @@ fn a_fault_of_the_bucket_is_never_a_gap_and_a_damaged_index_is_fetched_again() {
     tiered.archiver.keeper.scrub(0);
     assert_eq!(tiered.round(), 1);
     tiered.set_down(false);
+    tiered.flip(tiered.file.index().start);
+    assert_eq!(tiered.round(), 1, "the bucket's index is damaged too");
+    tiered.flip(tiered.file.index().start);
     assert_eq!((tiered.round(), tiered.stored(), tiered.archiver.offsets()), (0, [false, true], vec![0, 1, 2]));
 }
 

@@ -1,0 +1,163 @@
+//! A restore's reads of the bucket. They are retried, and kept on disk for the next run.
+
+use std::cell::Cell;
+use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use graven_replica::archive::table::ArchiveFile;
+use graven_replica::bucket::{BucketError, Name, Pending, Store};
+
+use super::{FetchError, History};
+use crate::backup::BackupError;
+use crate::bucket::client::{self, Bucket, Request};
+use crate::bucket::store::failure;
+
+/// The pause between two attempts doubles within these bounds.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// A read-only view of a bucket. A file from an earlier run is verified before it is used.
+pub struct Downloads<'a> {
+    pub(super) bucket: Bucket,
+    pub(super) dir: PathBuf,
+    timeout: Duration,
+    /// When the first request has failed since the last success.
+    failing_since: Cell<Option<Instant>>,
+    bytes: Cell<u64>,
+    progress: &'a dyn Fn(u64),
+}
+
+impl std::fmt::Debug for Downloads<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.bucket.fmt(f)
+    }
+}
+
+impl<'a> Downloads<'a> {
+    /// Keeps its files in `dir`, and gives up when requests have failed for `timeout`. `progress`
+    /// gets the number of bytes fetched so far.
+    pub fn new(bucket: Bucket, dir: &Path, timeout: Duration, progress: &'a dyn Fn(u64)) -> Downloads<'a> {
+        Downloads {
+            bucket,
+            dir: dir.to_owned(),
+            timeout,
+            failing_since: Cell::new(None),
+            bytes: Cell::new(0),
+            progress,
+        }
+    }
+
+    /// Repeats a request about `key` while its failure may pass.
+    pub(super) async fn retry<T>(&self, key: &str, request: impl Fn() -> Request<T>) -> Result<T, BucketError> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let cause = match request().await {
+                Err(cause @ client::BucketError::Unavailable(_)) => cause,
+                answered => {
+                    self.failing_since.set(None);
+                    return answered.map_err(|cause| failure(key.to_owned(), &cause));
+                }
+            };
+
+            let since = self.failing_since.get().unwrap_or_else(Instant::now);
+            self.failing_since.set(Some(since));
+            if self.has_timed_out() {
+                return Err(failure(key.to_owned(), &cause));
+            }
+            tokio::time::sleep(pause.min(self.timeout.saturating_sub(since.elapsed()))).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+    }
+
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.failing_since.get().is_some_and(|since| since.elapsed() >= self.timeout)
+    }
+
+    /// Fetches and verifies the archive file in the object `key`, or only its index. Returns the
+    /// path of the copy.
+    pub(super) async fn file(&self, key: &str, file: &ArchiveFile, history: History) -> Result<PathBuf, FetchError> {
+        let path = self.dir.join(history.name_of(file));
+        let is_intact = |bytes: &[u8]| match history {
+            History::InPlace => file.has_index(bytes),
+            History::Fetched => bytes.len() as u64 == file.bytes && Name::Archive(file.id).matches(bytes),
+        };
+        if fs::read(&path).is_ok_and(|bytes| is_intact(&bytes)) {
+            return Ok(path);
+        }
+
+        let request = || match history {
+            History::InPlace => self.bucket.get_range(key, file.index()),
+            History::Fetched => self.bucket.get(key),
+        };
+        let bytes = self.download(key, request).await?;
+        if !is_intact(&bytes) {
+            return Err(BucketError::Damaged(key.to_owned()).into());
+        }
+        self.keep(&path, &bytes)?;
+        Ok(path)
+    }
+
+    async fn download(&self, key: &str, request: impl Fn() -> Request<Bytes>) -> Result<Bytes, BucketError> {
+        let bytes = self.retry(key, request).await?;
+        self.bytes.set(self.bytes.get() + bytes.len() as u64);
+        (self.progress)(self.bytes.get());
+        Ok(bytes)
+    }
+
+    fn keep(&self, path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
+        // Only this directory is private, not the cluster's directory above it.
+        if let Some(parent) = self.dir.parent() {
+            fs::create_dir_all(parent).map_err(BackupError::io("make", parent))?;
+        }
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        made.and_then(|()| fs::write(path, bytes)).map_err(BackupError::io("write", path))
+    }
+}
+
+impl Store for Downloads<'_> {
+    fn get(&self, key: String) -> Pending<'_, Bytes> {
+        Box::pin(async move {
+            // A part of a snapshot cannot be verified alone, so it is not kept.
+            let name = Name::of_key(&key).map(|(_, name)| name).filter(|name| !matches!(name, Name::Snapshot { .. }));
+            let path = self.dir.join(key.replace('/', "-"));
+            if let (Some(name), Ok(bytes)) = (name, fs::read(&path))
+                && name.matches(&bytes)
+            {
+                return Ok(bytes.into());
+            }
+
+            let bytes = self.download(&key, || self.bucket.get(&key)).await?;
+            if name.is_some() {
+                // Best effort: only a later run needs the copy.
+                let _ = self.keep(&path, &bytes);
+            }
+            Ok(bytes)
+        })
+    }
+
+    fn list(&self, folder: String) -> Pending<'_, Vec<(String, u64)>> {
+        Box::pin(async move {
+            let objects = self.retry(&folder, || self.bucket.list(&folder, None)).await?;
+            Ok(objects.into_iter().map(|object| (object.name, object.bytes)).collect())
+        })
+    }
+
+    fn put(&self, key: String, _: Bytes) -> Pending<'_, ()> {
+        read_only(&key)
+    }
+
+    fn delete(&self, key: String) -> Pending<'_, ()> {
+        read_only(&key)
+    }
+
+    fn copy(&self, _: String, to: String) -> Pending<'_, ()> {
+        read_only(&to)
+    }
+}
+
+fn read_only(key: &str) -> Pending<'static, ()> {
+    Box::pin(std::future::ready(Err(BucketError::Unavailable(format!("a restore may not change {key}")))))
+}

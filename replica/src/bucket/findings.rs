@@ -1,0 +1,117 @@
+//! Findings: needed objects that are missing, damaged or refused.
+//!
+//! The leader relies on no object that a finding names. It replicates its findings, so that they
+//! outlast elections and restarts, and so that every node can [mend](super::mend) them. A finding
+//! ends when its object is read back intact, or when nothing needs the object any more.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::names::{Name, folder};
+use super::store::{BucketError, Store};
+
+/// The lowest feature level at which findings are replicated.
+pub(super) const FINDINGS_LEVEL: u32 = 13;
+/// Maximum number of replicated findings. Further ones follow as these are mended.
+const FINDINGS_MAX: usize = 256;
+
+/// What is wrong with an object. Part of the log format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Problem {
+    /// The bucket has no such object.
+    Missing,
+    /// The content does not match the name.
+    Damaged,
+    /// Reads of the object fail, while the bucket answers other requests.
+    Refused,
+}
+
+impl Problem {
+    /// The word for this problem in the status.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Problem::Missing => "missing",
+            Problem::Damaged => "damaged",
+            Problem::Refused => "refused",
+        }
+    }
+
+    fn of(cause: &BucketError) -> Problem {
+        match cause {
+            BucketError::Missing(_) => Problem::Missing,
+            BucketError::Damaged(_) => Problem::Damaged,
+            _ => Problem::Refused,
+        }
+    }
+}
+
+/// The findings about one cluster's folder. Part of the log format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// A restored cluster inherits the table, but has another folder.
+    cluster: u128,
+    objects: BTreeMap<Name, Problem>,
+}
+
+impl Findings {
+    pub(crate) fn new(cluster: u128, objects: impl IntoIterator<Item = (Name, Problem)>) -> Findings {
+        let objects: BTreeMap<Name, Problem> = objects.into_iter().take(FINDINGS_MAX).collect();
+        if objects.is_empty() { Findings::default() } else { Findings { cluster, objects } }
+    }
+
+    /// Whether no object is named.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.objects.is_empty()
+    }
+
+    /// Whether a finding names this object in the folder of `cluster`.
+    #[must_use]
+    pub fn names(&self, cluster: u128, name: Name) -> bool {
+        self.cluster == cluster && self.objects.contains_key(&name)
+    }
+
+    /// The findings, if they are about the folder of `cluster`.
+    pub(super) fn of(&self, cluster: u128) -> impl Iterator<Item = (Name, Problem)> + '_ {
+        self.objects.iter().filter(move |_| self.cluster == cluster).map(|(name, problem)| (*name, *problem))
+    }
+
+    /// Each object's key and problem. The key of a gap in the log ends with `*`.
+    pub fn keys(&self) -> impl Iterator<Item = (String, Problem)> + '_ {
+        self.objects.iter().map(|(name, problem)| (name.pattern(self.cluster), *problem))
+    }
+
+    /// The first finding as an error.
+    #[must_use]
+    pub fn first_error(&self) -> Option<BucketError> {
+        self.keys().next().map(|(key, problem)| match problem {
+            Problem::Missing => BucketError::Missing(key),
+            Problem::Damaged => BucketError::Damaged(key),
+            Problem::Refused => BucketError::Unavailable(format!("reads of the object {key} are refused")),
+        })
+    }
+}
+
+/// Reads an object, and tells its own faults from those of the bucket or the network. The object
+/// has a problem if two reads fail, and the bucket is known to have answered between them.
+pub(super) async fn inspect<T>(
+    store: &dyn Store,
+    cluster: u128,
+    read: impl AsyncFn() -> Result<T, BucketError>,
+) -> Result<Result<T, Problem>, BucketError> {
+    let first = match read().await {
+        Ok(value) => return Ok(Ok(value)),
+        Err(cause) => cause,
+    };
+    if !first.is_loss() {
+        store.list(format!("{}/base", folder(cluster))).await?;
+    }
+
+    match read().await {
+        Ok(value) => Ok(Ok(value)),
+        Err(second) if Problem::of(&second) == Problem::of(&first) => Ok(Err(Problem::of(&second))),
+        Err(second) => Err(second),
+    }
+}
