@@ -311,21 +311,28 @@ fn a_node_is_ready_gives_signs_of_life_while_its_protocol_thread_answers_and_say
     let mut bare = Bare::made(1, &[]);
     let path = bare.dir.join("manager");
     let manager = UnixDatagram::bind(&path).expect("a socket");
-    let hears = |within: Duration| {
-        manager.set_read_timeout(Some(within)).expect("a timeout");
+
+    // The socket queues only about ten datagrams, so it is read from the start, as by systemd.
+    let (sender, states) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
         let mut bytes = [0; 64];
-        let count = manager.recv(&mut bytes).ok()?;
-        Some(String::from_utf8_lossy(&bytes[..count]).into_owned())
-    };
+        while let Ok(count) = manager.recv(&mut bytes) {
+            let _test_ended = sender.send(String::from_utf8_lossy(&bytes[..count]).into_owned());
+        }
+    });
+    let hears_of = |state: &str| wait_for(state, || states.try_iter().find(|heard| heard == state));
+
     bare.start(1, &["env", &format!("NOTIFY_SOCKET={}", path.display()), "WATCHDOG_USEC=300000"]);
-    let hears_of = |state: &str| wait_for(state, || hears(PATIENCE).filter(|heard| heard == state));
     hears_of("READY=1");
     hears_of("WATCHDOG=1");
     let pid = bare.pid(1).expect("it runs");
     match Hang::of_thread(pid, "graven-protocol", "?epoll_wait,?epoll_pwait,?epoll_pwait2", Duration::from_secs(4)) {
         // A watchdog notification is due every 100 ms.
         Ok(_hang) => {
-            wait_for("silence", || hears(Duration::from_secs(1)).is_none().then_some(()));
+            wait_for("silence", || {
+                states.try_iter().for_each(drop);
+                states.recv_timeout(Duration::from_secs(1)).err()
+            });
             hears_of("WATCHDOG=1");
         }
         Err(why) => skipped(&why),
