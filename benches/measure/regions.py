@@ -64,7 +64,7 @@ class Graven:
     def start_second_client(self) -> "subprocess.Popen[str]":
         cluster = self.cluster
         cluster.client.run(*cluster.command("certs client second --role admin --dir"), cluster.home)
-        file = next(cluster.home.glob("**/second/client.toml"))
+        file = cluster.home / "client-second/client.toml"
 
         load = "bench append -q --clients 1 --batch 1 --rate 2 --seconds 600"
         return cluster.client.start(cluster.program, "--client", file, *load.split())

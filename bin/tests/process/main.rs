@@ -59,3 +59,4 @@ mod trim;
 mod upgrade;
 mod wal;
 mod work;
+mod zones;

@@ -22,6 +22,9 @@ const LOCKS: [(LockKind, &str); 3] =
     [(LockKind::Lock, "backup"), (LockKind::Lock, "report"), (LockKind::Election, "backup")];
 /// Shorter than many faults, so that leases expire.
 const TTL: Duration = Duration::from_secs(2);
+/// The lease with which a client takes each lock at the end. It must not expire, also where a
+/// renewal takes two round trips of 600 ms.
+const LAST_TTL: Duration = Duration::from_secs(10);
 /// Longest time for which a client holds a lock.
 const HOLD_MS: u64 = 30;
 /// Time for a lock to become free after the faults: a lease, an election, and one turn of each
@@ -137,7 +140,7 @@ impl Holder {
         };
         let free = async {
             let client = Client::connect(self.context.config.clone()).await.map_err(|error| stuck(&error))?;
-            let session = client.session(TTL).await.map_err(|error| stuck(&error))?;
+            let session = client.session(LAST_TTL).await.map_err(|error| stuck(&error))?;
             for lock in LOCKS {
                 let held = claim(&session, lock).await.map_err(|error| stuck(&error))?;
                 self.holds.enter(lock, self.number, &held)?;
