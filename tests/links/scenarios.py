@@ -46,7 +46,7 @@ def use_command_line(cluster: Cluster, follower: str) -> None:
     cluster.run("key put colour red")
     assert cluster.run("key get colour").strip() == "red"
     # Long enough for a renewal.
-    cluster.run("lock job -- sleep 5")
+    cluster.run("lock job --wait 0s -- sleep 5")
 
     cluster.run("snapshot put state --offset 2", LINE * 1000)
     assert cluster.run("snapshot get state") == LINE * 1000

@@ -98,7 +98,8 @@ pub(crate) fn verified(dir: &Path, global: &Global) -> CliResult<(backup::Backup
 /// Maximum number of attempts to copy the log. For example, a trim may delete entries that are not
 /// copied yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
-const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(1);
+/// A dial of the leader and a commit at a round trip of 600 ms.
+const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, global: &Global) -> CliResult<Manifest> {
     let client = context::connect(global).await?;

@@ -210,7 +210,17 @@ impl Cluster {
         let issued = issued.map_err(Failure::usage)?;
         let home = self.dir.join(format!("client-{name}"));
         let shown = home.display();
-        let endpoints = self.members(global).map_or_else(|| self.endpoints(), Ok)?;
+        let endpoints = match self.members(global) {
+            Some(endpoints) => endpoints,
+            None => {
+                let endpoints = self.endpoints()?;
+                out::note(
+                    global,
+                    format_args!("the cluster does not answer, so the endpoints are from the files here"),
+                );
+                endpoints
+            }
+        };
         fs::DirBuilder::new().mode(0o700).create(&home).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::usage(format!(
                 "{shown} exists already; use the client.toml in it, or move it away to make a new certificate for {name}"
@@ -262,7 +272,8 @@ impl Cluster {
     }
 }
 
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Two dials and a request at a round trip of 600 ms.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
 /// Appends a dummy port to an address that has no port, so that it parses as `HOST:PORT`.

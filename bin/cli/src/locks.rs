@@ -12,6 +12,7 @@ use graven_node::config::{parse_duration, parse_ttl};
 use graven_node::render::JsonLock;
 use rustix::system::uname;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
@@ -97,11 +98,13 @@ impl HoldOptions {
         guard::check_program(command)?;
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
-            let until = self.wait.map(|wait| tokio::time::Instant::now() + wait);
+            let begun = Instant::now();
+            let until = self.wait.map(|wait| begun + wait.max(SESSION_WAIT_MIN));
             let begin =
                 async { Ok(within(until, client.session(self.ttl)).await.ok_or_else(|| self.late(name, ""))??) };
             let session = signals.interrupt(begin).await?;
-            let held = signals.interrupt(self.hold(&client, &session, (kind, name, value), until)).await;
+
+            let held = signals.interrupt(self.hold(&client, &session, (kind, name, value), begun)).await;
             let ended = match held {
                 Ok(held) => guard::run(global, &session, self.ttl, Some(held.fence()), command, &mut signals).await,
                 Err(failure) => Err(failure),
@@ -116,18 +119,28 @@ impl HoldOptions {
         client: &Client,
         session: &Session,
         (kind, name, value): (LockKind, &str, &str),
-        until: Option<tokio::time::Instant>,
+        begun: Instant,
     ) -> CliResult<graven_net::client::Held> {
-        let held = async {
+        // A claim takes about as long as opening the session did. It gets that time even with a
+        // shorter `--wait`, so that a free lock is always taken.
+        let request_time = begun.elapsed().min(SESSION_WAIT_MIN);
+        let until = self.wait.map(|wait| (begun + wait).max(Instant::now() + CLAIM_WAIT_MIN + 2 * request_time));
+
+        let mut held = std::pin::pin!(async {
             match kind {
                 LockKind::Lock => session.lock_as(name, value).await,
                 LockKind::Election => session.campaign(name, value).await,
             }
-        };
-        if let Some(held) = within(until, held).await {
+        });
+        if let Some(held) = within(until, &mut held).await {
             return Ok(held?);
         }
-        let holders = tokio::time::timeout(HOLDER_TIMEOUT, client.locks(kind)).await;
+
+        let holders = tokio::select! {
+            biased;
+            held = held => return Ok(held?),
+            holders = tokio::time::timeout(HOLDER_TIMEOUT + 2 * request_time, client.locks(kind)) => holders,
+        };
         let holder = holders.ok().and_then(Result::ok).into_iter().flatten().find(|holder| holder.name == name);
         Err(self.late(name, &holder.map(|it| format!("; {} holds it ({})", it.owner, it.value)).unwrap_or_default()))
     }
@@ -139,13 +152,17 @@ impl HoldOptions {
 }
 
 /// The result of `work`, or `None` after the deadline `until`.
-async fn within<T>(until: Option<tokio::time::Instant>, work: impl Future<Output = T>) -> Option<T> {
+async fn within<T>(until: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
     match until {
         Some(until) => tokio::time::timeout_at(until, work).await.ok(),
         None => Some(work.await),
     }
 }
 
+/// The shortest wait for a session: a dial of the leader and a commit, at round trips of 600 ms.
+const SESSION_WAIT_MIN: Duration = Duration::from_secs(4);
+/// The shortest wait for a claim, which covers a slow sync.
+const CLAIM_WAIT_MIN: Duration = Duration::from_millis(100);
 /// Timeout for looking up who holds a lock. The answer only improves an error message.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 

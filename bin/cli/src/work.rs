@@ -307,7 +307,12 @@ impl Work {
                 }
                 Ok(Outcome::Lost) => {
                     let record = self.label(partition, task.offset);
-                    note(global, format_args!("ended the command for record {record}: its lease is lost"));
+                    note(
+                        global,
+                        format_args!(
+                            "ended the command for record {record}: its lease is lost; if that repeats, raise --lease"
+                        ),
+                    );
                     task.release(Duration::ZERO).await.or(Ok(()))
                 }
                 Ok(Outcome::Postponed | Outcome::Interrupted) | Err(_) => task.release(Duration::ZERO).await,

@@ -403,7 +403,10 @@ async fn follow(
 }
 
 fn over() -> Failure {
-    Failure::refused(ErrorCode::SessionExpired, "the session is over, and holds nothing any more; begin another one")
+    Failure::refused(
+        ErrorCode::SessionExpired,
+        "the session is over, and holds nothing any more; begin another one, with a longer ttl if renewals are slow",
+    )
 }
 
 const PAUSE: Duration = Duration::from_millis(50);

@@ -471,11 +471,12 @@ impl Protocol {
     }
 
     /// If the node is waiting for a leadership transfer before shutting down, ends that wait once
-    /// the transfer has finished or timed out.
+    /// the transfer has finished or timed out. Losing the leadership is not enough: the successor
+    /// may need this node's vote, and this node's clients should learn who leads.
     fn maybe_stepped_down(&mut self) {
         let Some(stepping) = &mut self.stepping_down else { return };
         let answered = !matches!(stepping.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        if (answered || !self.replica.leads() || Instant::now() >= stepping.until)
+        if (answered || Instant::now() >= stepping.until)
             && let Some(stepping) = self.stepping_down.take()
         {
             let _ = stepping.done.send(());
