@@ -4,11 +4,13 @@ import contextlib
 import json
 import os
 import random
+import re
 import signal
 import socket
 import subprocess
 import threading
 import time
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,8 @@ from typing import Any
 # Many times the longest wait on a busy machine.
 PATIENCE_S = 60
 HOST = "127.0.0.1"
+IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
+SEED = int(os.environ.get("GRAVEN_SEED") or random.randrange(1 << 32))
 
 
 def wait_for(what: str, condition: Callable[[], object]) -> None:
@@ -54,6 +58,15 @@ class Cluster:
     def json(self, *arguments: str) -> Any:
         return json.loads(self.run(*arguments, "--json"))
 
+    def get(self, path: str) -> Any:
+        """The first line of JSON of a route."""
+        with urllib.request.urlopen(self.urls[0] + path, timeout=PATIENCE_S) as response:
+            return json.loads(response.readline())
+
+    def secure_address(self) -> list[str]:
+        """The URL and the authority of a cluster without `http.plain`."""
+        return [self.urls[0].replace("http:", "https:"), str(self.dir / "ca.crt")]
+
     def signal(self, node: str, number: signal.Signals) -> None:
         os.kill(int((self.dir / node / "graven.pid").read_text()), number)
 
@@ -90,7 +103,8 @@ class Proxy:
     def __init__(self, port: int) -> None:
         self.port, self.listener = port, socket.create_server((HOST, 0))
         self.url = f"http://{HOST}:{self.listener.getsockname()[1]}"
-        # Called instead of forwarding the next successful answer, whose connection is then closed.
+        # Called instead of forwarding the next successful answer, whose connection is then closed. The opening of a
+        # session is spared.
         self.lose_answer: Callable[[], object] | None = None
         # Each connection is closed after this many bytes from the node.
         self.cut_after: int | None = None
@@ -98,6 +112,9 @@ class Proxy:
         self.is_silent = False
         # Whether each connection is closed instead of forwarding its next request.
         self.is_down = False
+        self.rewrite: Callable[[bytes], bytes] = lambda request: request
+        # The chunks that begin a request.
+        self.requests: list[bytes] = []
         self.faults = 0
         threading.Thread(target=self.accept, daemon=True).start()
 
@@ -116,6 +133,9 @@ class Proxy:
                 if self.fault(chunk, sent, sink) if is_answer else self.is_down:
                     self.faults += 1
                     break
+                if not is_answer and b" HTTP/1.1\r\n" in chunk:
+                    self.requests.append(chunk)
+                    chunk = self.rewrite(chunk)
                 if not (is_answer and self.is_silent):
                     sink.sendall(chunk)
                     sent += len(chunk)
@@ -125,7 +145,11 @@ class Proxy:
 
     def fault(self, chunk: bytes, sent: int, caller: socket.socket) -> bool:
         """Returns whether the connection ends at this chunk of an answer."""
-        if self.lose_answer and chunk.startswith(b"HTTP/1.1 2"):
+        if (
+            self.lose_answer
+            and chunk.startswith(b"HTTP/1.1 2")
+            and not re.match(rb"POST \S*sessions\b", self.requests[-1])
+        ):
             meanwhile, self.lose_answer = self.lose_answer, None
             meanwhile()
             return True

@@ -15,15 +15,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import applications
+import faults
 import openapi
 import outages
 import samples
-from nodes import Cluster
+import sessions
+from nodes import IS_LONG, SEED, Cluster
 from remote import Driver
 from scenarios import SCENARIOS, Case
 
 HERE = Path(__file__).resolve().parent
-IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
 # Most scenarios wait, so many run at once.
 AT_ONCE = 12
 Checks = dict[str, Callable[[], None]]
@@ -54,6 +56,16 @@ class Suite:
             checks |= {case.name: functools.partial(run, case) for case in cases}
         return checks
 
+    def lifecycles(self, cluster: Cluster, secured: Cluster) -> Checks:
+        def check(topic: str, *command: str | Path) -> None:
+            cluster.run("stream", "create", topic, "--partitions=3")
+            samples.run(*command, cluster.urls[0], topic, *secured.secure_address(), cwd=self.home, env=self.env)
+
+        return {
+            "python-lifecycles": lambda: check("python", sys.executable, HERE / "lifecycles.py"),
+            "js-lifecycles": lambda: check("js", "node", HERE / "lifecycles.mjs", self.js / "dist/index.js"),
+        }
+
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
 
@@ -79,8 +91,14 @@ class Suite:
         checks |= self.for_each_client(secured, outages.a_token_and_the_authority_are_checked)
         # The proxy makes the faults of these scenarios, so one node will do.
         proxied = cluster if IS_LONG else self.cluster(1)
-        self.together(checks | self.for_each_client(proxied, *SCENARIOS))
+        checks |= self.lifecycles(proxied, secured)
+        scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
+        self.together(checks | self.for_each_client(proxied, *scenarios))
         if IS_LONG:
+            programs = applications.Applications(cluster, self.directory(), self.env, self.js)
+            self.check("frameworks", programs.frameworks)
+            self.check("load", programs.load)
+            self.check("crowd", lambda: applications.crowd(secured, self.env))
             self.check("installs", lambda: samples.installs(cluster, self.directory()))
             self.check("openapi", lambda: openapi.fuzz(self.cluster(1), self.directory()))
             self.check("browser", lambda: samples.browser(self.program, self.directory(), self.js))
@@ -96,6 +114,7 @@ def main() -> int:
     parser.add_argument("program", type=Path, help="the graven program")
     parser.add_argument("js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
     parser.add_argument("only", nargs="?", default="", help="run only the checks with this in their name")
+    parser.add_argument("--older", action="store_true", help="the program is below feature level 13")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -105,7 +124,11 @@ def main() -> int:
     began, home = time.monotonic(), Path(tempfile.mkdtemp(prefix="graven-clients-"))
     with ExitStack() as stack:
         suite = Suite(options, home, stack)
-        suite.run()
+        print(f"GRAVEN_SEED={SEED}")
+        if options.older:
+            suite.together(suite.for_each_client(suite.cluster(1), *SCENARIOS))
+        else:
+            suite.run()
     print(f"{len(suite.passed)} passed, {len(suite.failed)} failed, in {time.monotonic() - began:.0f} s")
     if suite.failed:
         print(f"the nodes' files are in {home}")

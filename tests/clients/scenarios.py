@@ -152,10 +152,18 @@ def a_refusal_after_a_lost_answer_is_unknown_unless_it_is_final(case: Case) -> N
     stream.append("a")
     old = client.put(case.name, "1").revision
     client.put(case.name, "2")
-    proxy.is_down = True
 
     def detour() -> Any:
-        return case.client(proxy.url, *case.cluster.urls)
+        """A client that has a session, and loses its next request."""
+        own, client = case.proxied()
+        client.put(f"{case.name}/session", "")
+
+        def lose(_: bytes) -> bytes:
+            own.rewrite = lambda request: request
+            raise ConnectionError
+
+        own.rewrite = lose
+        return client
 
     with raises("conflict", "refused"):
         detour().put(case.name, "3", if_revision=old)
@@ -164,8 +172,9 @@ def a_refusal_after_a_lost_answer_is_unknown_unless_it_is_final(case: Case) -> N
     # A delayed attempt would succeed once the key is deleted.
     with raises("conflict", "unknown"):
         detour().put(case.name, "3", if_revision=0)
+    proxy.is_down = True
     with raises(("unavailable", "timeout"), "unknown"):
-        case.client(proxy.url, timeout=2 * SECOND).stream(case.name).append("b")
+        case.client(proxy.url, timeout=2 * SECOND).stream(case.name).append("b", idempotency_key="b")
     with raises(("unavailable", "timeout"), "refused"):
         case.client(proxy.url, timeout=SECOND / 2).get(case.name)
 
@@ -190,8 +199,8 @@ def reads_and_watches_resume_where_they_were_cut(case: Case) -> None:
     client.transact(changes)
     proxy.cut_after = 1700
     assert texts(topic.read()) == texts(topic.read(follow=True), 12) == expected
-    assert texts(client.stream(case.name).read()) == expected[:4]
-    assert texts(client.stream(case.name).read(start=-4, follow=True), 4) == expected[:4]
+    assert texts(client.topic(case.name, 0).read()) == expected[:4]
+    assert texts(client.topic(case.name, 0).read(start=-4, follow=True), 4) == expected[:4]
     assert texts(client.watch(case.name, revision), 12) == expected
     assert proxy.faults >= 10
 

@@ -1,12 +1,15 @@
-import { GravenError } from "./errors.js";
+import type { Abortable } from "./aborts.js";
+import { CursorReader } from "./cursors.js";
+import { GravenError, malformed } from "./errors.js";
 import { feed } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
 import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
 import { StoredRecord, toText } from "./records.js";
-import { checkOptions, duration, type Fetch, Nodes, position, type Query, segment, writeRequest } from "./requests.js";
+import { checkOptions, duration, type Fetch, Nodes, position, type Query, segment } from "./requests.js";
 import { fetchTrusting } from "./tls.js";
-import { commit, type Committed, type Offsets, Transaction } from "./transactions.js";
+import { type Committed, type Schedule, Transaction } from "./transactions.js";
 import { Task, type WorkOptions } from "./work.js";
+import { type Ack, type WriteOptions, Writer } from "./writer.js";
 
 export interface ClientOptions {
   token?: string;
@@ -42,11 +45,16 @@ interface KeyLine {
   deleted?: boolean;
 }
 
+interface KeyOptions extends Abortable {
+  ifRevision?: number;
+}
+
 type Block<T> = (held: Held) => T | Promise<T>;
 
 /** A client of one cluster. It fails over between nodes, and stores a retried write once. */
 export class Client {
   readonly #nodes: Nodes;
+  readonly #writer: Writer;
 
   constructor(nodes: string | readonly string[], options: ClientOptions = {}) {
     checkOptions(options, ["token", "ca", "timeout", "fetch"]);
@@ -59,6 +67,7 @@ export class Client {
     const send = options.fetch ?? (ca === undefined ? (url, init) => fetch(url, init) : fetchTrusting(ca));
     const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token.trim()}` };
     this.#nodes = new Nodes(typeof nodes === "string" ? [nodes] : nodes, headers, timeout, send);
+    this.#writer = new Writer(this.#nodes);
   }
 
   stream(name: string): Stream {
@@ -77,24 +86,26 @@ export class Client {
 
   /** The whole log, for appending and reading. */
   log(): Stream {
-    return new Stream(this.#nodes, {});
+    return new Stream(this.#writer, {});
   }
 
   #open(kind: string, name: string, partition?: number): Stream {
     // Without the name, requests would go to the whole log.
     if (typeof name !== "string") throw new TypeError(`the name of the ${kind} must be a string`);
-    return new Stream(this.#nodes, { [kind]: name, partition });
+    return new Stream(this.#writer, { [kind]: name, partition });
   }
 
   /** Commits a transaction, exactly once. */
-  async transact(transaction: Transaction): Promise<Committed> {
-    return commit(this.#nodes, transaction.lines);
+  async transact(transaction: Transaction, options: WriteOptions = {}): Promise<Committed> {
+    checkOptions(options, ["idempotencyKey", "signal"]);
+    return this.#writer.commit(transaction.lines, options);
   }
 
   /** Reads a key; `null` if it does not exist. */
-  async get(key: string): Promise<Entry | null> {
+  async get(key: string, options?: Abortable): Promise<Entry | null> {
+    const signal = signalOf(options);
     try {
-      const { bytes, headers } = await this.#nodes.send({ method: "GET", path: `/v1/keys/${segment(key)}` });
+      const { bytes, headers } = await this.#nodes.send({ method: "GET", path: `/v1/keys/${segment(key)}`, signal });
       return { key, value: bytes, text: toText(bytes), revision: revisionOf(headers), deleted: false };
     } catch (error) {
       if (error instanceof GravenError && error.code === "not_found") return null;
@@ -103,19 +114,24 @@ export class Client {
   }
 
   /** Sets a key, exactly once. With `ifRevision` it must be at that revision; 0 if it is new. */
-  async put(key: string, value: Data, options?: { ifRevision?: number }): Promise<Committed> {
-    return this.transact(new Transaction().put(key, value, options));
+  async put(key: string, value: Data, options: KeyOptions = {}): Promise<Committed> {
+    checkOptions(options, ["ifRevision", "signal"]);
+    const { ifRevision, signal } = options;
+    return this.transact(new Transaction().put(key, value, { ifRevision }), { signal });
   }
 
   /** Deletes a key if it exists. With `ifRevision` it must be at that revision. */
-  async delete(key: string, options?: { ifRevision?: number }): Promise<Committed> {
-    return this.transact(new Transaction().delete(key, options));
+  async delete(key: string, options: KeyOptions = {}): Promise<Committed> {
+    checkOptions(options, ["ifRevision", "signal"]);
+    const { ifRevision, signal } = options;
+    return this.transact(new Transaction().delete(key, { ifRevision }), { signal });
   }
 
   /** Lists the keys that begin with `prefix`. */
-  async keys(prefix = ""): Promise<Listing> {
-    const answer = await this.#nodes.send({ method: "GET", path: "/v1/keys", query: { prefix } });
-    return { entries: answer.lines<KeyLine>().map(parseEntry), revision: revisionOf(answer.headers) };
+  async keys(prefix = "", options?: Abortable): Promise<Listing> {
+    const signal = signalOf(options);
+    const answer = await this.#nodes.send({ method: "GET", path: "/v1/keys", query: { prefix }, signal });
+    return { entries: answer.lines<KeyLine>(["key"]).map(parseEntry), revision: revisionOf(answer.headers) };
   }
 
   /** The changes after the revision `after`, such as that of `keys`, of the keys with `prefix`. */
@@ -150,24 +166,11 @@ export class Client {
 /** "start", "end", an offset, -N for the last N records, or a time. */
 export type Start = number | string | Date;
 
-export interface AppendOptions extends RecordFields {
+export interface AppendOptions extends RecordFields, Schedule, WriteOptions {
   /** The offset that the first record must get. */
   expect?: number;
   /** A lock that must still be held. */
   lock?: { fence: number };
-  /** The records are durable now, and appended at this time. */
-  at?: Date;
-  /** The records are durable now, and appended after this delay. */
-  delay?: number;
-}
-
-/** The result of an append. */
-export interface Ack {
-  /** `null` if the records were scheduled, or went to several partitions. */
-  first: number | null;
-  last: number | null;
-  partitions: Record<number, Offsets>;
-  scheduled: number;
 }
 
 export interface ReadOptions {
@@ -175,6 +178,8 @@ export interface ReadOptions {
   start?: Start;
   /** Start after the record with this id. */
   after?: string | null;
+  /** Resume at this cursor, and advance it past a record once the next one is asked for. */
+  cursor?: string;
   /** Wait for new records; in one stream or partition, until that is closed. */
   follow?: boolean;
   /** Ends the iteration with the signal's reason. */
@@ -184,47 +189,49 @@ export interface ReadOptions {
 /** A stream, a topic or one of its partitions, a prefix, or the whole log. */
 export class Stream {
   readonly #nodes: Nodes;
-  readonly #target: Query;
+  readonly #writer: Writer;
+  /** @internal */
+  readonly target: Query;
 
   /** @internal */
-  constructor(nodes: Nodes, target: Query) {
-    this.#nodes = nodes;
-    this.#target = target;
+  constructor(writer: Writer, target: Query) {
+    this.#nodes = writer.nodes;
+    this.#writer = writer;
+    this.target = target;
   }
 
   /** Creates the stream with one partition, unless it exists with that type. */
-  async create(options: { contentType?: string } = {}): Promise<void> {
-    checkOptions(options, ["contentType"]);
-    const path = `/v1/stream/${segment(String(this.#target.stream ?? this.#target.topic ?? ""))}`;
+  async create(options: { contentType?: string } & Abortable = {}): Promise<void> {
+    checkOptions(options, ["contentType", "signal"]);
+    const path = `/v1/stream/${segment(String(this.target.stream ?? this.target.topic ?? ""))}`;
     const headers = options.contentType === undefined ? undefined : { "content-type": options.contentType };
-    await this.#nodes.send({ method: "PUT", path, headers, writes: true });
+    await this.#nodes.send({ method: "PUT", path, headers, writes: true, signal: options.signal });
   }
 
   /** Appends exactly once, and atomically for each partition. Creates a missing stream. */
   async append(records: Records, options: AppendOptions = {}): Promise<Ack> {
-    checkOptions(options, ["key", "headers", "expect", "lock", "at", "delay"]);
+    checkOptions(options, ["key", "headers", "expect", "lock", "at", "delay", "idempotencyKey", "signal"]);
     const { expect, lock, at, delay } = options;
-    const conditions = { expect, lock: lock === undefined ? undefined : String(lock.fence) };
-    const query = { ...this.#target, ...conditions, format: "json", at: position(at), in: duration(delay) };
-    const request = { ...writeRequest("/v1/log", query, encodeRecords(records, options)), conditions: [conditions] };
-    type Json = Partial<Offsets> & { partitions?: (Offsets & { partition: number })[]; scheduled?: number };
-    const answer = await this.#nodes.send(request);
-    const { first = null, last = null, partitions = [], scheduled = 0 } = answer.json<Json>();
-    const byNumber = Object.fromEntries(partitions.map(({ partition, ...offsets }) => [partition, offsets]));
-    return { first, last, partitions: byNumber, scheduled };
+    const fence = lock === undefined ? undefined : String(lock.fence);
+    const terms = { expect, lock: fence, at: position(at), in: duration(delay) };
+    return this.#writer.append(this.target, terms, encodeRecords(records, options), options);
   }
 
   /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */
   async *read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
-    checkOptions(options, ["start", "after", "follow", "signal"]);
-    const { start, after, follow, signal } = options;
-    const query = { ...this.#target, from: position(start), after, live: follow ? "sse" : undefined };
+    checkOptions(options, ["start", "after", "cursor", "follow", "signal"]);
+    const { start, after, cursor, follow, signal } = options;
+    const query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
+    if (cursor !== undefined) {
+      if (after) throw new GravenError("usage", "`cursor` and `after` exclude each other");
+      return yield* new CursorReader(this.#nodes, this.target, cursor).read(query, signal);
+    }
     for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, signal)) yield new StoredRecord(line);
   }
 
   /** Iterates over tasks. All workers with the same `cursor` share the records. */
   work(cursor: string, options: WorkOptions = {}): AsyncGenerator<Task, void> {
-    return Task.takeAll(this.#nodes, this.#target, cursor, options);
+    return Task.takeAll(this.#writer, this.target, cursor, options);
   }
 }
 
@@ -234,5 +241,12 @@ function parseEntry({ key, revision, value: text, base64 = "", deleted = false }
 }
 
 function revisionOf(headers: Headers): number {
+  if (!headers.has("graven-revision")) throw malformed();
   return Number(headers.get("graven-revision"));
+}
+
+/** Ignores the index that `names.map(client.get, client)` passes in place of options. */
+function signalOf(options: Abortable | undefined): AbortSignal | undefined {
+  if (typeof options === "object") checkOptions(options, ["signal"]);
+  return options?.signal;
 }

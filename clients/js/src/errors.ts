@@ -26,3 +26,13 @@ export function parseError(text: string): GravenError {
   if (typeof code !== "string") throw new TypeError("the error has no code");
   return new GravenError(code, message, outcome, details);
 }
+
+/** @internal */
+export function hasCode(error: unknown, code: string): error is GravenError {
+  return error instanceof GravenError && error.code === code;
+}
+
+/** @internal */
+export function malformed(outcome: Outcome = "refused"): GravenError {
+  return new GravenError("internal", "the response is not that of a graven node", outcome);
+}

@@ -1,10 +1,15 @@
 /** Long responses with records or changes of keys, which resume at any node. */
 
-import { GravenError, parseError } from "./errors.js";
-import { Attempts, type Connection, type Nodes, type Query } from "./requests.js";
+import { GravenError, hasCode, malformed, parseError } from "./errors.js";
+import { Attempts, type Nodes, type Query } from "./requests.js";
 
-/** An idle node sends a comment every 15 seconds, so a longer silence is a dead connection. */
-const SILENCE_MS = 20_000;
+/**
+ * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
+ * Older nodes send fewer, which only costs a reconnection.
+ */
+const SILENCE_MS = 9000;
+/** A read that does not follow has no comments. Its limit doubles at each timeout, up to this. */
+const SILENCE_MAX_MS = 72_000;
 /** A response that has lasted this long has worked. Its failure begins a new timeout. */
 const HEALTHY_MS = 2000;
 
@@ -18,21 +23,30 @@ interface Item {
 export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?: AbortSignal): AsyncGenerator<T> {
   const attempts = new Attempts(nodes, { method: "GET", path, query, signal });
   const hasEvents = query.live !== undefined || "watch" in query;
+  let silenceMs = SILENCE_MS;
+  let source: string | undefined;
+
   for (;;) {
     const connection = attempts.next();
     let opened = Infinity;
     let hasItems = false;
     let failure: unknown = new GravenError("unavailable", "the node has ended the response");
     try {
-      if ((await connection.open()).status === 204) return;
+      const { status, headers } = await connection.open();
+      if (status === 204) return;
+      source = checkedSource(source, headers);
       opened = performance.now();
-      for await (const { id, data } of hasEvents ? events(connection) : plainItems(connection)) {
-        if (data !== undefined) {
-          hasItems = true;
-          signal?.throwIfAborted();
-          yield onItem(query, data, id) as T;
-        } else if (id !== undefined && !query.after) {
-          query.lastEventId = id;
+
+      const parser = new Parser(hasEvents);
+      for (let chunk; (chunk = await connection.read(silenceMs)); ) {
+        for (const { id, data } of parser.receive(chunk)) {
+          if (data !== undefined) {
+            hasItems = true;
+            signal?.throwIfAborted();
+            yield onItem(query, data, id) as T;
+          } else if (id !== undefined && !query.after) {
+            query.lastEventId = id;
+          }
         }
       }
       if (!hasEvents) return;
@@ -41,9 +55,18 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
     } finally {
       connection.close();
     }
+
+    const wasSlow = !hasEvents && opened < Infinity && hasCode(failure, "timeout");
+    if (wasSlow) silenceMs = Math.min(2 * silenceMs, SILENCE_MAX_MS);
     if (hasItems || performance.now() - opened > HEALTHY_MS) attempts.restart();
     await attempts.onFailure(failure);
   }
+}
+
+function checkedSource(known: string | undefined, headers: Headers): string | undefined {
+  const source = headers.get("graven-source") ?? known;
+  if (known === undefined || source === known) return source;
+  throw new GravenError("conflict", "the topic was dropped, or the cluster restored, during the read");
 }
 
 function onItem(query: Query, data: string, eventId: string | undefined): Item {
@@ -51,7 +74,7 @@ function onItem(query: Query, data: string, eventId: string | undefined): Item {
   try {
     item = JSON.parse(data) as Item;
   } catch {
-    throw new GravenError("internal", "the response is not that of a graven node");
+    throw malformed();
   }
   if (item.trimmed) {
     throw new GravenError("trimmed", "records were trimmed before they were read", "refused", item.trimmed);
@@ -69,32 +92,32 @@ function onItem(query: Query, data: string, eventId: string | undefined): Item {
 
 type Event = Record<string, string | undefined>;
 
-async function* events(connection: Connection): AsyncGenerator<Event> {
-  let event: Event = {};
-  for await (const line of lines(connection)) {
-    // A temporary error is a comment in a response with status 200.
-    if (line.startsWith(": {")) throw parseError(line.slice(2));
-    if (line) {
-      const colon = line.indexOf(":");
-      event[line.slice(0, colon)] = line.slice(colon + 2);
-    } else {
-      yield event;
-      event = {};
+/** Divides a body into server-sent events, or into lines. */
+class Parser {
+  readonly #decoder = new TextDecoder();
+  #rest = "";
+  #event: Event = {};
+
+  constructor(private readonly hasEvents: boolean) {}
+
+  *receive(chunk: Uint8Array): Generator<Event> {
+    const lines = this.#decoder.decode(chunk, { stream: true }).split("\n");
+    lines[0] = this.#rest + lines[0];
+    this.#rest = lines.pop() ?? "";
+
+    for (const line of lines) {
+      if (!this.hasEvents) {
+        yield { data: line };
+      } else if (line.startsWith(": {")) {
+        // A temporary error is a comment in a response with status 200.
+        throw parseError(line.slice(2));
+      } else if (line) {
+        const colon = line.indexOf(":");
+        this.#event[line.slice(0, colon)] = line.slice(colon + 2);
+      } else {
+        yield this.#event;
+        this.#event = {};
+      }
     }
-  }
-}
-
-async function* plainItems(connection: Connection): AsyncGenerator<Event> {
-  for await (const data of lines(connection)) yield { data };
-}
-
-async function* lines(connection: Connection): AsyncGenerator<string> {
-  const decoder = new TextDecoder();
-  let rest = "";
-  for (let chunk; (chunk = await connection.read(SILENCE_MS)); ) {
-    const parts = decoder.decode(chunk, { stream: true }).split("\n");
-    parts[0] = rest + parts[0];
-    rest = parts.pop() ?? "";
-    yield* parts;
   }
 }

@@ -1,6 +1,8 @@
 import { GravenError } from "./errors.js";
 import { ATTEMPT_MS, type Nodes, PAUSE_MAX_MS, type Request } from "./requests.js";
 
+/** The longest wait of one request. With the time for its answer, it stays below ten seconds. */
+export const WAIT_MS = 5000;
 const ENDED = ["conflict", "session_expired", "not_found"];
 
 /** A hold or a session. It is renewed in the background until each `start` has had its `stop`. */
@@ -35,14 +37,15 @@ export class Lease {
     const sent = performance.now();
     // A node that hangs must leave enough of the lease for the other nodes.
     const attemptMs = Math.min(ATTEMPT_MS, this.durationMs / 4);
+    const isWanted = () => !this.hasEnded;
     try {
-      await this.nodes.send({ ...this.renewal, attemptMs, timeoutMs: this.durationMs });
+      await this.nodes.send({ ...this.renewal, attemptMs, timeoutMs: this.durationMs, isWanted });
     } catch (error) {
       this.hasEnded ||= error instanceof GravenError && ENDED.includes(error.code);
       this.#due = performance.now() + Math.min(PAUSE_MAX_MS, this.durationMs / 10);
       throw error;
     }
-    this.#renewed = sent;
+    this.#renewed = Math.max(this.#renewed, sent);
     this.#due = sent + this.durationMs / 3;
   }
 
@@ -58,8 +61,8 @@ export class Lease {
 }
 
 /** Divides a wait into at least one part. */
-export function* waits(totalMs: number, mostMs: number): Generator<number> {
+export function* waits(totalMs: number): Generator<number> {
   const end = performance.now() + totalMs;
-  do yield Math.max(Math.min(end - performance.now(), mostMs), 0);
+  do yield Math.max(Math.min(end - performance.now(), WAIT_MS), 0);
   while (performance.now() < end);
 }

@@ -1,9 +1,12 @@
-import { GravenError } from "./errors.js";
-import { Lease, waits } from "./leases.js";
-import { checkOptions, duration, type Nodes, type Request, segment } from "./requests.js";
+/** Locks. The session is opened first, so that a claim can be repeated and keeps its place. */
 
-/** The longest wait of one request. The next request joins the end of the lock's queue. */
-const WAIT_MS = 60_000;
+import { abortable, CLEANUP_MS, sleep } from "./aborts.js";
+import { GravenError, hasCode } from "./errors.js";
+import { Lease, WAIT_MS, waits } from "./leases.js";
+import { checkOptions, duration, type Nodes, type Query, type Request, segment } from "./requests.js";
+
+/** The leader holds a repeated claim for three seconds, even if the request asks for no wait. */
+const CLAIM_ATTEMPT_MS = 4000;
 
 export interface LockOptions {
   /** How long the lock outlives a holder that has died; 10 seconds by default. */
@@ -18,53 +21,166 @@ export interface LockOptions {
 export class Held {
   /** A fencing token: it rises with each hold. */
   readonly fence: number;
-  readonly #nodes: Nodes;
-  readonly #lease: Lease;
-  #release?: Request;
+  readonly #session: Session;
 
-  private constructor(nodes: Nodes, ttl: number, { session, fence }: { session: number; fence: number }) {
-    const path = `/v1/sessions/${session}`;
+  private constructor({ session, fence }: Grant) {
     this.fence = fence;
-    this.#nodes = nodes;
-    this.#lease = new Lease(nodes, ttl, { method: "PUT", path });
-    this.#release = { method: "DELETE", path, timeoutMs: ttl };
+    this.#session = session;
   }
 
   /** @internal */
   static async acquire(nodes: Nodes, name: string, options: LockOptions): Promise<Held> {
     checkOptions(options, ["ttl", "wait", "signal"]);
-    const { ttl = 10_000, wait = Infinity, signal } = options;
-    const path = `/v1/locks/${segment(name)}`;
-    let failure: unknown;
-    for (const waitMs of waits(wait, WAIT_MS)) {
-      let held;
-      try {
-        const claim = { method: "POST", path, query: { ttl: duration(ttl) }, waitMs, signal };
-        held = new Held(nodes, ttl, (await nodes.send(claim)).json());
-        // The answer may be old. Only a renewal shows how long the session lasts.
-        await held.#lease.renew();
-        held.#lease.start();
-        return held;
-      } catch (error) {
-        if (!held && !(error instanceof GravenError && error.code === "conflict")) throw error;
-        failure = held ? error : new GravenError("conflict", `the lock "${name}" is held by another caller`);
-      }
-    }
-    throw failure;
+    return new Held(await new Claim(nodes, name, options).acquire());
   }
 
   /** Whether the session may have ended, so that another caller may have the lock. */
   get lost(): boolean {
-    return this.#lease.isLost;
+    return this.#session.lease.isLost;
   }
 
   /** Releases the lock. Best effort: the session also expires by itself. */
   async release(): Promise<void> {
-    const request = this.#release;
-    if (!request) return;
-    this.#release = undefined;
-    this.#lease.hasEnded = true;
-    this.#lease.stop();
-    await this.#nodes.send(request).catch(() => undefined);
+    await this.#session.end();
+  }
+}
+
+interface Grant {
+  session: Session;
+  fence: number;
+}
+
+interface Claimed {
+  session: number;
+  fence?: number;
+}
+
+/** A session that is renewed until `end`. */
+class Session {
+  readonly lease: Lease;
+  readonly #ending: Request;
+  #ended?: Promise<boolean>;
+
+  constructor(
+    private readonly nodes: Nodes,
+    readonly number: number,
+    ttl: number,
+  ) {
+    const path = `/v1/sessions/${number}`;
+    this.#ending = { method: "DELETE", path, timeoutMs: ttl };
+    this.lease = new Lease(nodes, ttl, { method: "PUT", path });
+    this.lease.start();
+  }
+
+  /** Returns whether the cluster has confirmed the end. */
+  end(): Promise<boolean> {
+    if (!this.#ended) {
+      this.lease.hasEnded = true;
+      this.lease.stop();
+      this.#ended = this.nodes.send(this.#ending).then(() => true, () => false);
+    }
+    return this.#ended;
+  }
+}
+
+/** One caller's wait for a lock. */
+class Claim {
+  readonly #path: string;
+  readonly #ttl: number;
+  readonly #end: number;
+  readonly #signal?: AbortSignal;
+  #session?: Session;
+  /** Whether a session that this caller could not end may hold the lock. */
+  #hasOrphan = false;
+
+  constructor(
+    private readonly nodes: Nodes,
+    private readonly name: string,
+    { ttl = 10_000, wait = Infinity, signal }: LockOptions,
+  ) {
+    this.#path = `/v1/locks/${segment(name)}`;
+    this.#ttl = ttl;
+    this.#end = performance.now() + wait;
+    this.#signal = signal;
+  }
+
+  async acquire(): Promise<Grant> {
+    for (let isOlderNode = false; ; ) {
+      let grant;
+      try {
+        grant = await (isOlderNode ? this.#claimAtOlderNode() : this.#claimInSession());
+        // The answer may be old. Only a renewal shows how long the session lasts.
+        await abortable(grant.session.lease.renew(), this.#signal);
+        return grant;
+      } catch (error) {
+        await this.#endSession();
+        if (!(error instanceof GravenError)) throw error;
+
+        if (error.code === "usage" && !isOlderNode) {
+          isOlderNode = true;
+        } else if (!(grant || error.code === "session_expired") || performance.now() >= this.#end) {
+          throw new GravenError(error.code, error.message, this.#hasOrphan ? "unknown" : "refused", error.details);
+        }
+      }
+    }
+  }
+
+  async #endSession(): Promise<void> {
+    if (this.#session && !(await within(CLEANUP_MS, this.#session.end()))) this.#hasOrphan = true;
+    this.#session = undefined;
+  }
+
+  async #claimInSession(): Promise<Grant> {
+    const opening = { method: "POST", path: "/v1/sessions", query: { ttl: duration(this.#ttl) }, signal: this.#signal };
+    const session = this.#adopt((await this.nodes.send(opening)).json<Claimed>(["session"]));
+
+    let isQueued = false;
+    for (const waitMs of waits(this.#end - performance.now())) {
+      const claiming = this.#send({ session: session.number }, waitMs);
+      const claimed = await (isQueued && waitMs < WAIT_MS ? within(waitMs, claiming) : claiming);
+      if (!claimed) break;
+      if (claimed.fence !== undefined) return { session, fence: claimed.fence };
+      isQueued = true;
+    }
+    throw this.#stillHeld();
+  }
+
+  /** Lets each request open its own session, which stays unknown if the answer is lost. */
+  async #claimAtOlderNode(): Promise<Grant> {
+    for (const waitMs of waits(this.#end - performance.now())) {
+      try {
+        const claimed = await this.#send({ ttl: duration(this.#ttl) }, waitMs);
+        if (claimed.fence !== undefined) return { session: this.#adopt(claimed), fence: claimed.fence };
+      } catch (error) {
+        this.#hasOrphan ||= error instanceof GravenError && error.outcome === "unknown";
+        if (!hasCode(error, "conflict")) throw error;
+      }
+    }
+    throw this.#stillHeld();
+  }
+
+  #adopt({ session }: Claimed): Session {
+    this.#session = new Session(this.nodes, session, this.#ttl);
+    return this.#session;
+  }
+
+  async #send(query: Query, waitMs: number): Promise<Claimed> {
+    const request = { method: "POST", path: this.#path, query, writes: true, waitMs, attemptMs: CLAIM_ATTEMPT_MS };
+    return (await this.nodes.send({ ...request, signal: this.#signal })).json<Claimed>(["session"]);
+  }
+
+  #stillHeld(): GravenError {
+    const holder = this.#hasOrphan ? "another caller, or by an attempt whose answer was lost" : "another caller";
+    return new GravenError("conflict", `the lock "${this.name}" is held by ${holder}`);
+  }
+}
+
+/** The result of `work`; nothing if it takes longer than `ms`. */
+async function within<T>(ms: number, work: Promise<T>): Promise<T | void> {
+  const timer = new AbortController();
+  try {
+    return await Promise.race([work, sleep(ms, timer.signal)]);
+  } finally {
+    timer.abort();
   }
 }

@@ -10,7 +10,8 @@ export interface RecordFields {
 
 /** A record to append, with its own key and headers. They replace those of the call. */
 export interface NewRecord extends RecordFields {
-  data: Data;
+  /** `null` is a tombstone. */
+  data: Data | null;
 }
 
 export type Records = Data | NewRecord | readonly (Data | NewRecord)[];
@@ -118,7 +119,8 @@ export function encodeRecords(records: Records, shared: RecordFields) {
     const pairs = (Array.isArray(headers) ? headers : Object.entries(headers)) as [Data, Data | null][];
     const encodePair = (pair: (Data | null)[]) => pair.map((it) => (it === null ? null : { base64: encode(it) }));
     return {
-      base64: encode(record.data),
+      base64: record.data === null ? undefined : encode(record.data),
+      null: record.data === null || undefined,
       key_base64: key === null ? undefined : encode(key),
       headers: pairs.length ? pairs.map(encodePair) : undefined,
     };

@@ -1,6 +1,7 @@
 /** Requests, and the choice of the node for each attempt. */
 
-import { GravenError, parseError } from "./errors.js";
+import { abortable, onAbort, sleep } from "./aborts.js";
+import { GravenError, malformed, parseError } from "./errors.js";
 import { toText } from "./records.js";
 
 /** A node gets this long to answer before the next one is tried. It doubles after each round. */
@@ -10,8 +11,8 @@ const UPLOAD_BYTES_PER_MS = 256;
 /** The pause before a retry begins here, and doubles up to the maximum. */
 const PAUSE_MS = 20;
 export const PAUSE_MAX_MS = 1000;
-/** The cluster remembers an idempotency key for five minutes. A later retry could store twice. */
-const RETRY_WRITE_MAX_MS = 240_000;
+/** A client shows each warning once, and at most this many. */
+const WARNINGS_MAX = 100;
 /** Errors of Node.js that come before a request is sent. Browsers report no cause. */
 const UNSENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
 const UNTRUSTED = /CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE/;
@@ -37,13 +38,10 @@ export interface Request {
   /** Limits the client's timeout. */
   timeoutMs?: number;
   signal?: AbortSignal;
-}
-
-/** A POST of lines that is stored once, however often it is sent. */
-export function writeRequest(path: string, query: Query, lines: Line[]): Request {
-  const body = lines.map((line) => JSON.stringify(line)).join("\n");
-  const headers = { "content-type": "application/x-ndjson", "idempotency-key": randomId() };
-  return { method: "POST", path, query, body, headers, writes: true, timeoutMs: RETRY_WRITE_MAX_MS };
+  /** Whether a caller still waits for the result. Otherwise the request is not retried. */
+  isWanted?: () => boolean;
+  /** Throws if a successful response is not a node's answer to this request. */
+  check?: (answer: Answer) => void;
 }
 
 /** A successful response with its whole body. */
@@ -51,14 +49,26 @@ export class Answer {
   constructor(
     readonly headers: Headers,
     readonly bytes: Uint8Array,
+    private readonly writes = false,
   ) {}
 
-  json<T>(): T {
-    return JSON.parse(toText(this.bytes)) as T;
+  /** Parses an object that must have one of `fields`. */
+  json<T>(fields: string[]): T {
+    return this.#parse<T>(toText(this.bytes), fields);
   }
 
-  lines<T>(): T[] {
-    return toText(this.bytes).split("\n").filter(Boolean).map((line) => JSON.parse(line) as T);
+  lines<T>(fields: string[]): T[] {
+    return toText(this.bytes).split("\n").filter(Boolean).map((line) => this.#parse<T>(line, fields));
+  }
+
+  #parse<T>(text: string, fields: string[]): T {
+    try {
+      const parsed = JSON.parse(text) as object;
+      if (fields.some((field) => field in parsed)) return parsed as T;
+    } catch {
+      // The text is not an object, which is reported like a missing field.
+    }
+    throw malformed(this.writes ? "unknown" : "refused");
   }
 }
 
@@ -67,6 +77,7 @@ export class Nodes {
   readonly urls: string[];
   /** The index of the node that gets the next request. It changes only after a failure. */
   current = 0;
+  readonly #warnings = new Set<string>();
 
   constructor(
     urls: readonly string[],
@@ -81,13 +92,20 @@ export class Nodes {
     this.urls = urls.map((url) => url.replace(/\/+$/, ""));
   }
 
-  async send(request: Request): Promise<Answer> {
-    const attempts = new Attempts(this, request);
+  warn(warning: string | null): void {
+    if (!warning || this.#warnings.has(warning) || this.#warnings.size >= WARNINGS_MAX) return;
+    this.#warnings.add(warning);
+    console.warn(`graven: ${warning}`);
+  }
+
+  async send(request: Request, attempts = new Attempts(this, request)): Promise<Answer> {
     for (;;) {
       const connection = attempts.next();
       try {
         const { headers } = await connection.open();
-        return new Answer(headers, await connection.readAll());
+        const answer = new Answer(headers, await connection.readAll(), request.writes);
+        request.check?.(answer);
+        return answer;
       } catch (error) {
         await attempts.onFailure(error);
       } finally {
@@ -104,7 +122,7 @@ export class Attempts {
   #deadline = 0;
   #failures = 0;
   #last?: GravenError;
-  #mayHaveHappened = false;
+  mayHaveHappened = false;
   readonly #untrusted = new Set<number>();
 
   constructor(
@@ -130,6 +148,8 @@ export class Attempts {
     const left = this.#deadline - performance.now();
     // A shorter attempt would time out, which turns a refusal into an unknown outcome.
     if (this.#last && left < Math.min(attemptMs, PAUSE_MAX_MS / 4)) throw this.#last;
+    if (this.#last && this.request.isWanted?.() === false) throw this.#last;
+
     const rounds = Math.min(Math.floor(this.#failures / this.nodes.urls.length), 4);
     const waitMs = Math.max(this.#waitEnd - performance.now(), 0);
     const patience = attemptMs * 2 ** rounds + body.length / UPLOAD_BYTES_PER_MS + waitMs;
@@ -145,20 +165,20 @@ export class Attempts {
     const { signal, writes } = this.request;
     signal?.throwIfAborted();
     const error = cause instanceof GravenError ? cause : this.#onTransportError(cause);
-    this.#mayHaveHappened ||= error.outcome === "unknown";
-    const isUnknown = writes && this.#mayHaveHappened && !this.#rulesOutAllAttempts(error);
+    this.mayHaveHappened ||= error.outcome === "unknown";
+    const isUnknown = writes && this.mayHaveHappened && !this.#rulesOutAllAttempts(error);
     this.#last = new GravenError(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
     if (!error.isTemporary) throw this.#last;
     const following = (this.#node + 1) % this.nodes.urls.length;
     if (this.nodes.current === this.#node) this.nodes.current = following;
     this.#node = following;
     const pause = Math.min(PAUSE_MS * 2 ** this.#failures++, PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
-    await new Promise((resume) => setTimeout(resume, Math.max(Math.min(pause, this.#deadline - performance.now()), 0)));
+    await sleep(Math.max(Math.min(pause, this.#deadline - performance.now()), 0), signal);
   }
 
   #onTransportError(failure: unknown): GravenError {
-    const { cause = failure } = failure as { cause?: unknown };
-    const { code = "", message: why, syscall } = cause as { code?: string; message: string; syscall?: string };
+    const { cause = failure } = Object(failure) as { cause?: unknown };
+    const { code = "", message: why, syscall } = Object(cause) as { code?: string; message: string; syscall?: string };
     const message = `${this.nodes.urls[this.#node]}: ${why || code}`;
     const isUntrusted = UNTRUSTED.test(code);
     if (isUntrusted && this.#untrusted.add(this.#node).size === this.nodes.urls.length) {
@@ -185,6 +205,7 @@ export class Attempts {
 export class Connection {
   readonly #stop = new AbortController();
   readonly #abort = () => this.#stop.abort();
+  readonly #unsubscribe: () => void;
   #body?: ReadableStreamDefaultReader<Uint8Array>;
   #hasEnded = false;
 
@@ -194,7 +215,7 @@ export class Connection {
     private readonly request: Request,
     private readonly patienceMs: number,
   ) {
-    request.signal?.addEventListener("abort", this.#abort);
+    this.#unsubscribe = onAbort(request.signal, this.#abort);
   }
 
   /** Sends the request. Throws unless the status is a success. */
@@ -205,6 +226,7 @@ export class Connection {
     const sent = fetch(this.url, { method, body, headers, redirect: "manual", signal: this.#stop.signal });
     const response = await this.#within(this.patienceMs, sent);
     this.#body = response.body?.getReader();
+    this.nodes.warn(response.headers.get("graven-warning"));
     if (response.ok) return response;
     const text = toText(await this.readAll());
     let error;
@@ -239,7 +261,7 @@ export class Connection {
   }
 
   close(): void {
-    this.request.signal?.removeEventListener("abort", this.#abort);
+    this.#unsubscribe();
     if (!this.#hasEnded) this.#abort();
   }
 
@@ -250,7 +272,8 @@ export class Connection {
       this.#abort();
     }, ms);
     try {
-      return await waiting;
+      // Some implementations of `fetch` leave a read pending after an abort.
+      return await abortable(waiting, this.#stop.signal);
     } catch (error) {
       throw isLate ? new GravenError("timeout", `${new URL(this.url).origin}: no answer in time`, "unknown") : error;
     } finally {
@@ -263,6 +286,7 @@ export class Connection {
 export function segment(name: string): string {
   // `fetch` resolves these two in a path, however they are encoded.
   if (["", ".", ".."].includes(name)) throw new GravenError("usage", `"${name}" cannot be a name in a URL`);
+  if (/\p{Surrogate}/u.test(name)) throw new GravenError("usage", "the name is not valid Unicode");
   return encodeURIComponent(name);
 }
 

@@ -1,10 +1,18 @@
+import type { Stream } from "./client.js";
 import { type Data, encode, encodeRecords, type RecordFields, type Records } from "./records.js";
-import { checkOptions, type Line, type Nodes, writeRequest } from "./requests.js";
+import { checkOptions, duration, type Line, position, type Query } from "./requests.js";
 
 /** The offsets of the first and the last appended record. */
 export interface Offsets {
   first: number;
   last: number;
+}
+
+export interface Schedule {
+  /** The records are durable now, and appended at this time. */
+  at?: Date;
+  /** The records are durable now, and appended after this delay. */
+  delay?: number;
 }
 
 export interface Committed {
@@ -20,11 +28,18 @@ export class Transaction {
   /** @internal */
   readonly lines: Line[] = [];
 
-  /** Appends to an existing stream. Partition N of a topic is the stream `TOPIC/N`. */
-  append(stream: string, records: Records, fields: RecordFields = {}): this {
-    checkOptions(fields, ["key", "headers"]);
-    for (const { key_base64: key, ...line } of encodeRecords(records, fields)) {
-      this.#add({ stream, record_key: key === undefined ? undefined : { base64: key }, ...line });
+  /**
+   * Appends to an existing stream, or to `client.topic(..)`, where each record's key picks its
+   * partition. All records with `at` or `delay` must have the same target and time.
+   */
+  append(stream: string | Stream, records: Records, options: RecordFields & Schedule = {}): this {
+    checkOptions(options, ["key", "headers", "at", "delay"]);
+    const { partition = null, ...named }: Query = typeof stream === "string" ? { stream } : stream.target;
+    const target = partition === null ? named : { stream: partitionName(named.topic, partition) };
+    const shared = { ...target, at: position(options.at), in: duration(options.delay) };
+
+    for (const { key_base64: key, ...line } of encodeRecords(records, options)) {
+      this.#add({ ...shared, record_key: key === undefined ? undefined : { base64: key }, ...line });
     }
     return this;
   }
@@ -68,7 +83,6 @@ export class Transaction {
 }
 
 /** @internal */
-export async function commit(nodes: Nodes, lines: Line[]): Promise<Committed> {
-  const answer = await nodes.send({ ...writeRequest("/v1/transactions", {}, lines), conditions: [...lines] });
-  return { streams: {}, revision: 0, repeated: false, ...answer.json<Partial<Committed>>() };
+export function partitionName(topic: Query[string], partition: Query[string]): string {
+  return partition ? `${topic}/${partition}` : String(topic);
 }

@@ -1,112 +1,93 @@
-"""The client for asyncio. `_blocking` has the same structure."""
+"""The client for asyncio: the public face of the coroutines that both clients share."""
 
-import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
-from typing import Any, Concatenate, ParamSpec, Self
-
-import httpx
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from . import _calls
-from ._feeds import Feed
-from ._leases import HeldState, Lease, TaskState, Worker, claims, still_held
-from ._requests import Attempts, Authority, Duration, Nodes, Request, T, duration_text
-from ._results import Committed, Error, Json
+from ._calls import Caller
+from ._client import AsyncCore
+from ._locks import Claim, HeldState
+from ._readers import Source
+from ._requests import Authority, Duration, Nodes, T
+from ._results import Committed, Json
 from ._transactions import Transaction
+from ._work import TaskState
 
 P = ParamSpec("P")
+Item = TypeVar("Item")
 
 
-class _Caller(_calls.Caller):
-    _http: httpx.AsyncClient
+class _Items(AsyncGenerator[T, None]):
+    """An iterator that can be used again after an exception. Each loop gets a copy, whose end reveals a `break`."""
 
-    async def _send(self, request: Request[T]) -> T:
-        attempts = Attempts(self._nodes, request)
-        while True:
-            try:
-                response = await self._http.send(attempts.next(self._http))
-            except httpx.RequestError as error:
-                await asyncio.sleep(attempts.on_failure(error))
-                continue
-            if attempts.is_result(response):
-                return request.parse(response)
-            await asyncio.sleep(attempts.on_failure(response))
+    def __init__(self, source: Source[Any], wrap: Callable[[Any], T], original: Self | None = None) -> None:
+        self._source = source
+        self._wrap = wrap
+        self._original = original
 
-    async def _items(self, feed: Feed[T]) -> AsyncGenerator[T, None]:
-        while not feed.is_complete:
-            try:
-                response = await self._http.send(feed.attempts.next(self._http), stream=True)
-                async with contextlib.aclosing(response):
-                    if response.is_success:
-                        feed.on_response(response)
-                        async for chunk in response.aiter_bytes():
-                            for item in feed.receive(chunk):
-                                yield item
-                        pause = feed.on_end()
-                    else:
-                        await response.aread()
-                        pause = feed.on_failure(response)
-            except httpx.RequestError as error:
-                pause = feed.on_failure(error)
-            await asyncio.sleep(pause)
+    def __aiter__(self) -> "_Items[T]":
+        return self if self._original else _Items(self._source, self._wrap, self)
 
-    async def _tasks(self, worker: Worker) -> AsyncGenerator["AsyncTask", None]:
-        while lines := await self._take(worker):
-            task = AsyncTask(self, worker, lines[0])
-            task._renewer.start()
-            try:
-                yield task
-            finally:
-                task._renewer.stop()
+    async def __anext__(self) -> T:
+        item = await self._source.next()
+        if item is None:
+            raise StopAsyncIteration
+        return self._wrap(item)
 
-    async def _take(self, worker: Worker) -> list[Json]:
-        for take in worker.takes():
-            if lines := await self._send(take):
-                return lines
-        return []
+    async def asend(self, _: None, /) -> T:
+        return await anext(self)
 
-    async def _renew(self, lease: Lease) -> None:
-        try:
-            await self._send(lease.renewal())
-        except Error as error:
-            lease.on_failure(error)
-            raise
-        lease.on_renewed()
+    async def athrow(self, error: Any, value: Any = None, _: Any = None, /) -> T:
+        await self._source.close()
+        raise value or error
+
+    def __del__(self) -> None:
+        if self._original:
+            self._source.leave_loop()
+        else:
+            self._source.on_dropped()
 
 
-def _sends(
-    call: Callable[Concatenate[_Caller, P], Request[T]],
-) -> Callable[Concatenate[_Caller, P], Coroutine[Any, Any, T]]:
+def _iterates(
+    call: Callable[Concatenate[Caller, P], Source[Item]], wrap: Callable[[Item], T]
+) -> Callable[Concatenate[Caller, P], AsyncGenerator[T, None]]:
     @functools.wraps(call)
-    async def method(self: _Caller, /, *args: P.args, **options: P.kwargs) -> T:
-        return await self._send(call(self, *args, **options))
+    def method(self: Caller, /, *args: P.args, **options: P.kwargs) -> AsyncGenerator[T, None]:
+        return _Items(call(self, *args, **options), wrap)
 
     return method
 
 
-def _reads(
-    call: Callable[Concatenate[_Caller, P], Feed[T]],
-) -> Callable[Concatenate[_Caller, P], AsyncGenerator[T, None]]:
-    @functools.wraps(call)
-    def method(self: _Caller, /, *args: P.args, **options: P.kwargs) -> AsyncGenerator[T, None]:
-        return self._items(call(self, *args, **options))
+class AsyncTask(TaskState):
+    """Records of a work queue. `async with task:` acknowledges them; an exception fails them, and propagates.
 
-    return method
+    The lease is extended during that block, and until the loop asks for the next task.
+    """
+
+    async def ack(self, transaction: Transaction | None = None) -> Committed | None:
+        """Acknowledges the records, atomically with `transaction`. Raises `conflict` if another worker has them."""
+        return await self._hold.ack(transaction)
+
+    async def fail(self, error: object = "") -> None:
+        """Counts a failed attempt. The records are delivered again later, or become dead letters."""
+        await self._hold.fail(error)
+
+    async def release(self, delay: Duration = 0) -> None:
+        """Gives the records back without counting an attempt."""
+        await self._hold.release(delay)
+
+    async def __aenter__(self) -> Self:
+        self._hold.enter()
+        return self
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        await self._hold.exit(error)
 
 
-def _works(
-    call: Callable[Concatenate[_Caller, P], Worker],
-) -> Callable[Concatenate[_Caller, P], AsyncGenerator["AsyncTask", None]]:
-    @functools.wraps(call)
-    def method(self: _Caller, /, *args: P.args, **options: P.kwargs) -> AsyncGenerator["AsyncTask", None]:
-        return self._tasks(call(self, *args, **options))
-
-    return method
-
-
-class AsyncClient(_Caller):
-    """A client of one cluster, for use in one event loop.
+class AsyncClient(Caller):
+    """A client of one cluster, which event loops and forked processes may share.
 
     `nodes` are URLs. `ca` is the path of the cluster's ca.crt, or an SSL context, which may have a client certificate.
     A request is retried at one node after the other for `timeout`.
@@ -120,8 +101,7 @@ class AsyncClient(_Caller):
         ca: Authority | None = None,
         timeout: Duration = 30,
     ) -> None:
-        self._nodes = Nodes(nodes, token, ca, timeout)
-        self._http = httpx.AsyncClient(**self._nodes.http_options)
+        self._core = AsyncCore(Nodes(nodes, token, ca, timeout))
 
     def stream(self, name: str) -> "AsyncStream":
         return AsyncStream(self, _calls.target("stream", name))
@@ -138,46 +118,26 @@ class AsyncClient(_Caller):
         """The whole log, for appending and reading."""
         return AsyncStream(self, {})
 
-    transact = _sends(_calls.transact)
-    get = _sends(_calls.get)
-    put = _sends(_calls.put)
-    delete = _sends(_calls.delete)
-    keys = _sends(_calls.keys)
-    watch = _reads(_calls.watch)
+    transact = _calls.transact
+    get = _calls.get
+    put = _calls.put
+    delete = _calls.delete
+    keys = _calls.keys
+    watch = _iterates(_calls.watch, lambda entry: entry)
 
     @contextlib.asynccontextmanager
     async def lock(self, name: str, *, ttl: Duration = 10, wait: Duration | None = None) -> AsyncIterator["AsyncHeld"]:
         """Holds a lock during its block. Raises `conflict` after `wait`, and `session_expired` if it was lost."""
-        held = await self._acquire(name, ttl, wait)
-        renewer = _Renewer(self, held._lease)
-        renewer.start()
+        session = await Claim(self._core.transport(), name, ttl, wait).acquire()
         try:
+            held = AsyncHeld(name, session)
             yield held
-            if held.lost:
-                raise held._loss()
+            held._check()
         finally:
-            renewer.stop()
-            held._lease.has_ended = True
-            # Best effort: the session also expires by itself.
-            with contextlib.suppress(Error):
-                await self._send(held._release)
-
-    async def _acquire(self, name: str, ttl: Duration, wait: Duration | None) -> "AsyncHeld":
-        for claim in claims(name, ttl, wait):
-            failure = still_held(name)
-            if answer := await self._send(claim):
-                held = AsyncHeld(name, ttl, answer)
-                # The answer may be old. Only a renewal shows how long the session lasts.
-                try:
-                    await self._renew(held._lease)
-                except Error as error:
-                    failure = error
-                else:
-                    return held
-        raise failure
+            await session.end()
 
     async def close(self) -> None:
-        await self._http.aclose()
+        await self._core.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -186,93 +146,18 @@ class AsyncClient(_Caller):
         await self.close()
 
 
-class AsyncStream(_Caller):
+class AsyncStream(Caller):
     """A stream, a topic or one of its partitions, a prefix, or the whole log."""
 
     def __init__(self, client: AsyncClient, target: Json) -> None:
-        self._nodes, self._http, self._target = client._nodes, client._http, target
+        self._core = client._core
+        self._target = target
 
-    create = _sends(_calls.create)
-    append = _sends(_calls.append)
-    read = _reads(_calls.read)
-    work = _works(_calls.work)
-
-
-class AsyncTask(TaskState):
-    """A record of a work queue. `async with task:` acknowledges it; an exception fails it, and propagates.
-
-    The lease is extended during that block, and until the loop asks for the next task.
-    """
-
-    def __init__(self, caller: _Caller, worker: Worker, line: Json) -> None:
-        super().__init__(worker, line)
-        self._caller, self._renewer = caller, _Renewer(caller, self._lease)
-
-    async def ack(self, transaction: Transaction | None = None) -> Committed | None:
-        """Acknowledges the record, atomically with `transaction`. Raises `conflict` if another worker has it."""
-        if transaction is None:
-            await self._finish(self._report("ack"))
-            return None
-        return await self._finish(_calls.commit([*transaction._lines, self._ack_line]))
-
-    async def fail(self, error: object = "") -> None:
-        """Counts a failed attempt. The record is delivered again later, or becomes a dead letter."""
-        await self._finish(self._failure(error))
-
-    async def release(self, delay: Duration = 0) -> None:
-        """Gives the record back without counting an attempt."""
-        await self._finish(self._report("release", delay=duration_text(delay)))
-
-    async def _finish(self, request: Request[T]) -> T:
-        result = await self._caller._send(request)
-        self._on_finished()
-        return result
-
-    async def __aenter__(self) -> Self:
-        self._renewer.start()
-        return self
-
-    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
-        try:
-            if not self._is_finished:
-                await self._finish(self._report_of_block(error))
-        except Error:
-            # The block's own exception matters more, and the lease ends by itself.
-            if error is None:
-                raise
-        finally:
-            self._renewer.stop()
+    create = _calls.create
+    append = _calls.append
+    read = _iterates(_calls.read, lambda record: record)
+    work = _iterates(_calls.work, AsyncTask)
 
 
 class AsyncHeld(HeldState):
     """A lock that is held. Pass it to `append(lock=..)` or `Transaction.held` to fence writes."""
-
-
-class _Renewer:
-    """Renews a lease in an asyncio task, until each `start` has had its `stop`."""
-
-    def __init__(self, caller: _Caller, lease: Lease) -> None:
-        self._caller, self._lease, self._users = caller, lease, 0
-        self._running: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        self._users += 1
-        if self._users == 1:
-            self._running = asyncio.create_task(self._run(), name="graven lease")
-
-    def stop(self) -> None:
-        self._users -= 1
-        if self._users == 0 and self._running:
-            self._running.cancel()
-
-    async def _run(self) -> None:
-        try:
-            while True:
-                await asyncio.sleep(self._lease.seconds_until_due())
-                if self._lease.has_ended or not self._users:
-                    return
-                with contextlib.suppress(Error):
-                    await self._caller._renew(self._lease)
-        except RuntimeError:
-            if not self._caller._http.is_closed:
-                raise

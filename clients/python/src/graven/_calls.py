@@ -1,24 +1,24 @@
-"""The methods of clients and streams, as functions that describe their requests. Both clients wrap them."""
+"""The methods of clients and streams. Both clients wrap them."""
 
-from datetime import UTC, datetime
+from datetime import datetime
 
 import httpx
 
+from ._client import ClientCore
+from ._cursors import CursorReader
 from ._feeds import Feed
-from ._leases import Worker
+from ._readers import Reader
 from ._records import Data, Headers, Record, Records, encode_records
-from ._requests import Duration, Nodes, Request, duration_text, parse_lines, segment, write_request
-from ._results import Ack, Committed, Entry, Json, Listing
+from ._requests import Duration, Request, Start, duration_text, parse_lines, position, segment
+from ._results import Ack, Committed, Entry, Error, Json, Listing
 from ._transactions import HasFence, Transaction
-
-# "start", "end", an offset, -N for the last N records, or a time.
-Start = int | str | datetime
+from ._work import Worker
 
 
 class Caller:
     """A client or a stream. `_target` has the parameters that name the stream."""
 
-    _nodes: Nodes
+    _core: ClientCore
     _target: Json
 
 
@@ -29,7 +29,7 @@ def target(kind: str, name: str, partition: int | None = None) -> Json:
     return {kind: name, "partition": partition}
 
 
-def append(
+async def append(
     self: Caller,
     /,
     records: Records,
@@ -40,37 +40,56 @@ def append(
     lock: HasFence | None = None,
     at: datetime | None = None,
     delay: Duration | None = None,
-) -> Request[Ack]:
+    idempotency_key: str | None = None,
+) -> Ack:
     """Appends one record or several, exactly once and atomically for each partition. Creates a missing stream.
 
     With `expect`, the first record must get that offset; with `lock`, it must still be held. With `at` or `delay` the
-    records are durable now, and appended at that time.
+    records are durable now, and appended at that time. With `idempotency_key`, the same call from any process is
+    stored once within five minutes.
     """
-    query = {**self._target, "format": "json", "expect": expect, "lock": None if lock is None else lock.fence}
-    query |= {"at": _position(at), "in": duration_text(delay)}
-    request = write_request("/v1/log", query, encode_records(records, key, headers), Ack._parse)
-    request.conditions = [] if expect is None else [{"expect": expect}]
-    return request
+    options = {
+        "expect": expect,
+        "lock": None if lock is None else lock.fence,
+        "at": position(at),
+        "in": duration_text(delay),
+    }
+    lines = encode_records(records, key, headers)
+    return await self._core.writer().append(self._target, options, lines, idempotency_key)
 
 
-def create(self: Caller, /, *, content_type: str | None = None) -> Request[None]:
+async def create(self: Caller, /, *, content_type: str | None = None) -> None:
     """Creates the stream with one partition, unless it exists with that type."""
     path = f"/v1/stream/{segment(self._target.get('stream') or self._target.get('topic', ''))}"
     headers = {} if content_type is None else {"content-type": content_type}
-    return Request("PUT", path, {}, lambda _: None, headers=headers, writes=True)
+    return await self._core.send(Request("PUT", path, {}, lambda _: None, headers=headers, writes=True))
 
 
 def read(
-    self: Caller, /, start: Start | None = None, *, follow: bool = False, after: str | None = None
-) -> Feed[Record]:
+    self: Caller,
+    /,
+    start: Start | None = None,
+    *,
+    follow: bool = False,
+    after: str | None = None,
+    cursor: str | None = None,
+) -> Reader[Record]:
     """Iterates over the records from `start` on, or over those after the record with the id `after`.
 
     With `follow` it waits for new records; in one stream or partition, until that is closed. It resumes at another node
     without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a
     `log_offset`.
+
+    With `cursor` it resumes at that cursor, and advances it past a record once the next one is asked for. `start` then
+    applies to a new cursor.
     """
-    query = {**self._target, "from": _position(start), "after": after, "live": "sse" if follow else None}
-    return Feed(self._nodes, "/v1/log", query, Record)
+    query = {**self._target, "from": position(start), "after": after, "live": "sse" if follow else None}
+    feed = Feed(self._core.nodes, "/v1/log", query, Record)
+    if cursor is None:
+        return Reader(self._core, feed)
+    if after is not None:
+        raise Error("usage", "`cursor` and `after` exclude each other")
+    return CursorReader(self._core, feed, self._target, cursor)
 
 
 def work(
@@ -84,64 +103,56 @@ def work(
     retry: Duration | None = None,
     start: Start | None = None,
     wait: Duration | None = None,
+    batch: int = 1,
 ) -> Worker:
     """Iterates over tasks. All workers with the same `cursor` share the records.
 
     With `ordered`, a partition gives out a record only when its earlier ones are finished. With `wait`, the iteration
-    ends when no task has arrived for that long. `start` applies to a new cursor.
+    ends when no task has arrived for that long. `start` applies to a new cursor. A task has up to `batch` records.
     """
-    terms = {"ordered": ordered or None, "attempts": attempts, "retry": duration_text(retry), "from": _position(start)}
-    return Worker(self._target, cursor, terms, lease, wait)
+    terms = {"ordered": ordered or None, "attempts": attempts, "retry": duration_text(retry), "from": position(start)}
+    return Worker(self._core, self._target, cursor, {**terms, "max": batch}, lease, wait)
 
 
-def transact(self: Caller, /, transaction: Transaction) -> Request[Committed]:
+async def transact(self: Caller, /, transaction: Transaction, *, idempotency_key: str | None = None) -> Committed:
     """Commits a transaction, exactly once."""
-    return commit(transaction._lines)
+    return await self._core.writer().commit(transaction._lines, idempotency_key)
 
 
-def put(self: Caller, /, key: str, value: Data, *, if_revision: int | None = None) -> Request[Committed]:
+async def put(self: Caller, /, key: str, value: Data, *, if_revision: int | None = None) -> Committed:
     """Sets a key, exactly once. With `if_revision` it must be at that revision; 0 if it must not exist."""
-    return transact(self, Transaction().put(key, value, if_revision=if_revision))
+    return await transact(self, Transaction().put(key, value, if_revision=if_revision))
 
 
-def delete(self: Caller, /, key: str, *, if_revision: int | None = None) -> Request[Committed]:
+async def delete(self: Caller, /, key: str, *, if_revision: int | None = None) -> Committed:
     """Deletes a key if it exists. With `if_revision` it must be at that revision."""
-    return transact(self, Transaction().delete(key, if_revision=if_revision))
+    return await transact(self, Transaction().delete(key, if_revision=if_revision))
 
 
-def get(self: Caller, /, key: str) -> Request[Entry | None]:
+async def get(self: Caller, /, key: str) -> Entry | None:
     """Reads a key; None if it does not exist."""
 
     def parse(response: httpx.Response) -> Entry | None:
         return Entry(key, response.content, _revision(response)) if response.is_success else None
 
-    return Request("GET", f"/v1/keys/{segment(key)}", {}, parse, tolerates="not_found")
+    return await self._core.send(Request("GET", f"/v1/keys/{segment(key)}", {}, parse, tolerates="not_found"))
 
 
-def keys(self: Caller, /, prefix: str = "") -> Request[Listing]:
+async def keys(self: Caller, /, prefix: str = "") -> Listing:
     """Lists the keys that begin with `prefix`."""
 
     def parse(response: httpx.Response) -> Listing:
         return Listing([Entry._parse(line) for line in parse_lines(response)], _revision(response))
 
-    return Request("GET", "/v1/keys", {"prefix": prefix}, parse)
+    return await self._core.send(Request("GET", "/v1/keys", {"prefix": prefix}, parse))
 
 
-def watch(self: Caller, /, prefix: str, after: int) -> Feed[Entry]:
+def watch(self: Caller, /, prefix: str, after: int) -> Reader[Entry]:
     """Iterates over the changes after the revision `after`, such as that of `keys`, of the keys with `prefix`."""
-    return Feed(self._nodes, f"/v1/keys/{prefix and segment(prefix)}", {"watch": after}, Entry._parse)
-
-
-def commit(lines: list[Json]) -> Request[Committed]:
-    request = write_request("/v1/transactions", {}, lines, Committed._parse)
-    request.conditions = list(lines)
-    return request
+    return Reader(
+        self._core, Feed(self._core.nodes, f"/v1/keys/{prefix and segment(prefix)}", {"watch": after}, Entry._parse)
+    )
 
 
 def _revision(response: httpx.Response) -> int:
     return int(response.headers["graven-revision"])
-
-
-def _position(start: Start | None) -> int | str | None:
-    # A datetime without a time zone is local time.
-    return f"@{start.astimezone(UTC).isoformat()}" if isinstance(start, datetime) else start

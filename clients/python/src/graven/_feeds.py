@@ -10,8 +10,11 @@ import httpx
 from ._requests import Attempts, Nodes, Request, T, parse_error
 from ._results import Error, Json
 
-# An idle node sends a comment every 15 seconds, so a longer silence means that the connection is dead.
-SILENCE_S = 20.0
+# An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead. Older nodes
+# send fewer, which only costs a reconnection.
+SILENCE_S = 9.0
+# A read that does not follow has no comments, and may be slow. Its limit doubles after each timeout, up to this.
+SILENCE_MAX_S = 72.0
 # A response that has lasted this long has worked, even without items. Its failure begins a new timeout.
 HEALTHY_S = 2.0
 
@@ -21,6 +24,7 @@ class Feed(Generic[T]):
 
     def __init__(self, nodes: Nodes, path: str, query: Json, parse: Callable[[Json], T]) -> None:
         self._parse = parse
+        self.query = query
         self._request = Request("GET", path, query, lambda _: None)
         self._has_events = query.get("live") is not None or "watch" in query
         self.attempts = Attempts(nodes, self._request)
@@ -30,13 +34,20 @@ class Feed(Generic[T]):
         self._rest = bytearray()
         self._event: dict[bytes, bytes] = {}
         self._refusal: Error | None = None
+        self._source: str | None = None
+        self._silence_s = SILENCE_S
 
     def on_response(self, response: httpx.Response) -> None:
+        source = response.headers.get("graven-source", self._source)
+        if self._source not in (None, source):
+            raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
+        self._source = source
+
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
         self._rest, self._event = bytearray(), {}
         self.is_complete = response.status_code == 204
         # httpx has one timeout for the head and the body, and looks it up again before it reads the body.
-        response.request.extensions["timeout"]["read"] = SILENCE_S
+        response.request.extensions["timeout"]["read"] = self._silence_s
 
     def receive(self, chunk: bytes) -> Iterator[T]:
         """Yields the items that end in `chunk`."""
@@ -56,8 +67,8 @@ class Feed(Generic[T]):
                 event, self._event = self._event, {}
                 if b"data" in event:
                     yield self._on_item(event[b"data"], event[b"id"].decode())
-                elif b"id" in event and self._request.query.get("after") is None:
-                    self._request.query["lastEventId"] = event[b"id"].decode()
+                elif b"id" in event and self.query.get("after") is None:
+                    self.query["lastEventId"] = event[b"id"].decode()
 
     def on_end(self) -> float:
         """Handles the regular end of a response. Returns the pause before the next one."""
@@ -66,14 +77,16 @@ class Feed(Generic[T]):
             return 0
         return self.on_failure(self._refusal or Error("unavailable", "the node has ended the response"))
 
-    def on_failure(self, cause: httpx.Response | httpx.RequestError | Error) -> float:
+    def on_failure(self, cause: httpx.Response | Exception) -> float:
+        if isinstance(cause, httpx.ReadTimeout) and self._opened is not None and not self._has_events:
+            self._silence_s = min(2 * self._silence_s, SILENCE_MAX_S)
         if self._opened is not None and (self._has_items or time.monotonic() - self._opened > HEALTHY_S):
             self.attempts.restart()
         self._opened = None
         return self.attempts.on_failure(cause)
 
     def _on_item(self, text: bytes, event_id: str | None) -> T:
-        line, query = json.loads(text), self._request.query
+        line, query = json.loads(text.decode()), self.query
         if "trimmed" in line:
             raise Error("trimmed", "records were trimmed before they were read", details=line["trimmed"])
         self._has_items = True

@@ -12,9 +12,9 @@ Headers = Mapping[str, Data | None] | Iterable[tuple[Data, Data | None]]
 
 @dataclass(frozen=True)
 class NewRecord:
-    """A record to append, with its own key and headers. They replace those of the call."""
+    """A record to append, with its own key and headers. They replace those of the call. None is a tombstone."""
 
-    data: Data
+    data: Data | None
     key: Data | None = None
     headers: Headers | None = None
 
@@ -66,12 +66,16 @@ def encode(data: Data) -> str:
 
 def encode_records(records: Records, key: Data | None, headers: Headers | None) -> list[Json]:
     """Converts records to the lines of `POST /v1/log?format=json`."""
+    if isinstance(records, bytes | str) and key is None and not headers:
+        return [{"base64": encode(records)}]
     if isinstance(records, Mapping):
         raise TypeError("a record must be bytes or str; encode the mapping first, for example with json.dumps")
     lines, shared_headers = [], _encode_headers(headers or ())
     for item in [records] if isinstance(records, Data | NewRecord) else records:
         record = item if isinstance(item, NewRecord) else NewRecord(item)
-        line: Json = {"base64": encode(record.data)}
+        if item is None:
+            raise TypeError("a record must be bytes or str; a tombstone is NewRecord(None, key=..)")
+        line: Json = {"null": True} if record.data is None else {"base64": encode(record.data)}
         if (own_key := key if record.key is None else record.key) is not None:
             line["key_base64"] = encode(own_key)
         if own_headers := shared_headers if record.headers is None else _encode_headers(record.headers):

@@ -6,10 +6,9 @@ import random
 import re
 import ssl
 import time
-import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from os import PathLike
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote
@@ -21,6 +20,8 @@ from ._results import Error, Json
 T = TypeVar("T")
 # Seconds, unless it is a timedelta.
 Duration = float | timedelta
+# "start", "end", an offset, -N for the last N records, or a time.
+Start = int | str | datetime
 Authority = str | PathLike[str] | ssl.SSLContext
 
 # A node gets this long to answer before the next one is tried. The time doubles after each round of all nodes.
@@ -29,8 +30,6 @@ ATTEMPT_S = 3.0
 UPLOAD_BYTES_PER_S = 256 << 10
 # The pause before a retry begins at the first value, and doubles up to the second.
 PAUSE_S, PAUSE_MAX_S = 0.02, 1.0
-# The cluster remembers an idempotency key for five minutes. A later retry could store the write again.
-RETRY_WRITE_MAX_S = 240.0
 
 
 @dataclass
@@ -54,15 +53,8 @@ class Request(Generic[T]):
     attempt_s: float = ATTEMPT_S
     # Limits the client's timeout.
     timeout_s: float = math.inf
-
-
-def write_request(path: str, query: Json, lines: Sequence[Json], parse: Callable[[Json], T]) -> Request[T]:
-    """A POST of lines that is stored once, however often it is sent."""
-    body = "\n".join(json.dumps(line, separators=(",", ":")) for line in lines).encode()
-    headers = {"content-type": "application/x-ndjson", "idempotency-key": uuid.uuid4().hex}
-    return Request(
-        "POST", path, query, lambda it: parse(it.json()), body, headers, writes=True, timeout_s=RETRY_WRITE_MAX_S
-    )
+    # Whether a caller still waits for the result. Otherwise the request is not retried.
+    is_wanted: Callable[[], bool] = lambda: True
 
 
 class Nodes:
@@ -81,7 +73,10 @@ class Nodes:
         self.current = 0
         verify: ssl.SSLContext | bool = True
         if ca is not None:
-            verify = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+            try:
+                verify = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+            except OSError as cause:
+                raise Error("usage", f"cannot load the authority {ca}: {cause}") from cause
         elif all(url.startswith("http:") for url in self.urls):
             # This context trusts nothing. Loading the public authorities would take tens of milliseconds.
             verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -100,7 +95,7 @@ class Attempts:
         self._nodes, self._request, self._node = nodes, request, nodes.current
         self._wait_end, self._deadline, self._failures = 0.0, 0.0, 0
         self._last: Error | None = None
-        self._may_have_happened = False
+        self.may_have_happened = False
         self._untrusted: set[int] = set()
 
     def restart(self) -> None:
@@ -115,7 +110,7 @@ class Attempts:
             self.restart()
         request, left = self._request, self._deadline - time.monotonic()
         # A shorter attempt would time out, which turns a refusal into an unknown outcome.
-        if self._last and left < min(request.attempt_s, PAUSE_MAX_S / 4):
+        if self._last and (left < min(request.attempt_s, PAUSE_MAX_S / 4) or not request.is_wanted()):
             raise self._last
         rounds = min(self._failures // len(self._nodes.urls), 4)
         patience = request.attempt_s * 2**rounds + len(request.body) / UPLOAD_BYTES_PER_S
@@ -126,21 +121,24 @@ class Attempts:
         if wait_s:
             query["wait"] = duration_text(wait_s)
         url = self._nodes.urls[self._node] + request.path
-        return http.build_request(
-            request.method, url, params=query, content=request.body, headers=request.headers, timeout=timeout
-        )
+        try:
+            return http.build_request(
+                request.method, url, params=query, content=request.body, headers=request.headers, timeout=timeout
+            )
+        except (httpx.InvalidURL, UnicodeError) as cause:
+            raise Error("usage", f"the request cannot be sent: {cause}") from cause
 
     def is_result(self, response: httpx.Response) -> bool:
         return response.is_success or error_of(response).code == self._request.tolerates
 
-    def on_failure(self, cause: httpx.Response | httpx.RequestError | Error) -> float:
+    def on_failure(self, cause: httpx.Response | Exception) -> float:
         """Returns the pause before the next attempt, in seconds. Raises if another attempt cannot help."""
-        if isinstance(cause, httpx.RequestError):
-            error = self._on_transport_error(cause)
+        if isinstance(cause, httpx.Response):
+            error = error_of(cause)
         else:
-            error = cause if isinstance(cause, Error) else error_of(cause)
-        self._may_have_happened |= error.outcome == "unknown"
-        is_unknown = self._request.writes and self._may_have_happened and not self._rules_out_all_attempts(error)
+            error = cause if isinstance(cause, Error) else self._on_transport_error(cause)
+        self.may_have_happened |= error.outcome == "unknown"
+        is_unknown = self._request.writes and self.may_have_happened and not self._rules_out_all_attempts(error)
         self._last = Error(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
         if not error.is_temporary:
             raise self._last from None
@@ -152,8 +150,11 @@ class Attempts:
         pause = min(PAUSE_S * 2 ** min(self._failures - 1, 10), PAUSE_MAX_S) * random.uniform(0.5, 1)
         return max(min(pause, self._deadline - time.monotonic()), 0)
 
-    def _on_transport_error(self, cause: httpx.RequestError) -> Error:
+    def _on_transport_error(self, cause: Exception) -> Error:
         message = f"{self._nodes.urls[self._node]}: {str(cause) or type(cause).__name__}"
+        if isinstance(cause, httpx.LocalProtocolError):
+            return Error("usage", message)
+
         is_unsent = isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout)
         if is_unsent and "CERTIFICATE_VERIFY_FAILED" in message:
             self._untrusted.add(self._node)
@@ -209,6 +210,11 @@ def seconds(duration: Duration) -> float:
 
 def duration_text(duration: Duration | None) -> str | None:
     return None if duration is None else f"{math.ceil(seconds(duration) * 1000)}ms"
+
+
+def position(start: Start | None) -> int | str | None:
+    # A datetime without a time zone is local time.
+    return f"@{start.astimezone(UTC).isoformat()}" if isinstance(start, datetime) else start
 
 
 def _checked_url(text: str) -> str:

@@ -1,13 +1,19 @@
 """The builder of transactions."""
 
+from datetime import datetime
 from typing import Protocol, Self
 
 from ._records import Data, Headers, Records, encode, encode_records
+from ._requests import Duration, duration_text, position
 from ._results import Json
 
 
 class HasFence(Protocol):
     fence: int
+
+
+class HasTarget(Protocol):
+    _target: Json
 
 
 class Transaction:
@@ -16,11 +22,28 @@ class Transaction:
     def __init__(self) -> None:
         self._lines: list[Json] = []
 
-    def append(self, stream: str, records: Records, *, key: Data | None = None, headers: Headers | None = None) -> Self:
-        """Appends to an existing stream. Partition N of a topic is the stream `TOPIC/N`."""
+    def append(
+        self,
+        stream: str | HasTarget,
+        records: Records,
+        *,
+        key: Data | None = None,
+        headers: Headers | None = None,
+        at: datetime | None = None,
+        delay: Duration | None = None,
+    ) -> Self:
+        """Appends to an existing stream, or to `client.topic(..)`, where each record's key picks its partition.
+
+        All records of a transaction with `at` or `delay` must have the same target and time.
+        """
+        target: Json = {"stream": stream} if isinstance(stream, str) else stream._target
+        if target.get("partition") is not None:
+            target = {"stream": partition_name(target["topic"], target["partition"])}
+        shared = {**target, "at": position(at), "in": duration_text(delay)}
+
         for line in encode_records(records, key, headers):
             record_key = {"base64": line.pop("key_base64")} if "key_base64" in line else None
-            self._add(stream=stream, record_key=record_key, **line)
+            self._add(**shared, record_key=record_key, **line)
         return self
 
     def expect(self, stream: str, offset: int) -> Self:
@@ -51,3 +74,7 @@ class Transaction:
     def _add(self, **fields: object) -> Self:
         self._lines.append({name: value for name, value in fields.items() if value is not None})
         return self
+
+
+def partition_name(topic: str, partition: int | None) -> str:
+    return f"{topic}/{partition}" if partition else topic

@@ -1,0 +1,103 @@
+"""A reader that resumes at a cursor, and advances it. Each record is delivered at least once."""
+
+import functools
+import threading
+
+from ._client import ClientCore
+from ._feeds import Feed
+from ._readers import Reader
+from ._records import Record
+from ._requests import PAUSE_S, Request, segment
+from ._results import Error, Json
+from ._transport import Cleanup, Transport
+
+# Progress is stored after this delay, so that many records share one request.
+COMMIT_S = 1.0
+
+
+class CursorReader(Reader[Record]):
+    def __init__(self, core: ClientCore, feed: Feed[Record], target: Json, cursor: str) -> None:
+        super().__init__(core, feed)
+        self._target = target
+        self._path = f"/v1/cursors/{segment(cursor)}"
+        self._delivered: Record | None = None
+        # Offsets by partition: handled by the caller, sent without an answer so far, and confirmed.
+        self._handled: dict[int, int] = {}
+        self._sent: dict[int, int] = {}
+        self._stored: dict[int, int] = {}
+        self._committing = threading.Lock()
+        self._cleanup: Cleanup | None = None
+        self._is_commit_due = False
+
+    async def next(self) -> Record | None:
+        if self._is_closed:
+            return None
+
+        self._check_process()
+        if self._delivered:
+            self._on_handled(self._delivered)
+            self._delivered = None
+
+        self._delivered = await super().next()
+        if not self._delivered:
+            await self._commit(self._core.transport())
+        return self._delivered
+
+    def leave_loop(self) -> None:
+        if self._cleanup:
+            self._finalize(self._cleanup.finish)
+
+    async def close(self) -> None:
+        await super().close()
+        if self._cleanup and not self._is_inherited():
+            await self._cleanup.finish()
+
+    async def _fetch(self, transport: Transport) -> None:
+        if not self._stored:
+            await self._open(transport)
+        await super()._fetch(transport)
+
+    async def _open(self, transport: Transport) -> None:
+        # An earlier loop of this client may not have stored its progress yet.
+        await transport.finish(cleanup for cleanup in list(transport.cleanups) if cleanup.subject == self._path)
+
+        query = {**self._target, "from": self._feed.query["from"]}
+        found = await transport.send(Request("POST", self._path, query, lambda response: response.json()["offsets"]))
+        offsets = [offset or 0 for offset in found]
+        if "topic" in query and query["partition"] is None:
+            self._feed.query.update({"from": None, "offsets": ",".join(map(str, offsets))})
+        else:
+            self._feed.query["from"] = offsets[0]
+        self._stored = dict(enumerate(offsets, query["partition"] or 0))
+
+    def _on_handled(self, record: Record) -> None:
+        self._handled[record.partition or 0] = record.offset + 1
+        if not self._is_commit_due:
+            transport = self._core.transport()
+            self._cleanup = Cleanup(transport, functools.partial(self._commit, transport), self._path)
+            self._is_commit_due = True
+            self._cleanup.start_after(COMMIT_S)
+
+    async def _commit(self, transport: Transport) -> None:
+        while not self._committing.acquire(blocking=False):
+            await transport.runtime.sleep(PAUSE_S)
+
+        try:
+            self._is_commit_due = False
+            for partition, offset in self._handled.copy().items():
+                while self._stored.get(partition, 0) < offset:
+                    await self._advance(transport, partition, self._sent.setdefault(partition, offset))
+        except Error as error:
+            if not error.is_temporary:
+                self._error = error
+            raise
+        finally:
+            self._committing.release()
+
+    async def _advance(self, transport: Transport, partition: int, offset: int) -> None:
+        query = {**self._target, "expect": self._stored.get(partition, 0)}
+        if "topic" in query:
+            query["partition"] = partition
+
+        await transport.send(Request("PUT", self._path, query, lambda _: None, str(offset).encode(), writes=True))
+        self._stored[partition] = self._sent.pop(partition)

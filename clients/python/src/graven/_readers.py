@@ -1,0 +1,166 @@
+"""Iteration over records or changes of keys. An interrupted wait loses neither an item nor the connection."""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from dataclasses import dataclass
+from typing import Generic
+
+import httpx
+
+from ._client import ClientCore
+from ._feeds import Feed
+from ._forks import process_id
+from ._requests import T, error_of
+from ._results import Error
+from ._runtime import Action, Job, NextChunk
+from ._transport import Transport, is_transport_error, malformed
+
+
+class Source(ABC, Generic[T]):
+    """The items of an iterator. Unlike a generator, it does not end when an exception passes through it."""
+
+    # The transport of the latest wait.
+    _transport: Transport | None = None
+
+    @abstractmethod
+    async def next(self) -> T | None:
+        """The next item; None at the end."""
+
+    def leave_loop(self) -> None:
+        """Handles the end of a `for` loop, after which the iteration may still go on."""
+
+    @abstractmethod
+    async def close(self) -> None: ...
+
+    def on_dropped(self) -> None:
+        """Handles the loss of the iterator's last reference."""
+        self._finalize(self.close)
+
+    def _finalize(self, action: Action[None]) -> None:
+        if self._transport:
+            self._transport.runtime.finalize(action)
+
+    def _is_inherited(self) -> bool:
+        return self._transport is not None and self._transport.runtime.pid != process_id()
+
+    def _check_process(self) -> None:
+        if self._is_inherited():
+            raise Error("usage", "this iteration began before a fork; begin a new one")
+
+
+@dataclass
+class _Body:
+    response: httpx.Response
+    next_chunk: NextChunk
+
+
+class Reader(Source[T]):
+    def __init__(self, core: ClientCore, feed: Feed[T]) -> None:
+        self._core = core
+        self._feed = feed
+        self._items: deque[T] = deque()
+        # The open response, while no job reads it.
+        self._body: _Body | None = None
+        self._job: Job[None] | None = None
+        self._error: Error | None = None
+        self._is_closed = False
+
+    async def next(self) -> T | None:
+        while not self._is_closed:
+            # A job adds its items before it sets these two, perhaps in another thread.
+            error = self._error
+            is_complete = self._feed.is_complete
+            if self._items:
+                return self._items.popleft()
+            if error:
+                raise error
+            if is_complete:
+                break
+            await self._wait()
+        return None
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._is_inherited():
+            return
+
+        if self._job:
+            self._job.cancel()
+        if (body := self._body) and self._transport:
+            self._body = None
+            runtime = self._transport.runtime
+            # A destructor may have interrupted httpx, whose lock the closing needs.
+            runtime.spawn(lambda: runtime.close_response(body.response))
+
+    async def _wait(self) -> None:
+        self._check_process()
+        transport = self._core.transport()
+        if transport is not self._transport:
+            if self._job:
+                self._job.cancel()
+            self._transport = transport
+            self._job = self._body = None
+
+        if not self._job:
+            self._spawn(transport)
+        assert self._job
+        promise = self._job.promise
+        await promise.wait()
+        self._job = None
+        if not self._is_closed:
+            promise.result()
+
+    def _spawn(self, transport: Transport) -> None:
+        try:
+            self._job = transport.runtime.spawn(lambda: self._fetch(transport))
+        except BaseException:
+            # A signal has come while a thread started. A second job would read the same response.
+            self._error = Error("usage", "this iteration was interrupted; begin a new one")
+            raise
+
+    async def _fetch(self, transport: Transport) -> None:
+        """Receives at least one item, or the end."""
+        self._feed.attempts.restart()
+        try:
+            while (pause := await self._attempt(transport)) is not None:
+                await transport.runtime.sleep(pause)
+        except Error as error:
+            if error.is_temporary:
+                raise
+            # The items before the error are delivered first.
+            self._error = error
+
+    async def _attempt(self, transport: Transport) -> float | None:
+        """Reads from one response. Returns the pause before the next one, if that is needed."""
+        feed = self._feed
+        body = self._body
+        self._body = None
+        request = None if body else feed.attempts.next(transport.runtime.http)
+        try:
+            if request:
+                response = await transport.exchange(request, stream=True)
+                if not response.is_success:
+                    raise error_of(response)
+                body = _Body(response, transport.runtime.chunks(response))
+                feed.on_response(response)
+
+            assert body
+            while (chunk := await body.next_chunk()) is not None:
+                if self._receive(chunk) and not self._is_closed:
+                    self._body = body
+                    return None
+        except Exception as error:
+            return feed.on_failure(error if is_transport_error(error) else malformed(writes=False))
+        finally:
+            if body and not self._body:
+                await transport.runtime.close_response(body.response)
+
+        pause = feed.on_end()
+        return None if feed.is_complete else pause
+
+    def _receive(self, chunk: bytes) -> bool:
+        has_items = False
+        for item in self._feed.receive(chunk):
+            self._items.append(item)
+            has_items = True
+        return has_items

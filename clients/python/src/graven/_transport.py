@@ -1,0 +1,141 @@
+"""Sends requests from one process or event loop, and finishes their clean-up when callers stop."""
+
+import contextlib
+import threading
+import time
+import warnings
+from collections.abc import Iterable
+
+import httpx
+
+from ._requests import Attempts, Nodes, Request, T
+from ._results import Error
+from ._runtime import Action, Job, Runtime
+
+# A caller that stops waits at most this long for its clean-up. It is enough to leave one silent node.
+CLEANUP_S = 5.0
+
+
+class Transport:
+    def __init__(self, nodes: Nodes, runtime: Runtime) -> None:
+        self.nodes = nodes
+        self.runtime = runtime
+        self.cleanups: set[Cleanup] = set()
+
+    async def send(self, request: Request[T], attempts: Attempts | None = None) -> T:
+        attempts = attempts or Attempts(self.nodes, request)
+        while True:
+            attempt = attempts.next(self.runtime.http)
+            try:
+                response = await self.exchange(attempt)
+            except Exception as error:
+                if not is_transport_error(error):
+                    raise
+                await self.runtime.sleep(attempts.on_failure(error))
+                continue
+            if attempts.is_result(response):
+                break
+            await self.runtime.sleep(attempts.on_failure(response))
+
+        try:
+            return request.parse(response)
+        except (ValueError, LookupError, TypeError) as cause:
+            attempts.may_have_happened = True
+            raise malformed(writes=request.writes) from cause
+
+    async def exchange(self, request: httpx.Request, *, stream: bool = False) -> httpx.Response:
+        """Makes one attempt."""
+        if self.runtime.http.is_closed:
+            raise closed()
+
+        response = await self.runtime.send(request, stream=stream)
+        if warning := response.headers.get("graven-warning"):
+            # Even if warnings are errors, a request that has succeeded must not fail.
+            with contextlib.suppress(UserWarning):
+                warnings.warn(f"graven: {warning}", stacklevel=1)
+        return response
+
+    async def finish(self, cleanups: Iterable["Cleanup"]) -> None:
+        """Runs the clean-ups at once, and waits for at most `CLEANUP_S`."""
+        deadline = time.monotonic() + CLEANUP_S
+        for job in [cleanup.start() for cleanup in list(cleanups)]:
+            await job.promise.wait(max(deadline - time.monotonic(), 0))
+
+    async def close(self) -> None:
+        try:
+            await self.finish(self.cleanups)
+        finally:
+            for job in list(self.runtime.jobs):
+                job.cancel()
+            await self.runtime.close()
+
+
+class Cleanup:
+    """An idempotent action that the client owes the cluster, such as releasing a record. Best effort.
+
+    It runs in the background, so cancelling its caller does not stop it. At the latest it runs when the client is
+    closed, or when its event loop or the program ends.
+    """
+
+    def __init__(self, transport: Transport, action: Action[None], subject: str = "") -> None:
+        self.subject = subject
+        self.has_succeeded = False
+        self._transport = transport
+        self._action = action
+        self._timer: Job[None] | None = None
+        self._job: Job[None] | None = None
+        # Taken by the first of `start` and `withdraw`.
+        self._decision = threading.Lock()
+        transport.cleanups.add(self)
+
+    def start(self) -> Job[None]:
+        self._decision.acquire(blocking=False)
+        # An event loop that ends cancels its tasks, so a job may have to run again.
+        if not self._job or self._job.promise.is_done:
+            self._job = self._transport.runtime.spawn(self._run)
+        return self._job
+
+    def start_after(self, delay_s: float) -> None:
+        async def timer() -> None:
+            await self._transport.runtime.sleep(delay_s)
+            if self._decision.acquire(blocking=False):
+                self.start()
+
+        self._timer = self._transport.runtime.spawn(timer, is_timer=True)
+
+    def withdraw(self) -> bool:
+        """Returns False if the action has already begun."""
+        if not self._decision.acquire(blocking=False):
+            return False
+
+        self._transport.cleanups.discard(self)
+        if self._timer:
+            self._timer.cancel()
+        return True
+
+    async def finish(self) -> None:
+        await self._transport.finish([self])
+
+    async def _run(self) -> None:
+        if self in self._transport.cleanups:
+            with contextlib.suppress(Error):
+                await self._action()
+                self.has_succeeded = True
+            self._transport.cleanups.discard(self)
+
+
+def is_transport_error(error: Exception) -> bool:
+    """Whether an attempt has failed, as opposed to being interrupted by the exception of a signal handler.
+
+    httpx lets some errors of the libraries below it escape.
+    """
+    library = type(error).__module__.partition(".")[0]
+    return isinstance(error, Error | OSError) or library in ("httpx", "httpcore", "h11", "anyio")
+
+
+def closed() -> Error:
+    return Error("usage", "the client is closed")
+
+
+def malformed(*, writes: bool) -> Error:
+    return Error("internal", "the response is not that of a graven node", "unknown" if writes else "refused")

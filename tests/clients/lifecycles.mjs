@@ -1,0 +1,130 @@
+// JavaScript's ways to stop and fail: lifecycles.mjs INDEX_JS URL TOPIC SECURE_URL CA. An unhandled
+// error ends the process, and a forgotten timer or connection keeps it from ending.
+import assert from "node:assert/strict";
+import { pathToFileURL } from "node:url";
+
+const [index, url, topicName, secureUrl, ca] = process.argv.slice(2);
+const { Client, Transaction } = await import(pathToFileURL(index));
+const timeout = 60_000;
+const HOUR = 3_600_000;
+const client = new Client(url, { timeout });
+
+async function all(items) {
+  const list = [];
+  for await (const item of items) list.push(item);
+  return list;
+}
+
+async function assertReleased(name) {
+  const { value: task } = await client.stream(name).work("w", { lease: HOUR, wait: timeout }).next();
+  assert.equal(task.attempt, 1);
+  await task.release();
+}
+
+/** Repeats a call, and aborts it at an ever later answer, until it ends by itself. */
+async function abortAtEachAnswer(call) {
+  for (let limit = 0; ; limit++) {
+    const stop = new AbortController();
+    let answers = 0;
+    const aborting = async (...request) => {
+      const response = await fetch(...request);
+      if (++answers === limit) stop.abort();
+      return response;
+    };
+
+    if (limit === 0) stop.abort();
+    try {
+      const result = await call(new Client(url, { timeout, fetch: aborting }), stop.signal);
+      assert.ok(limit > 1);
+      return result;
+    } catch (error) {
+      assert.equal(error, stop.signal.reason);
+    }
+  }
+}
+
+const checks = {
+  async mergedAppendsKeepTheirOffsetsAndTheirErrors(name) {
+    for (const target of [client.topic(topicName), client.topic(topicName, 1), client.stream(name)]) {
+      await target.append("first");
+      const texts = Array.from({ length: 50 }, (_, number) => `${name}${number}`);
+      const acks = await Promise.all(texts.map((text) => target.append([text, text], { key: text })));
+      const stored = await all(target.read());
+      acks.forEach(({ first, last, partitions }, number) => {
+        const inPartition = stored.filter(({ partition }) => partition === null || partition in partitions);
+        assert.deepEqual(inPartition.slice(first, last + 1).map(({ text }) => text), [texts[number], texts[number]]);
+      });
+    }
+
+    const stream = client.topic(`${name}-json`);
+    await stream.create({ contentType: "application/json" });
+    await stream.append("0");
+    const results = await Promise.allSettled(["1", "{", "2"].map((text) => stream.append(text)));
+    assert.deepEqual(results.map(({ value }) => value?.first), [1, undefined, 2]);
+  },
+
+  async aLoopThatIsLeftReleasesItsTask(name) {
+    const stream = client.stream(name);
+    await stream.append("a");
+    for await (const task of stream.work("w", { lease: HOUR })) if (task) break;
+    await assertReleased(name);
+
+    await assert.rejects(async () => {
+      for await (const task of stream.work("w", { lease: HOUR })) throw new RangeError(task.text);
+    }, RangeError);
+    await assertReleased(name);
+  },
+
+  async aWorkerThatASignalStopsCountsNoAttempt(name) {
+    await client.stream(name).append("a");
+    const stop = new AbortController();
+    process.once("SIGUSR2", () => stop.abort());
+    const { signal } = stop;
+
+    await assert.rejects(async () => {
+      for await (const task of client.stream(name).work("w", { lease: HOUR, signal })) {
+        process.kill(process.pid, "SIGUSR2");
+        await task.run(() => all(client.stream(name).read({ follow: true, signal })));
+      }
+    }, { name: "AbortError" });
+    await assertReleased(name);
+  },
+
+  async everyCallCanBeAbortedAndLeavesNothingHeld(name) {
+    let count = 0;
+    const queue = { lease: HOUR, wait: timeout, ordered: true };
+    const calls = [
+      (own, signal) => own.stream(name).create({ signal }),
+      (own, signal) => own.stream(name).append(String(count++), { signal }),
+      (own, signal) => own.transact(new Transaction().append(name, String(count++)), { signal }),
+      (own, signal) => own.put(name, "a", { signal }),
+      (own, signal) => own.get(name, { signal }),
+      (own, signal) => own.keys(name, { signal }),
+      (own, signal) => own.delete(name, { signal }),
+      (own, signal) => all(own.stream(name).read({ cursor: "c", signal })),
+      (own, signal) => own.lock(name, () => undefined, { ttl: HOUR, wait: timeout, signal }),
+      async (own, signal) => assert.equal((await own.stream(name).work("w", { ...queue, signal }).next()).value.offset, 0),
+    ];
+    for (const call of calls) await abortAtEachAnswer(call);
+
+    const texts = (await all(client.stream(name).read())).map(({ text }) => text);
+    assert.equal(new Set(texts).size, texts.length);
+  },
+
+  async errorsAreThoseOfTheClient(name) {
+    // The node refuses these requests while their bodies are being sent.
+    const large = new Uint8Array(14 << 20);
+    await assert.rejects(client.stream(name).append(large), { code: "too_large" });
+    await assert.rejects(new Client(secureUrl, { ca, timeout }).stream(name).append(large), { code: "unauthenticated" });
+
+    assert.throws(() => new Client(secureUrl, { ca: `${ca}.missing` }), { code: "usage" });
+    const misled = new Client(url, { fetch: async () => new Response("<html>") });
+    await assert.rejects(misled.stream(name).append("a"), { code: "internal", outcome: "unknown" });
+    await assert.rejects(misled.get(name), { code: "internal" });
+  },
+};
+
+for (const [name, check] of Object.entries(checks)) {
+  console.log(name);
+  await check(name);
+}

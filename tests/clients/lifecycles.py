@@ -1,0 +1,291 @@
+"""Python's ways to start, stop and fail: lifecycles.py URL TOPIC SECURE_URL CA. Each check has its own stream."""
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import multiprocessing
+import signal
+import subprocess
+import sys
+import traceback
+import warnings
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from types import FrameType
+from typing import Any
+
+import anyio
+import graven
+
+from nodes import IS_LONG, PATIENCE_S
+
+URL, TOPIC, SECURE_URL, CA = sys.argv[1:]
+# No lease ends by itself during a check.
+HOUR = 3600
+client = graven.Client(URL, timeout=PATIENCE_S)
+async_client = graven.AsyncClient(URL, timeout=PATIENCE_S)
+CHECKS: list[Callable[[str], object]] = []
+check = CHECKS.append
+
+
+@contextlib.contextmanager
+def raises(*codes: str) -> Iterator[None]:
+    try:
+        yield
+    except graven.Error as error:
+        assert error.code in codes, error
+    else:
+        raise AssertionError(f"no error {codes}")
+
+
+def texts(name: str) -> list[str]:
+    return [record.text for record in client.stream(name).read()]
+
+
+def assert_released(name: str) -> None:
+    task = next(client.stream(name).work("w", lease=HOUR, wait=PATIENCE_S))
+    assert task.attempt == 1
+    task.release()
+
+
+def use_in_child(key: str) -> None:
+    client.put(key, key)
+    for entry in (client.get(key), asyncio.run(async_client.get(key))):
+        assert entry and entry.text == key
+
+
+@check
+def forked_children_get_their_own_answers(name: str) -> None:
+    use_in_child(name)
+    with multiprocessing.get_context("fork").Pool(3) as pool:
+        pool.map(use_in_child, [f"{name}/{number}" for number in range(12)], 1)
+    use_in_child(f"{name}/parent")
+
+
+@check
+def a_forked_child_leaves_its_parents_lock_task_and_reader_alone(name: str) -> None:
+    stream = client.stream(name)
+    stream.append("a")
+    records = stream.read(follow=True)
+    next(records)
+
+    with contextlib.ExitStack() as blocks:
+        held = blocks.enter_context(client.lock(name, ttl=HOUR))
+        task = blocks.enter_context(next(stream.work("w", lease=HOUR)))
+
+        def child() -> None:
+            blocks.close()
+            with raises("usage"):
+                next(records)
+
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        assert process.exitcode == 0
+        task.ack(graven.Transaction().held(held).append(name, "b"))
+    assert next(records).text == "b"
+
+
+@check
+def threads_get_the_offsets_of_their_own_records(name: str) -> None:
+    with ThreadPoolExecutor(16) as pool:
+        acks = list(pool.map(client.stream(name).append, map(str, range(100))))
+    assert {ack.first: str(number) for number, ack in enumerate(acks)} == dict(enumerate(texts(name)))
+
+
+@check
+async def merged_appends_keep_their_offsets_and_their_errors(name: str) -> None:
+    topic = async_client.topic(TOPIC)
+    await topic.append("first")
+    acks = await asyncio.gather(*(topic.append([f"{name}{number}"] * 2, key=str(number)) for number in range(50)))
+    stored = {(record.partition, record.offset): record.text async for record in topic.read()}
+    for number, ack in enumerate(acks):
+        [(partition, offsets)] = ack.partitions.items()
+        assert [stored[partition, offset] for offset in set(offsets)] == [f"{name}{number}"] * 2
+
+    stream = async_client.topic(name)
+    await stream.create(content_type="application/json")
+    await stream.append("0")
+    results = await asyncio.gather(*map(stream.append, ["1", "{", "2"]), return_exceptions=True)
+    assert [type(result) for result in results] == [graven.Ack, graven.Error, graven.Ack]
+    assert texts(name) == ["0", "1", "2"]
+
+
+@check
+def a_loop_that_is_left_releases_its_task(name: str) -> None:
+    stream = client.stream(name)
+    stream.append("a")
+    tasks = stream.work("w", lease=HOUR)
+    for _ in tasks:
+        break
+    assert_released(name)
+
+    with contextlib.suppress(LookupError):
+        for _ in stream.work("w", lease=HOUR):
+            raise LookupError
+    assert_released(name)
+
+
+@check
+def an_event_loop_that_ends_releases_its_task_and_stores_its_cursor(name: str) -> None:
+    stream = async_client.stream(name)
+    asyncio.run(stream.append("a"))
+
+    async def work() -> None:
+        async for _ in stream.work("w", lease=HOUR):
+            break
+
+    async def read() -> None:
+        async for record in stream.read(cursor="c", follow=True):
+            if record.text == "b":
+                break
+
+    asyncio.run(work())
+    assert_released(name)
+    asyncio.run(stream.append("b"))
+    asyncio.run(read())
+    assert [record.text for record in client.stream(name).read(cursor="c")] == ["b"]
+
+
+@check
+async def a_cancel_scope_releases_the_task_and_the_lock(name: str) -> None:
+    await async_client.stream(name).append("a")
+    with anyio.CancelScope() as scope:
+        async for task in async_client.stream(name).work("w", lease=HOUR):
+            async with task, async_client.lock(name, ttl=HOUR):
+                scope.cancel()
+                await anyio.sleep(HOUR)
+
+    async with async_client.lock(name, ttl=HOUR, wait=PATIENCE_S):
+        await asyncio.to_thread(assert_released, name)
+
+
+class CancelledAt:
+    """Awaits a call, and cancels its task at the suspension with the given number."""
+
+    def __init__(self, number: int, call: Awaitable[object]) -> None:
+        self.number = number
+        self.steps = call.__await__()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        task = asyncio.current_task()
+        assert task
+        resume: Callable[[], object] = self.steps.__next__
+        with contextlib.suppress(StopIteration):
+            for number in itertools.count():
+                waiting = resume()
+                if number == self.number:
+                    task.cancel()
+                try:
+                    yield waiting
+                    resume = self.steps.__next__
+                except BaseException as error:
+                    resume = functools.partial(self.steps.throw, error)
+
+
+async def cancel_at_each_await(call: Callable[[], Awaitable[object]]) -> None:
+    """Repeats the call, with an ever later cancellation, until it ends by itself."""
+    for number in itertools.count(0, 1 if IS_LONG else 3):
+        task = asyncio.ensure_future(CancelledAt(number, call()))
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.result()
+            return
+
+
+@check
+async def a_cancellation_at_any_await_loses_and_repeats_nothing(name: str) -> None:
+    stream = async_client.stream(name)
+    numbers = itertools.count()
+    await cancel_at_each_await(lambda: stream.append(str(next(numbers))))
+    await cancel_at_each_await(lambda: async_client.get(name))
+    stored = texts(name)
+    assert len(set(stored)) == len(stored) and stored[-1] == str(next(numbers) - 1)
+
+    records = stream.read(follow=True)
+    tasks = stream.work("w", lease=HOUR, wait=PATIENCE_S, ordered=True)
+
+    async def read() -> None:
+        assert (await anext(records)).offset == 0
+
+    async def take() -> None:
+        task = await anext(tasks)
+        assert (task.offset, task.attempt) == (0, 1)
+
+    async def lock() -> None:
+        async with async_client.lock(name, ttl=HOUR, wait=PATIENCE_S):
+            pass
+
+    for call in (read, take, lock):
+        await cancel_at_each_await(call)
+
+
+@check
+def a_follower_goes_on_after_a_signal(name: str) -> None:
+    stream = client.stream(name)
+    stream.create()
+    records = stream.read(follow=True)
+
+    def interrupt(_: int, frame: FrameType | None) -> None:
+        if frame and frame.f_code.co_name == "wait" and "in spawn" not in "".join(traceback.format_stack(frame)):
+            raise KeyboardInterrupt
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
+
+    signal.signal(signal.SIGALRM, interrupt)
+    with contextlib.suppress(KeyboardInterrupt):
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        next(records)
+    stream.append("a")
+    assert next(records).text == "a"
+
+
+@check
+def the_end_of_the_program_releases_its_task(name: str) -> None:
+    client.stream(name).append("a")
+    start = f"""
+import graven, signal, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+client = graven.Client({URL!r})
+tasks = client.stream({name!r}).work("w", lease={HOUR})
+task = next(tasks)
+"""
+    for end in ("", f"with task, client.lock({name!r}, ttl={HOUR}): signal.raise_signal(signal.SIGTERM)"):
+        done = subprocess.run([sys.executable, "-c", start + end], capture_output=True, check=True)
+        assert not done.stderr, done.stderr
+        with client.lock(name, ttl=HOUR, wait=PATIENCE_S):
+            assert_released(name)
+
+
+@check
+async def errors_are_those_of_the_client(name: str) -> None:
+    # The node refuses these requests while their bodies are being sent.
+    large = bytes(14 << 20)
+    with raises("too_large"):
+        client.stream(name).append(large)
+    with raises("unauthenticated"):
+        graven.Client(SECURE_URL, ca=CA, timeout=PATIENCE_S).stream(name).append(large)
+    with raises("unauthenticated"):
+        await graven.AsyncClient(SECURE_URL, ca=CA, timeout=PATIENCE_S).stream(name).append(large)
+
+    with raises("usage"):
+        client.get("k" * 100_000)
+    with raises("usage"):
+        graven.Client(SECURE_URL, ca=f"{CA}.missing")
+    with graven.Client(URL) as closed:
+        closed.get(name)
+    with raises("usage"):
+        closed.get(name)
+
+
+@check
+def a_topic_that_is_named_as_a_stream_gives_a_warning(name: str) -> None:
+    with warnings.catch_warnings(record=True) as caught:
+        list(client.stream(TOPIC).work("w", start="end", wait=0))
+    assert any("only partition 0" in str(warning.message) for warning in caught)
+
+
+for function in CHECKS:
+    print(function.__name__, flush=True)
+    if asyncio.iscoroutine(result := function(function.__name__)):
+        asyncio.run(result)
