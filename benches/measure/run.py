@@ -31,6 +31,7 @@ import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
 import disk  # noqa: E402
+import languages  # noqa: E402
 import regions  # noqa: E402
 from bench import Bench, output  # noqa: E402
 from figures import FAILED, Figures, Row, Skipped, table  # noqa: E402
@@ -54,6 +55,7 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "features": (alone.measure_features, []),
     "limits": (alone.measure_limits, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
+    "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
     "regions": (regions.measure, [Peers.nats_server]),
     "compaction": (archive.measure_compaction, []),
@@ -122,6 +124,7 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
         "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
+        "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
         "kafka": table(["", "graven", "Kafka", "ratio"], cells("kafka", beside.KAFKA_ROWS)),
         "regions": regions.render(figures_of(results, "regions")),
         "features": table(["", "graven", "against", "ratio"], cells("features", alone.FEATURE_ROWS)),
