@@ -36,7 +36,7 @@ class RandomProxy:
         self.chance = random.Random(seed)
         self.listener = socket.create_server((HOST, 0))
         self.url = f"http://{HOST}:{self.listener.getsockname()[1]}"
-        self.threads: list[threading.Thread] = []
+        self.requests: dict[threading.Thread, bytes] = {}
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
@@ -46,12 +46,12 @@ class RandomProxy:
                 target=self.serve, args=(caller, random.Random(self.chance.random())), daemon=True
             )
             thread.start()
-            self.threads.append(thread)
 
     def serve(self, caller: socket.socket, chance: random.Random) -> None:
         fault = chance.choice(FAULTS) if chance.random() < FAULT_SHARE else None
         with contextlib.suppress(OSError), caller:
             request = read_request(caller)
+            self.requests[threading.current_thread()] = request
             if fault == "lose request":
                 return
             if fault == "delay request":
@@ -71,9 +71,11 @@ class RandomProxy:
                         return
                     caller.sendall(chunk)
 
-    def wait_for_delayed(self) -> None:
-        for thread in list(self.threads):
-            thread.join(PATIENCE_S)
+    def wait_for_delayed(self, text: str = "") -> None:
+        """Waits until no request with `text` is under way."""
+        for thread, request in self.requests.copy().items():
+            if text.encode() in request:
+                thread.join(PATIENCE_S)
 
 
 def read_request(caller: socket.socket) -> bytes:
@@ -129,6 +131,8 @@ class Run:
         for report, attempt in (("release", 1), ("fail", 1), ("ack", 2)):
             task = next(tasks)
             assert (task.text, task.attempt) == ("first", attempt)
+            # A copy of the take that arrived after the report would hold a record for the whole lease.
+            self.proxy.wait_for_delayed(f"{self.prefix}{text}&")
             try:
                 getattr(task, report)()
             except ClientError as error:
