@@ -16,6 +16,7 @@ mod records;
 mod requests;
 mod rights;
 mod scheduled;
+mod sessions;
 mod shares;
 mod stream_reads;
 mod stream_sets;

@@ -55,3 +55,61 @@ impl IdleSessions {
         Some(id)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+    use crate::append::sessions::{SessionEntry, Sessions, decode_session, encode_open, session_id};
+    use crate::codec::Fields;
+
+    fn open(sessions: &mut Sessions, indexes: Range<u64>, tag: u32) {
+        for index in indexes {
+            sessions.open_as(index, session_id(index, tag), Eviction::ByCaller);
+        }
+    }
+
+    fn encoded(sessions: &Sessions) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        sessions.encode_deltas(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn a_caller_that_floods_the_table_evicts_only_its_own_sessions() {
+        let mut sessions = Sessions::default();
+        open(&mut sessions, 1..1000, 7);
+        open(&mut sessions, 1000..30_000, 8);
+
+        assert_eq!(sessions.len(), SHARED_SESSIONS_MAX);
+        assert!((1..1000).all(|index| sessions.table.contains_key(&session_id(index, 7))));
+        assert!(sessions.table.contains_key(&session_id(29_999, 8)));
+    }
+
+    #[test]
+    fn a_decoded_table_and_a_truncated_one_evict_as_the_original_does() {
+        let mut original = Sessions::default();
+        open(&mut original, 1..5000, 7);
+        open(&mut original, 5000..10_000, 8);
+        let decoded = Sessions::decode_deltas(&mut Fields::new(&encoded(&original))).expect("whole");
+        let mut truncated = original.clone();
+        open(&mut truncated, 10_000..12_000, 9);
+        truncated.truncate(10_000);
+
+        let later = [original, decoded, truncated].map(|mut sessions| {
+            open(&mut sessions, 10_000..14_000, 6);
+            encoded(&sessions)
+        });
+        assert!(later[0] == later[1] && later[1] == later[2]);
+    }
+
+    #[test]
+    fn an_entry_names_its_rule() {
+        for (rule, version) in [(Eviction::Global, 3), (Eviction::ByCaller, 4)] {
+            let body = encode_open(7, rule);
+            assert_eq!(body, [version, 0, 0, 0, 7, 0, 0, 0]);
+            assert_eq!(decode_session(&body), Ok(SessionEntry::Open(7, rule)));
+        }
+    }
+}

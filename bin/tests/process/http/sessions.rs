@@ -1,0 +1,137 @@
+//! Append sessions, repeatable claims of locks, topics in transactions, and the usage of tables.
+
+use serde_json::{Value, json};
+
+use super::{Reply, curl, has_curl};
+use crate::common::{Dev, wait_for};
+
+/// Repeats the request while the cluster has no leader, as a caller would.
+fn post(dev: &Dev, node: u16, path: &str, body: &str) -> Reply {
+    let send = || curl(&[&dev.url(node, path), "--data-binary", body]);
+    wait_for("a leader's answer", || Some(send()).filter(|reply| reply.status != 503))
+}
+
+fn open_session(dev: &Dev) -> String {
+    post(dev, 1, "/v1/append-sessions", "").expect(200).json()["session"].as_str().expect("a name").to_owned()
+}
+
+#[test]
+fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(3, &[]);
+    dev.run(&["stream", "create", "t", "--partitions", "4"]).expect(0);
+    let session = open_session(&dev);
+    let writes = [
+        ("/v1/log?", "a", 200),
+        ("/v1/log?stream=s&", "b", 200),
+        ("/v1/log?topic=t&format=json&", "{\"text\":\"c\",\"key\":\"c\"}\n{\"text\":\"c\"}", 200),
+        ("/v1/transactions?", r#"{"stream":"s","text":"d"}"#, 200),
+        ("/v1/log?stream=later&in=1h&", "e", 202),
+    ];
+
+    for (sequence, (path, body, status)) in (1..).zip(writes) {
+        let refused = format!("/v1/log?expect=99&session={session}&sequence={sequence}");
+        assert_eq!(post(&dev, 1, &refused, "never").expect(409).code(), "conflict");
+
+        let path = format!("{path}session={session}&sequence={sequence}");
+        let answers = [1, 2, 3].map(|node| post(&dev, node, &path, body).expect(status).json());
+        assert!(answers[0] == answers[1] && answers[1] == answers[2], "{answers:?}");
+    }
+
+    assert_eq!(dev.run(&["read", "--stream", "s"]).expect(0).text(), "b\nd\n");
+    assert_eq!(dev.run(&["read", "--topic", "t"]).expect(0).text(), "c\nc\n");
+    assert_eq!(curl(&[&dev.url(1, "/v1/streams/later")]).expect(200).json()["scheduled"], 1);
+    wait_for("the metrics of tables", || {
+        let metrics = curl(&[&dev.url(1, "/metrics")]).body;
+        metrics.contains("graven_table_used{table=\"idempotency_keys\"} 0").then_some(())
+    });
+}
+
+#[test]
+fn a_session_that_is_malformed_unknown_or_of_another_cluster_is_refused() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let session = open_session(&dev);
+    let (cluster, id) = session.split_once('-').expect("two parts");
+    let refusals = [
+        (format!("session={session}"), "usage"),
+        (format!("session={session}&sequence=0"), "usage"),
+        (format!("session={cluster}-8000000000000001&sequence=1"), "usage"),
+        (format!("session={session}&sequence=2"), "conflict"),
+        (format!("session={cluster}-ffff&sequence=1"), "session_expired"),
+        (format!("session=1-{id}&sequence=1"), "session_expired"),
+    ];
+
+    for (query, code) in refusals {
+        for route in ["/v1/log", "/v1/transactions"] {
+            let reply = post(&dev, 1, &format!("{route}?{query}"), r#"{"key":"k","value":"v"}"#);
+            assert_eq!(reply.code(), code, "{route}?{query}");
+            assert_eq!(reply.json()["error"]["outcome"], "refused", "{route}?{query}");
+        }
+    }
+}
+
+#[test]
+fn a_repeated_claim_keeps_its_lock_and_its_place_in_the_queue() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let begin = |()| post(&dev, 1, "/v1/sessions?ttl=1h", "").expect(200).json()["session"].clone();
+    let [holder, first, second] = [(); 3].map(begin);
+    let claim = |name: &str, session: &Value| post(&dev, 1, &format!("/v1/locks/{name}?session={session}"), "");
+
+    assert_eq!(claim("a", &holder).expect(200).json(), claim("a", &holder).expect(200).json());
+    assert_eq!(claim("b", &holder).expect(400).code(), "usage");
+    for waiter in [&first, &second, &first] {
+        claim("a", waiter).expect(202);
+    }
+
+    curl(&["-X", "DELETE", &dev.url(1, &format!("/v1/sessions/{holder}"))]).expect(200);
+    claim("a", &first).expect(200);
+    assert_eq!(claim("a", &holder).expect(409).code(), "session_expired");
+}
+
+#[test]
+fn a_transaction_places_records_by_key_and_warns_of_a_topic_named_as_a_stream() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "t", "--partitions", "4"]).expect(0);
+    let partition = post(&dev, 1, "/v1/log?topic=t&key=c", "first").expect(200).json()["partition"].clone();
+    let lines = r#"{"topic":"t","record_key":"c","text":"later","in":"1h"}
+{"topic":"t","record_key":"c","null":true}
+{"topic":"t","text":"later too","in":"1h"}"#;
+
+    let answer = post(&dev, 1, "/v1/transactions", lines).expect(200).json();
+    assert_eq!(answer["streams"], json!({format!("t/{partition}"): {"first": 1, "last": 1}}));
+    dev.run_with(&["transact"], lines.as_bytes()).expect(0);
+    let last = curl(&[&dev.url(1, &format!("/v1/log?topic=t&partition={partition}&from=2"))]).expect(200);
+    assert_eq!(last.json()["null"], true);
+    assert_eq!(curl(&[&dev.url(1, "/v1/streams/t")]).expect(200).json()["scheduled"], 4);
+
+    let misplaced = post(&dev, 1, "/v1/transactions", r#"{"stream":"t","record_key":"c","text":""}"#).expect(200);
+    assert!(misplaced.head.contains("only partition 0 of 4"), "{}", misplaced.head);
+}
+
+#[test]
+fn doctor_reports_a_table_that_is_three_quarters_full() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let is_reported = || dev.run(&["doctor"]).text().contains("table_full: the table key_bytes");
+    let value = "v".repeat(60_000);
+    assert!(!is_reported());
+
+    for batch in 0..27 {
+        let line = |key| format!("{{\"key\":\"{batch}/{key}\",\"value\":\"{value}\"}}\n");
+        dev.run_with(&["transact"], (0..16).map(line).collect::<String>().as_bytes()).expect(0);
+    }
+    assert!(is_reported());
+}
