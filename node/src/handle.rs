@@ -225,6 +225,16 @@ impl NodeHandle {
         }))
     }
 
+    /// The log's current [history](graven_replica::histories).
+    pub fn history(&self) -> u64 {
+        *self.context.history.borrow()
+    }
+
+    /// The time before which all records of this log were also in `history`.
+    pub fn shared_before_ms(&self, history: u64) -> BoxFuture<'_, Result<u64, Failure>> {
+        Box::pin(ask::look(&self.context, move |replica| replica.histories().shared_before_ms(history)))
+    }
+
     /// Computes the position at which a new fork branches off stream `id`. The position is
     /// `further.0` records after `offset` if `further.1` is true, and otherwise `further.0` bytes
     /// after `offset`.

@@ -203,6 +203,11 @@ impl RecordId {
         Ok(RecordId { offset, timestamp })
     }
 
+    /// The time of the record's append, in milliseconds since 1970.
+    pub fn timestamp(self) -> u64 {
+        self.timestamp
+    }
+
     /// Fails unless this id still refers to the same record. `timestamp` is the timestamp of the
     /// record that is now at the id's offset, or `None` if no record is there.
     pub fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {

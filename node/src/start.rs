@@ -157,6 +157,7 @@ impl NodeThreads {
         let (snapshot_names, snapshot_names_end) = watch::channel(Arc::new(replica.names().clone()));
         let (keys_revision, keys_revision_end) = watch::channel(replica.keys().revision());
         let (lock_changes, lock_changes_end) = watch::channel(replica.locks().counter());
+        let (history, history_end) = watch::channel(replica.histories().current());
         let stream_followers = Arc::new(StreamFollowers::default());
         let stream_changes = Arc::new(StreamChanges::default());
         let (snapshot_files, snapshot_files_end) = mpsc::channel(TASKS_MAX);
@@ -193,6 +194,7 @@ impl NodeThreads {
             snapshot_names,
             keys_revision,
             lock_changes,
+            history,
             stream_followers: Arc::clone(&stream_followers),
             stream_changes: Arc::clone(&stream_changes),
             fatal: fatal_sender.clone(),
@@ -224,6 +226,7 @@ impl NodeThreads {
             snapshot_names: snapshot_names_end,
             keys_revision: keys_revision_end,
             lock_changes: lock_changes_end,
+            history: history_end,
             stream_followers,
             stream_changes,
             set_streams: Budget::new(SET_STREAMS_MAX),

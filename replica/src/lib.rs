@@ -29,6 +29,7 @@ pub mod disk;
 pub mod effect;
 pub(crate) mod entry;
 pub mod groups;
+pub mod histories;
 pub mod id_map;
 pub(crate) mod idle_time;
 pub(crate) mod journal;

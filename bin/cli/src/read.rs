@@ -41,7 +41,8 @@ pub(crate) struct Read {
     /// First record: start, end, OFFSET, -N (the last N) or @TIME
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
     from: From,
-    /// Start behind the record with this id; exit 4 if another record has its offset
+    /// Start behind the record with this id; exit 4 if another record has its offset. For a topic
+    /// or a prefix, give LOG_OFFSET-TIMESTAMP
     #[arg(long, value_name = "ID", value_parser = RecordId::parse, conflicts_with_all = ["from", "cursor"])]
     after: Option<RecordId>,
     /// Start at this cursor, and move it past the records that the next program has received. A new
@@ -73,7 +74,7 @@ pub(crate) struct Read {
     #[arg(long, value_name = "N", requires = "topic", conflicts_with_all = ["stream", "prefix"])]
     partition: Option<u32>,
     /// Read all streams whose names begin with this, in the order and with the offsets of the log
-    #[arg(long, value_name = "TEXT", conflicts_with_all = ["stream", "topic", "cursor", "after"])]
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["stream", "topic", "cursor"])]
     prefix: Option<String>,
     /// Skip records that were trimmed, instead of failing
     #[arg(long)]
@@ -104,18 +105,13 @@ impl Read {
         context::block_on(global, read(self, global))
     }
 
-    fn selection(&self) -> CliResult<Selection> {
-        Ok(match (&self.topic, self.partition, &self.prefix) {
+    fn selection(&self) -> Selection {
+        match (&self.topic, self.partition, &self.prefix) {
             (_, Some(number), _) => Selection::Partition(number),
-            (Some(_), ..) if self.after.is_some() => {
-                return Err(Failure::usage(
-                    "--after needs --partition; a whole topic resumes with --from and a log_offset",
-                ));
-            }
             (Some(topic), ..) => Selection::Topic(topic.clone()),
             (.., Some(_)) => Selection::Prefix,
             _ => Selection::Plain,
-        })
+        }
     }
 
     /// Whether the command reads a set of streams. Call this method only after a topic's partition

@@ -37,7 +37,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A server-sent event with only an id, from which the client can resume after a reconnect. The id
 /// is `next - 1`, or -1 if `next` is 0.
 pub(crate) fn position(next: u64) -> Bytes {
-    Position { next, stream: 0 }.event().into()
+    Position::bare(next).event().into()
 }
 
 /// The id of the last event that a reconnecting client has received. Browsers send it as the header

@@ -3,10 +3,13 @@
 //! A dropped stream's name can be used again, and its offsets then restart. So a position includes
 //! the stream's id, and is refused for any other stream. A position without an id, which earlier
 //! versions of graven returned, is valid in every stream.
+//!
+//! After a restore, offsets can get other records too. So a restored cluster also names its log's
+//! history in each position, and refuses another history's position beyond the restored records.
 
-use graven_net::server::{ErrorCode, Failure};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, NodeHandle};
-use graven_protocol::streams::StreamInfo;
+use graven_protocol::streams::{StreamInfo, StreamStart};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 
@@ -22,6 +25,8 @@ pub(crate) struct Position {
     pub(crate) next: u64,
     /// The stream's id; 0 if the position names no stream.
     pub(crate) stream: u64,
+    /// The history of the log that has issued the position; 0 if that log was never restored.
+    history: u64,
 }
 
 impl Position {
@@ -29,13 +34,25 @@ impl Position {
     /// `stream`.
     pub(crate) fn new(node: &NodeHandle, stream: u64, next: u64) -> Position {
         let names_stream = node.members().borrow().feature_level >= STREAM_POSITIONS_LEVEL;
-        Position { next, stream: if names_stream { stream } else { 0 } }
+        if names_stream && stream != 0 {
+            Position { next, stream, history: node.history() }
+        } else {
+            Position::bare(next)
+        }
     }
 
-    /// Formats an offset of the Durable Streams protocol, `OFFSET_STREAM`. Both parts are
+    /// A position that names neither a stream nor a history.
+    pub(crate) fn bare(next: u64) -> Position {
+        Position { next, stream: 0, history: 0 }
+    }
+
+    /// Formats an offset of the Durable Streams protocol, `OFFSET_STREAM[_HISTORY]`. All parts are
     /// zero-padded, because clients compare offsets as text.
     pub(crate) fn offset_text(self) -> String {
-        format!("{:016}_{:016}", self.next, self.stream)
+        match self.history {
+            0 => format!("{:016}_{:016}", self.next, self.stream),
+            history => format!("{:016}_{:016}_{history:016}", self.next, self.stream),
+        }
     }
 
     /// [`Position::offset_text`] as the value of a header.
@@ -48,39 +65,72 @@ impl Position {
         let number = |part: &str| {
             part.parse().ok().filter(|_| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_digit()))
         };
-        let (next, stream) = text.split_once('_')?;
-        Some(Position { next: number(next)?, stream: number(stream)? })
+        let mut parts = text.splitn(3, '_').map(number);
+        Some(Position { next: parts.next()??, stream: parts.next()??, history: parts.next().unwrap_or(Some(0))? })
     }
 
     /// Formats this position as a server-sent event without data, for `/v1/log`. The event id is
-    /// the offset before `next`, or -1 if there is none. `@STREAM` is appended if the position has
-    /// a stream id.
+    /// the offset before `next`, or -1 if there is none. `@STREAM` and `@HISTORY` are appended if
+    /// the position has them.
     pub(crate) fn event(self) -> String {
-        let stream = if self.stream == 0 { String::new() } else { format!("@{}", self.stream) };
-        format!("id: {}{stream}\n\n", i128::from(self.next) - 1)
+        let last = i128::from(self.next) - 1;
+        match self {
+            Position { stream: 0, .. } => format!("id: {last}\n\n"),
+            Position { stream, history: 0, .. } => format!("id: {last}@{stream}\n\n"),
+            Position { stream, history, .. } => format!("id: {last}@{stream}@{history}\n\n"),
+        }
     }
 
     /// Parses the id of a `/v1/log` event, and returns the position after that event.
     pub(crate) fn after_event(id: &str) -> Option<Position> {
-        let (last, stream) = id.split_once('@').unwrap_or((id, "0"));
+        let (last, rest) = id.split_once('@').unwrap_or((id, "0"));
+        let (stream, history) = rest.split_once('@').unwrap_or((rest, "0"));
         let next = if last == "-1" { 0 } else { last.parse::<u64>().ok()?.checked_add(1)? };
-        Some(Position { next, stream: stream.parse().ok()? })
+        Some(Position { next, stream: stream.parse().ok()?, history: history.parse().ok()? })
     }
 
     /// Fails unless this position is valid in the stream `info`. A position from another stream is
     /// valid only within the records that both streams share through a fork.
     pub(crate) async fn check(self, by: &Admitted, info: &StreamInfo) -> Result<(), HttpError> {
-        if self.stream == 0
-            || self.stream == info.id
-            || by.node.share_records([self.stream, info.id], self.next).await?
-        {
+        if self.stream == 0 {
             return Ok(());
         }
-        let message = format!(
-            "the position is of another stream than {:?}, such as a dropped one of that name; read from the beginning",
-            info.name
-        );
-        Err(HttpError::from(Failure::refused(ErrorCode::NotFound, message)).status(StatusCode::GONE))
+
+        let name = &info.name;
+        let problem = if self.stream != info.id && !by.node.share_records([self.stream, info.id], self.next).await? {
+            format!("the position is of another stream than {name:?}, such as a dropped one of that name")
+        } else if self.history != by.node.history() && !self.survives_restore(by, info).await? {
+            format!("the cluster was restored, and {name:?} lacks the record before this position")
+        } else {
+            return Ok(());
+        };
+        let failure = Failure::refused(ErrorCode::NotFound, format!("{problem}; read from the beginning"));
+        Err(HttpError::from(failure).status(StatusCode::GONE))
+    }
+
+    /// Whether the record before this position, or a later one, is from the position's history.
+    async fn survives_restore(self, by: &Admitted, info: &StreamInfo) -> Result<bool, Failure> {
+        let Some(last) = self.next.checked_sub(1) else { return Ok(true) };
+        if last >= info.next_offset {
+            return Ok(false);
+        }
+
+        let shared_before_ms = by.node.shared_before_ms(self.history).await?;
+        let until = Some(info.next_offset);
+        let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: true, resume: false };
+        let mut feed = by.read_stream((info.id, StreamStart::Offset(last)), &request).await?.feed;
+        loop {
+            match feed.next(1).await {
+                FeedItem::Frames(frames) => {
+                    if let Some(frame) = frames.iter().find(|frame| frame.next_offset() > last) {
+                        return Ok(frame.header().timestamp_ms < shared_before_ms);
+                    }
+                }
+                FeedItem::End(failure) if failure.code != ErrorCode::Closed => return Err(failure),
+                FeedItem::End(_) | FeedItem::Done => return Ok(false),
+                FeedItem::Trimmed { .. } | FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
+            }
+        }
     }
 }
 
@@ -90,8 +140,8 @@ mod tests {
 
     #[test]
     fn a_position_survives_both_formats() {
-        for (next, stream) in [(0, 0), (0, 7), (1, 0), (42, 3_770_000_000_000_001)] {
-            let position = Position { next, stream };
+        for (next, stream, history) in [(0, 0, 0), (0, 7, 0), (1, 0, 0), (42, 3_770_000_000_000_001, 0), (1, 7, 9)] {
+            let position = Position { next, stream, history };
             assert_eq!(Position::parse_offset(&position.offset_text()), Some(position));
             let event = position.event();
             let id = event.strip_prefix("id: ").and_then(|id| id.strip_suffix("\n\n")).expect("only an id");
@@ -104,7 +154,7 @@ mod tests {
         for wrong in ["", "42", "_", "42_0", "+000000000000042_0000000000000000", "000000000000004a_0000000000000000"] {
             assert_eq!(Position::parse_offset(wrong), None, "{wrong}");
         }
-        for wrong in ["x", "-2", "1@", "@1", &u64::MAX.to_string()] {
+        for wrong in ["x", "-2", "1@", "1@2@", "1@2@3@4", "@1", &u64::MAX.to_string()] {
             assert_eq!(Position::after_event(wrong), None, "{wrong}");
         }
     }

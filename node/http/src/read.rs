@@ -61,11 +61,6 @@ impl Range {
             _ => Err(format!("{text:?} is not sse")),
         })?;
         let (source, preview) = (Source::of(&mut query)?, query.preview()?);
-        if after.is_some() && source.selection().is_set() {
-            return Err(HttpError::usage(
-                "the parameter after needs one stream or partition; use from with a log_offset",
-            ));
-        }
         let is_live = is_live.unwrap_or(false);
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
@@ -126,7 +121,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, (Format::Lines(range.preview), selection)))
+        (LINES, body(node, feed, Position::bare(from), limits, (Format::Lines(range.preview), selection)))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
         // Use the shared event buffer only if the client asked for no preview, because the shared
         // events contain whole records.

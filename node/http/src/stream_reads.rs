@@ -314,7 +314,11 @@ impl Reader {
         is_cacheable: bool,
     ) -> Result<Response<Body>, HttpError> {
         let closed = if info.is_closed { "-closed" } else { "" };
-        let tag = format!("\"{}-{from}-{}{closed}\"", info.id, info.next_offset);
+        let history = match self.by.node.history() {
+            0 => String::new(),
+            history => format!("-{history}"),
+        };
+        let tag = format!("\"{}-{from}-{}{history}{closed}\"", info.id, info.next_offset);
         let is_known = is_cacheable && is_known(parts, &tag);
         let body = if is_known {
             full("")

@@ -94,6 +94,8 @@ pub(crate) struct NodeContext {
     pub(crate) keys_revision: watch::Receiver<u64>,
     /// Changes whenever readers of this node can see that a lock has a different holder.
     pub(crate) lock_changes: watch::Receiver<u64>,
+    /// The log's current [history](graven_replica::histories).
+    pub(crate) history: watch::Receiver<u64>,
     /// Wakes the readers that wait for a change of one particular stream.
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,

@@ -115,6 +115,7 @@ pub(crate) struct Channels {
     pub(crate) snapshot_names: watch::Sender<Arc<SnapshotCatalogue>>,
     pub(crate) keys_revision: watch::Sender<u64>,
     pub(crate) lock_changes: watch::Sender<u64>,
+    pub(crate) history: watch::Sender<u64>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) stream_changes: Arc<StreamChanges>,
     pub(crate) fatal: mpsc::Sender<Fatal>,
@@ -727,6 +728,7 @@ impl Protocol {
             if let Some((in_force, known)) = self.replica.outgrown() {
                 let _ = self.channels.fatal.try_send(Fatal::FeatureLevel { in_force, known });
             }
+            self.channels.history.send_replace(self.replica.histories().current());
             self.channels.members.send_replace(members);
         }
         self.publish_names();

@@ -18,6 +18,7 @@ use crate::audit::table::Audit;
 use crate::codec::Fields;
 use crate::context::{Context, ControlEntry};
 use crate::cursors::table::Cursors;
+use crate::histories::Histories;
 use crate::keys::table::Keys;
 use crate::locks::table::Locks;
 use crate::snapshots::table::SnapshotCatalogue;
@@ -51,6 +52,7 @@ pub(crate) struct Tables {
     pub(crate) audit: Replicated<Audit>,
     pub(crate) archive: Replicated<Archive>,
     pub(crate) transactional_ids: Replicated<TransactionalIds>,
+    pub(crate) histories: Replicated<Histories>,
 }
 
 impl Tables {
@@ -65,7 +67,7 @@ impl Tables {
     }
 
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 12] {
+    fn all(&self) -> [&dyn LogTable; 13] {
         [
             &self.trims,
             &self.cursors,
@@ -79,10 +81,11 @@ impl Tables {
             &self.audit,
             &self.archive,
             &self.transactional_ids,
+            &self.histories,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 12] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 13] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -96,6 +99,7 @@ impl Tables {
             &mut self.audit,
             &mut self.archive,
             &mut self.transactional_ids,
+            &mut self.histories,
         ]
     }
 
@@ -229,6 +233,7 @@ mod tests {
     use crate::archive::table::ARCHIVE_BYTES_MAX;
     use crate::audit::table::AUDIT_BYTES_MAX;
     use crate::cursors::table::CURSORS_MAX;
+    use crate::histories::HISTORIES_MAX;
     use crate::keys::table::TOTAL_BYTES_MAX;
     use crate::locks::table::LOCKS_BYTES_MAX;
     use crate::snapshots::table::NAMES_MAX;
@@ -259,6 +264,7 @@ mod tests {
             PRODUCERS_BYTES_MAX,
             AUDIT_BYTES_MAX,
             ARCHIVE_BYTES_MAX,
+            HISTORIES_MAX * 8,
             // Also count the size of open transactions. The consumer offsets that they have staged
             // become cursors on commit, even if the cursor table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,

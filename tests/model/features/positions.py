@@ -61,9 +61,6 @@ def resume(world: World) -> None:
         return
     position = world.random.choice(positions)
     is_restored = position.restores != world.restores
-    if is_restored and not position.is_id:
-        # Only ids are promised to tell a restored stream from its original.
-        return
     got = read_from(world, stream, position)
     check_described_first(world, stream)
     what = f"the reader of {stream.name} at {position.text}"

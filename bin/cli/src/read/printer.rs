@@ -39,7 +39,7 @@ impl Printer {
         Ok(Printer {
             out,
             format: args.format.unwrap_or(if global.json { Format::Json } else { Format::Raw }),
-            selection: args.selection()?,
+            selection: args.selection(),
             cursors: None,
             ending: (!args.no_newline).then_some(ending),
             json: global.json,

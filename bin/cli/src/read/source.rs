@@ -124,9 +124,27 @@ impl<'a> Source<'a> {
                 Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
                 Some(Item::Trimmed { .. }) => return Ok(()),
                 Some(_) => {}
+                None if self.args.is_set() => return self.check_skipped(id, global).await,
                 None => return Ok(id.check(None)?),
             }
         }
+    }
+
+    /// Checks an id whose record is not in the topic or prefix, because it was compacted or a
+    /// restore has given its offset to another stream. In the second case, records that are newer
+    /// than the id may have lower offsets, and the read would skip them.
+    async fn check_skipped(&self, id: RecordId, global: &Global) -> CliResult {
+        let mut options = SubscribeOptions::new(Start::Time(id.timestamp().saturating_add(1)));
+        options.until = Some(id.offset + 1);
+        options.skip_trimmed = true;
+
+        let mut subscription = self.subscribe(options, Vec::new(), global).await?;
+        while let Some(item) = wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
+            if matches!(item, Item::Records(_)) {
+                return Ok(id.check(None)?);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -14,6 +14,7 @@ mod page;
 mod preview;
 mod records;
 mod requests;
+mod restored;
 mod rights;
 mod scheduled;
 mod sessions;

@@ -1,0 +1,79 @@
+//! Readers whose positions are from before a restore.
+
+use serde_json::Value;
+
+use super::{Reply, curl, has_curl};
+use crate::backup::restored;
+use crate::bare::Bare;
+use crate::common::Dev;
+
+fn get(bare: &Bare, path: &str) -> Reply {
+    let config = graven_node::config::NodeConfig::load(bare.dir.join("n1/graven.toml")).expect("valid");
+    curl(&[&format!("http://localhost:{}{path}", config.listen_peer.port() + 2)])
+}
+
+fn next_offset(reply: &Reply) -> String {
+    let mut lines = reply.head.lines();
+    lines.find_map(|line| line.strip_prefix("stream-next-offset: ")).expect("an offset").trim().to_owned()
+}
+
+/// The ways in which a reader can store the end of the stream `chat`.
+struct Stored {
+    offset: String,
+    event: String,
+    after: String,
+}
+
+fn store(get: impl Fn(&str) -> Reply) -> Stored {
+    let events = get("/v1/log?stream=chat&live=sse&until=end").body;
+    let records = get("/v1/log?topic=chat").body;
+    let last: Value = serde_json::from_str(records.lines().last().expect("a record")).expect("JSON");
+    Stored {
+        offset: next_offset(&get("/v1/stream/chat")),
+        event: events.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id").to_owned(),
+        after: format!("{}-{}", last["log_offset"], last["timestamp"]),
+    }
+}
+
+/// The statuses of four requests that resume, and the exit code of a command that does.
+fn resume(bare: &Bare, Stored { offset, event, after }: &Stored) -> ([u16; 4], i32) {
+    let paths = [
+        format!("/v1/stream/chat?offset={offset}"),
+        format!("/v1/log?stream=chat&live=sse&until=end&lastEventId={event}"),
+        format!("/v1/log?topic=chat&after={after}"),
+        format!("/v1/log?prefix=ch&after={after}"),
+    ];
+    (paths.map(|path| get(bare, &path).status), bare.run(&["read", "--topic", "chat", "--after", after], b"").code())
+}
+
+const ACCEPTED: ([u16; 4], i32) = ([200; 4], 0);
+const REFUSED: ([u16; 4], i32) = ([410, 410, 409, 409], 4);
+
+#[test]
+fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let backup = dev.dir.join("backup");
+    dev.run_with(&["append", "--stream", "chat"], b"kept\n").expect(0);
+    let within = store(|path| curl(&[&dev.url(1, path)]));
+    dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
+    dev.run_with(&["append", "--stream", "chat"], b"lost\nlost\n").expect(0);
+    let beyond = store(|path| curl(&[&dev.url(1, path)]));
+
+    let (first, _) = restored(&backup, 1);
+    assert_eq!(resume(&first, &beyond), REFUSED);
+
+    // The log offset of the lost record goes to another stream.
+    first.run(&["append", "--stream", "chat"], b"a\n").expect(0);
+    first.run(&["append", "--stream", "other"], b"x\n").expect(0);
+    let of_first = store(|path| get(&first, path));
+    first.run(&["append", "--stream", "chat"], b"b\nc\n").expect(0);
+    assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&first, stored)), [ACCEPTED, ACCEPTED, REFUSED]);
+    assert_eq!(get(&first, &format!("/v1/stream/chat?offset={}", within.offset)).body, "abc");
+
+    let (second, _) = restored(&backup, 1);
+    second.run(&["append", "--stream", "chat"], b"d\ne\nf\n").expect(0);
+    assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&second, stored)), [ACCEPTED, REFUSED, REFUSED]);
+}

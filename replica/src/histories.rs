@@ -1,0 +1,123 @@
+//! The restores and recoveries that this log has gone through.
+//!
+//! Each one begins a new *history*: the log may have lost its end, so offsets that readers have
+//! seen can get other records. A history is named by the timestamp of the membership entry that
+//! begins it. A log that was never restored has the history 0.
+
+use graven_frame::{Frame, Kind};
+
+use crate::Replica;
+use crate::codec::Fields;
+use crate::membership::{Members, voids_sessions};
+use crate::tables::table::Table;
+
+/// The lowest feature level at which a restore or a recovery begins a history.
+const HISTORIES_LEVEL: u32 = 13;
+/// Number of histories that are remembered: the first one, and the newest.
+pub(crate) const HISTORIES_MAX: usize = 64;
+
+/// The histories of a log after its original one, ascending.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Histories(Vec<u64>);
+
+impl Histories {
+    /// The history to which new records belong.
+    #[must_use]
+    pub fn current(&self) -> u64 {
+        self.0.last().copied().unwrap_or(0)
+    }
+
+    /// The time before which all records of this log were also in `history`. It is 0 for a history
+    /// that this log does not come from, such as that of another restore of the same backup.
+    #[must_use]
+    pub fn shared_before_ms(&self, history: u64) -> u64 {
+        let next = match self.0.binary_search(&history) {
+            // The histories that followed the first one may be forgotten.
+            Ok(0) if self.0.len() == HISTORIES_MAX => return history,
+            Ok(at) => at + 1,
+            Err(_) if history == 0 => 0,
+            Err(_) => return 0,
+        };
+        self.0.get(next).copied().unwrap_or(u64::MAX)
+    }
+}
+
+impl Table for Histories {
+    /// The timestamp of the entry.
+    type Command = u64;
+    const KIND: Kind = Kind::Membership;
+    const SECTION: Option<u32> = Some(13);
+
+    fn concerns(frame: &Frame) -> bool {
+        if frame.header().kind != Kind::Membership {
+            return false;
+        }
+
+        let body = frame.body().concat();
+        voids_sessions(&body) && Members::decode(&body).is_ok_and(|members| members.feature_level >= HISTORIES_LEVEL)
+    }
+
+    fn command(frame: &Frame) -> Option<u64> {
+        Some(frame.header().timestamp_ms)
+    }
+
+    fn apply(&mut self, timestamp_ms: &u64) {
+        if *timestamp_ms > self.current() {
+            self.0.push(*timestamp_ms);
+        }
+        if self.0.len() > HISTORIES_MAX {
+            self.0.remove(1);
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        (!self.0.is_empty()).then(|| self.0.iter().flat_map(|history| history.to_le_bytes()).collect())
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Histories> {
+        let mut histories = Histories::default();
+        while !from.rest().is_empty() {
+            let history = from.u64().filter(|history| *history > histories.current())?;
+            histories.0.push(history);
+        }
+        (1..=HISTORIES_MAX).contains(&histories.0.len()).then_some(histories)
+    }
+}
+
+impl Replica {
+    /// The histories of this node's log. An entry that begins one is never truncated, so they do
+    /// not wait for the commit.
+    #[must_use]
+    pub fn histories(&self) -> &Histories {
+        self.tables.histories.latest()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn restored_at(times_ms: impl IntoIterator<Item = u64>) -> Histories {
+        let mut histories = Histories::default();
+        for time_ms in times_ms {
+            histories.apply(&time_ms);
+        }
+        histories
+    }
+
+    #[test]
+    fn a_history_shares_the_records_from_before_the_next_restore() {
+        let histories = restored_at([100, 200]);
+        let shared = [0, 100, 200, 150].map(|history| histories.shared_before_ms(history));
+        assert_eq!(shared, [100, 200, u64::MAX, 0]);
+
+        let bytes = histories.encode().expect("not empty");
+        assert_eq!(Histories::decode(&mut Fields::new(&bytes)), Some(histories));
+    }
+
+    #[test]
+    fn forgotten_histories_make_no_other_one_share_more() {
+        let histories = restored_at(1..=100);
+        assert_eq!([0, 1, 2, 99].map(|history| histories.shared_before_ms(history)), [1, 1, 0, 100]);
+    }
+}
