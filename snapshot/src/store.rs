@@ -222,6 +222,7 @@ pub fn forget<D: Disk>(disk: &D, index: u64, most: usize) -> Result<bool, Checkp
         return Ok(false);
     }
     for old in below.iter().take(most) {
+        assert!(*old < index, "the log needs the checkpoint {old}");
         remove_if_there(disk, &name_of(*old))?;
     }
     disk.sync_dir().map_err(failed("sync the directory of", PREFIX))?;

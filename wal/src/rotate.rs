@@ -91,6 +91,7 @@ impl<D: Disk> Wal<D> {
     ) -> Result<(), AppendError> {
         // Remove the segment from the sparse index first, so that no new reader can find it.
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
+        assert!(released.range().is_none_or(|(_, last)| last < self.release_to), "segment {id} has needed entries");
         let leases = released.view.release();
         let unread = leases.iter().all(|lease| lease.strong_count() == 0);
         // Order all reads through the dropped memory maps before any write into the reused file.

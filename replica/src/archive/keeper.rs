@@ -516,7 +516,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
         };
         let compacted = survey.streams.iter().filter(|it| it.may_have_gaps()).map(|it| (it.info.id, ()));
-        let packer = Packer { planner, compacted: compacted.collect(), omits_before: 0.into() };
+        let packer =
+            Packer { planner, compacted: compacted.collect(), omits_before: 0.into(), copied: Default::default() };
         let packs = survey.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
         if survey.frees_space
             && let Some(built) =

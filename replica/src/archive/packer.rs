@@ -1,6 +1,7 @@
 //! Builds new packed archive files on the leader, from the log or from existing files.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use graven_frame::{Chain, Frame};
@@ -11,7 +12,7 @@ use super::file::{assemble, frames_in};
 use super::packed::{Builder, PLAIN, PackedFile, Piece, Row};
 use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
 use super::reader::RecordReadError;
-use super::table::{ArchiveFile, Lane, PackedStep, Step};
+use super::table::{ArchiveFile, FileId, Lane, PackedStep, Step};
 use crate::id_map::IdMap;
 
 /// Limit on a file's uncompressed size, as a multiple of its size limit. It bounds the work of a
@@ -27,6 +28,8 @@ pub(super) struct Packer<'a, D> {
     /// The log offset after the last record that this archive step has left out of its files so
     /// far.
     pub(super) omits_before: Cell<u64>,
+    /// The files whose live records were all read into new files. A step may replace only those.
+    pub(super) copied: RefCell<BTreeSet<FileId>>,
 }
 
 /// A transformation of an append during a rewrite; returns `None` to drop the append.
@@ -87,6 +90,7 @@ impl<D: Disk> Packer<'_, D> {
                 pace.spend(bytes)?;
                 // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
+                assert!(entry.header().base_offset <= front, "the archive would skip the offset {front}");
                 self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut lanes);
                 (index, front, read) = (index + 1, entry.next_offset(), read + bytes);
             }
@@ -146,6 +150,7 @@ impl<D: Disk> Packer<'_, D> {
                 pace.spend(frame.encoded_len() as u64)?;
                 self.add_live(&frame, &|_| 0, &mut builder);
             }
+            self.copied.borrow_mut().insert(file.id);
         }
         let [builder] = builder;
         let (from, new) = self.absorb(self.finish(builder, file.lane()), file.first_offset, *file_bytes, pace)?;
@@ -225,6 +230,7 @@ impl<D: Disk> Packer<'_, D> {
                 builder.add(row, &Vec::from_iter(pieces.into_iter().filter_map(&mut *edit)), &chain_of);
             }
         }
+        self.copied.borrow_mut().insert(file.id);
         Ok(())
     }
 
@@ -238,6 +244,7 @@ impl<D: Disk> Packer<'_, D> {
         if let Some(last) = pieces.iter().rposition(is_live).filter(|last| last + 1 < pieces.len() && !row.has_gaps()) {
             self.omit(0..row.log_end);
             row.end_like(&Row::of(&pieces[last]));
+            assert!(!pieces[last + 1..].iter().any(is_live), "a rewrite would lose a live append");
             pieces.truncate(last + 1);
         }
         // Forks created by older releases link to an entry's first append, even if that append is
@@ -249,6 +256,7 @@ impl<D: Disk> Packer<'_, D> {
             let next = pieces.get(first).filter(|next| next.number == dead.end() || row.stream == PLAIN);
             (row.offsets.start, row.previous) = (dead.end(), dead.place());
             row.first = next.map_or(dead.log_end() + 1, Piece::place);
+            assert!(!pieces[..first].iter().any(is_live), "a rewrite would lose a live append");
             pieces.drain(..first);
         }
         (row, pieces)
@@ -265,6 +273,12 @@ impl<D: Disk> Packer<'_, D> {
     /// Builds an archive step from the replaced offset range and the new file of each of the two
     /// lanes.
     fn built(&self, lanes: [(Range<u64>, Option<NewFile>); 2]) -> Built {
+        for file in &self.planner.list.files {
+            let (replaces, _) = &lanes[file.lane() as usize];
+            let is_lost = replaces.contains(&file.first_offset) && !self.copied.borrow().contains(&file.id);
+            assert!(!is_lost, "{} would be replaced without its records", file.id.name());
+        }
+
         let mut bytes = Vec::new();
         let [(main_range, main), (replaces, file)] = lanes.map(|(range, new)| {
             let (file, own) = new.unzip();

@@ -272,6 +272,12 @@ impl Checkpoints {
         let hold = self.hold.filter(|hold| hold.after >= released && !ctx.disk.is_full);
         let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));
         let Some(at) = last(&self.kept, unpinned) else { return };
+
+        assert!(at.next_offset <= first_offset.max(self.unneeded), "{at:?} is beyond the trim and the archive");
+        assert!(at.next_offset <= state_needs, "{at:?} is beyond the state machine's snapshot");
+        let spares_staged = self.first_staged.is_none_or(|first| at.index < first);
+        assert!(spares_staged || at.index <= self.finished_up_to, "{at:?} is beyond an unfinished transaction");
+
         self.released = at.index;
         self.kept.retain(|kept| kept.index >= at.index);
         // Tell the Raft core first, so that it stops sending the entries that are about to be

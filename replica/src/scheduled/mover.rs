@@ -92,7 +92,8 @@ impl Mover {
                 plan.has_more = true;
                 break;
             }
-            let mut planner = Planner { entries, task, heap, taken: Vec::new(), most: self.move_bytes, bytes: 0 };
+            let mut planner =
+                Planner { entries, task, heap, taken: Vec::new(), most: self.move_bytes, bytes: 0, lost: 0 };
             match planner.plan(survey.log_next) {
                 Ok(step) => {
                     plan.has_more |= (1..=task.fence.time_ms).contains(&step.left.next_due_ms);
@@ -188,6 +189,8 @@ struct Planner<'a, 'b> {
     most: u64,
     /// The size of the records that were added to the planned delivery so far.
     bytes: u64,
+    /// Number of waiting parcels that could not be copied, because the log has lost them.
+    lost: usize,
 }
 
 impl Planner<'_, '_> {
@@ -216,6 +219,10 @@ impl Planner<'_, '_> {
         let (offset, bytes_before) = (hidden.info.next_offset, hidden.info.bytes);
         let front =
             front.unwrap_or(Mark { offset, bytes_before, place: log_next + 1, timestamp_ms: 1, record_bytes: 0 });
+
+        assert!(self.taken.iter().all(|parcel| parcel.key.due_ms <= fence.time_ms), "a parcel would be early");
+        let passed = self.heap.waiting.iter().filter(|parcel| parcel.0.place < front.place).count();
+        assert!(passed <= copies.len() + self.lost, "the trim would pass a parcel that still waits");
         Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
     }
 
@@ -229,7 +236,10 @@ impl Planner<'_, '_> {
         let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
-            let Some((parcel, mark)) = self.read(place)? else { continue };
+            let Some((parcel, mark)) = self.read(place)? else {
+                self.lost += 1;
+                continue;
+            };
             if bytes >= most {
                 return Ok((copies, Some(mark)));
             }

@@ -180,6 +180,7 @@ impl SnapshotFiles {
             let kept = catalogue.all_ids();
             let gone: Vec<u64> = self.held.difference(&kept).copied().collect();
             for id in gone {
+                assert!(!latest.contains(&id) && !catalogue.visible().ids().contains(&id), "snapshot {id} has a name");
                 self.held.remove(&id);
                 ctx.effects.push_back(Effect::DeleteSnapshot(id));
                 self.report_held(reports);

@@ -217,6 +217,7 @@ impl Judge<'_> {
 
     fn judge(&self, action: Action, members: u32, timestamp_ms: u64) -> Result<(Logged, Answer), Rejection> {
         let (ids, claim) = (self.ids(), self.claim);
+        let is_abandoned = matches!(action, Action::Abandon(_));
         let change = match action {
             Action::Init { timeout_ms, current, fresh_id } => return self.init(timeout_ms, current, fresh_id),
             Action::Stage(groups) => return Ok(self.stage(groups, timestamp_ms)),
@@ -241,6 +242,9 @@ impl Judge<'_> {
                 ids.get(&claim.id).and_then(Row::open).filter(|open| open.begun == begun).map(|_| Change::Abort)
             }
         };
+
+        let is_copying = ids.get(&claim.id).is_some_and(Row::is_copying);
+        assert!(!is_copying || is_abandoned || change.is_none(), "a transaction would change while it is copied");
         Ok((change.map_or(Logged::Nothing, Logged::Change), Answer::of(())))
     }
 
@@ -264,6 +268,8 @@ impl Judge<'_> {
                 producer = ProducerEpoch { id: row.producer.id, epoch: row.producer.epoch + 1 };
             }
         }
+
+        assert!(!self.ids().get(&self.claim.id).is_some_and(Row::is_copying), "a copy would be aborted");
         let change = Change::Init { creator: Creator::of(self.claim), producer, previous: current, timeout_ms };
         Ok((Logged::Change(change), Answer::of(producer)))
     }

@@ -208,6 +208,11 @@ impl Default for Streams {
 }
 
 impl Streams {
+    /// Whether the table has no change from the entry `index` or a later one.
+    pub(crate) fn ends_before(&self, index: u64) -> bool {
+        self.pending.back().is_none_or(|(at, ..)| *at < index)
+    }
+
     /// Looks up a stream by name in the committed state. Includes a dropped stream that still has
     /// forks.
     #[must_use]

@@ -77,6 +77,7 @@ impl Replica {
             Ok((Some(frame), answer)) => (frame, answer),
             unlogged => {
                 self.tables.streams.truncate(spec.index);
+                assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
                 self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
                 return 0;
             }
@@ -84,6 +85,7 @@ impl Replica {
         let (header, stamp) = (*frame.header(), Stamp::of(&frame));
         if let Err(error) = self.propose_frame(now, frame, None) {
             self.tables.streams.truncate(spec.index);
+            assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
             self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
             return 0;
         }

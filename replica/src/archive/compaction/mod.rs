@@ -346,6 +346,9 @@ impl Pass {
             let may_go = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
             let is_replaced = key.is_some_and(|key| self.keys.is_replaced(piece.stream, &key, record.offset));
             if is_replaced || (is_tombstone && has_expired && may_go) {
+                let archived_end = member.archived_end.max(member.horizon);
+                assert!(record.offset + 1 < archived_end, "no archived record follows offset {}", record.offset);
+                assert!(is_replaced || record.offset < policy.slowest, "a cursor has not read this tombstone");
                 has_lost = true;
             } else {
                 has_tombstones |= is_tombstone;
