@@ -164,6 +164,9 @@ pub(crate) struct Global {
     /// Log what happens to stderr
     #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
+    /// Whether the command line has `--timeout`.
+    #[arg(skip)]
+    pub(crate) has_timeout: bool,
     #[arg(skip)]
     pub(crate) daemon: Option<Daemon>,
 }
@@ -177,9 +180,12 @@ pub type Daemon = fn(NodeConfig, Options) -> Result<(), DaemonError>;
 #[must_use]
 pub fn main(commit: &Commit, daemon: Daemon) -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let wants_json = arguments.iter().skip(1).take_while(|a| *a != "--").any(|a| a == "--json");
+    let options = || arguments.iter().skip(1).take_while(|argument| *argument != "--");
+    let wants_json = options().any(|option| option == "--json");
+    let has_timeout = options().any(|option| option.as_encoded_bytes().starts_with(b"--timeout"));
+
     let result = match arguments::parse(&arguments) {
-        Ok(cli) => cli.command.run(&Global { daemon: Some(daemon), ..cli.global }),
+        Ok(cli) => cli.command.run(&Global { daemon: Some(daemon), has_timeout, ..cli.global }),
         Err(error) => parse_failed(&error, commit),
     };
     result.unwrap_or_else(|failure| {

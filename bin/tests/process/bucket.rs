@@ -100,6 +100,22 @@ fn a_cluster_without_disks_comes_back_from_its_bucket_also_as_it_was_before_a_dr
     assert_eq!(started(&earlier).run(&["read", "--stream", "gone"], b"").expect(0).text(), "secret\n");
 }
 
+#[test]
+fn the_recovery_point_outlasts_a_restart_of_all_nodes_during_an_outage() {
+    let Some(minio) = Minio::start() else { return };
+    let mut dev = start(&minio, 1);
+    wait_for("the saved extent", || {
+        std::fs::read_to_string(dev.dir.join("n1/data/bucket-extent")).ok().filter(|text| text.contains(URL))
+    });
+    minio.set_secret("wrong");
+    dev.kill("n1");
+    let killed_ms = now_ms();
+
+    dev.start_node("n1");
+    let point_ms = wait_for("the recovery point", || dev.status()["nodes"][0]["bucket_recovery_point_ms"].as_u64());
+    assert!(point_ms <= killed_ms);
+}
+
 /// Checks that a node with only indexes names the cause when it cannot reach its files.
 fn check_without_bucket(minio: &Minio, dir: &Path) {
     let config = dir.join("n1/graven.toml");

@@ -23,7 +23,7 @@ use tracing::{error, info, warn};
 
 use crate::ask::look;
 use crate::bucket::Bucket;
-use crate::bucket::grace::{GRACE_MS, GraceFile};
+use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
 use crate::config::{BucketSection, NodeConfig};
 use crate::context::NodeContext;
 use crate::context::uploads::Extent;
@@ -39,7 +39,11 @@ const FAILED: Duration = Duration::from_secs(1);
 /// Pause after a round of the scrub that had nothing to do, or that failed.
 const MEND_IDLE: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
-/// Interval at which the grace periods are saved.
+/// The grace period in which a reader or a restore can finish with an unneeded object.
+const GRACE_MS: u64 = 6 * HOUR_MS;
+/// The steady clock begins at this value, so that an age can predate the process.
+const STEADY_START_MS: u64 = 1 << 50;
+/// Interval at which the ages of objects and a moving recovery point are saved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// How long a node that stops tries to upload its last entries.
 const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
@@ -79,22 +83,31 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
         scrub_ms: section.scrub.as_millis() as u64,
     };
     let keeper = BucketKeeper::new(RealDisk::open(&context.config.data_dir), context.reader.clone(), settings);
-    let thread =
-        BucketThread { context, bucket, keeper, has_idle_leader: Cell::default(), findings: RefCell::default() };
+    let folder_url = format!("{}/{}", bucket.url(), folder(context.identity.cluster));
+    let extent_file = RefCell::new(ExtentFile::open(&context.config.data_dir, folder_url));
+    let thread = BucketThread {
+        context,
+        bucket,
+        keeper,
+        has_idle_leader: Cell::default(),
+        findings: RefCell::default(),
+        extent_file,
+    };
 
-    let mut grace = GraceFile::open(&context.config.data_dir, context.identity.cluster);
-    let mut lane = FilesLane::resuming(grace.unneeded(thread.time().steady_ms));
+    let mut ages = Ages::open(context);
+    let mut lane = ages.resume(thread.time());
     runtime.block_on(async {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             _ = thread.upload_log() => {}
-            _ = thread.upload_files(&mut lane, &mut grace) => {}
+            _ = thread.upload_files(&mut lane, &mut ages) => {}
             _ = thread.mend() => {}
             _ = thread.watch() => {}
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
         }
-        grace.save(lane.unneeded(), thread.time().steady_ms);
+        ages.save(&lane, thread.time());
+        thread.maybe_save_extent(Duration::ZERO);
         if let Err(cause) = thread.upload_rest().await {
             warn!("the last entries may not be in the bucket: {cause}");
         }
@@ -106,6 +119,30 @@ pub(crate) fn held_checkpoints_max(config: &NodeConfig) -> usize {
     (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize
 }
 
+/// The files with the ages that the sweep counts.
+struct Ages {
+    unneeded: AgesFile,
+    ahead: AgesFile,
+}
+
+impl Ages {
+    fn open(context: &NodeContext) -> Ages {
+        let open = |name| AgesFile::open(context.config.data_dir.join(name), context.identity.cluster);
+        Ages { unneeded: open("bucket-unneeded"), ahead: open("bucket-ahead") }
+    }
+
+    fn resume(&self, time: Time) -> FilesLane {
+        let mut lane = FilesLane::resuming(self.unneeded.load(time.steady_ms));
+        lane.resume_ahead(self.ahead.load(time.steady_ms));
+        lane
+    }
+
+    fn save(&mut self, lane: &FilesLane, time: Time) {
+        self.unneeded.save(lane.unneeded(), time.steady_ms, GRACE_MS);
+        self.ahead.save(lane.ahead(), time.steady_ms, u64::MAX);
+    }
+}
+
 /// Each loop ends with `None` when the node stops.
 struct BucketThread<'a> {
     context: &'a Arc<NodeContext>,
@@ -115,12 +152,12 @@ struct BucketThread<'a> {
     has_idle_leader: Cell<bool>,
     /// The committed findings.
     findings: RefCell<Findings>,
+    extent_file: RefCell<ExtentFile>,
 }
 
 impl BucketThread<'_> {
-    /// The steady clock begins at [`GRACE_MS`], so that a grace period can predate the process.
     fn time(&self) -> Time {
-        Time { wall_ms: now_ms(), steady_ms: GRACE_MS + self.context.started.elapsed().as_millis() as u64 }
+        Time { wall_ms: now_ms(), steady_ms: STEADY_START_MS + self.context.started.elapsed().as_millis() as u64 }
     }
 
     /// Waits until this node leads.
@@ -178,11 +215,11 @@ impl BucketThread<'_> {
         }
     }
 
-    async fn upload_files(&self, lane: &mut FilesLane, grace: &mut GraceFile) -> Option<()> {
+    async fn upload_files(&self, lane: &mut FilesLane, ages: &mut Ages) -> Option<()> {
         let mut saved = Instant::now();
         loop {
             if saved.elapsed() >= SAVE_EVERY {
-                grace.save(lane.unneeded(), self.time().steady_ms);
+                ages.save(lane, self.time());
                 saved = Instant::now();
             }
 
@@ -226,8 +263,25 @@ impl BucketThread<'_> {
                 }
                 _ => {}
             }
+            self.maybe_save_extent(SAVE_EVERY);
             uploads.progress.send_replace(progress.zip(since));
             sleep(IDLE).await;
+        }
+    }
+
+    /// Saves the extent if the file promises too much, or lags by more than `slack`.
+    fn maybe_save_extent(&self, slack: Duration) {
+        let Some(extent) = self.context.uploads.extent() else { return };
+        let both = extent.recovery_point_ms.zip(extent.earliest_ms);
+        let moments = both.map(|(recovery_point_ms, earliest_ms)| Moments { recovery_point_ms, earliest_ms });
+
+        let mut file = self.extent_file.borrow_mut();
+        let suffices = file.load().zip(moments).is_some_and(|(saved, now)| {
+            let lag_ms = now.recovery_point_ms.checked_sub(saved.recovery_point_ms);
+            saved.earliest_ms == now.earliest_ms && lag_ms.is_some_and(|ms| Duration::from_millis(ms) <= slack)
+        });
+        if !suffices {
+            file.save(moments);
         }
     }
 
@@ -248,6 +302,17 @@ impl BucketThread<'_> {
         } else {
             progress.recovery_point_ms = uploads.extent().and_then(|extent| extent.recovery_point_ms);
             progress.earliest_ms = uploads.extent().and_then(|extent| extent.earliest_ms);
+
+            // All nodes have restarted during an outage. The file only informs the operator: it
+            // does not prove that the folder still fits this log.
+            if uploads.extent().is_none()
+                && progress.failing.contains_key("listing")
+                && let Some(saved) = self.extent_file.borrow().load()
+            {
+                progress.recovery_point_ms = Some(saved.recovery_point_ms);
+                progress.earliest_ms = Some(saved.earliest_ms);
+            }
+
             progress.waiting_log_bytes = self.keeper.bytes_from(self.known_uploaded() + 1).max(1);
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());

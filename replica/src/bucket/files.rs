@@ -257,7 +257,7 @@ impl<D: Disk> BucketKeeper<D> {
         let mut snapshots = task.snapshots.iter().filter(|meta| ledger.objects.parts_of(meta).is_none());
         let wants_base = lane.planned.is_none()
             && (list.files.iter().all(is_settled) || self.is_first_base(ledger))
-            && self.is_base_due(ledger, task);
+            && self.is_base_due(&lane.sweeps, ledger, task, time);
 
         let mut open = BTreeSet::from([Job::Listing, Job::Deletion]);
         open.extend(files.iter().map(|file| job_of(file)));
@@ -324,11 +324,14 @@ impl<D: Disk> BucketKeeper<D> {
         self.log.base().index == 0 && ledger.objects.bases().is_empty()
     }
 
-    fn is_base_due(&self, ledger: &Ledger, task: &BucketTask) -> bool {
+    fn is_base_due(&self, sweeps: &Sweeps, ledger: &Ledger, task: &BucketTask, time: Time) -> bool {
         let Some(base) = ledger.continued(&self.log).filter(|_| !ledger.needs_new_base) else {
             return task.checkpoint.is_some() || self.log.base().index == 0;
         };
-        let (age_ms, list) = (task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms), task.archive.list());
+        let list = task.archive.list();
+        let logged_age_ms = task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms);
+        let age_ms = logged_age_ms.max(sweeps.counted_age_ms(base.name, time).unwrap_or(0));
+
         // Entries differ in size, and some have no records, so both measures count.
         let halves = |old: u64, new: u64, end: u64| new > old && new - old >= end.saturating_sub(new);
         let halves_restore = halves(base.name.checkpoint, task.checkpoint.unwrap_or(0), task.at.index)

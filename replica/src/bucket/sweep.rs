@@ -56,6 +56,10 @@ pub(super) struct Sweeps {
     contradiction: Option<Name>,
     /// The unneeded objects, each with the time of the sweep that first found it so.
     unneeded: BTreeMap<Name, u64>,
+    /// The bases whose times are far ahead of this node's clock, each with the time of the sweep
+    /// that first found it. The log's time stands still after a wrong clock was corrected, so these
+    /// bases age by the node's running time.
+    ahead: BTreeMap<Name, u64>,
     /// The objects to delete.
     doomed: VecDeque<Name>,
 }
@@ -69,6 +73,18 @@ impl FilesLane {
         lane
     }
 
+    /// Continues the ages that an earlier process has counted; see [`FilesLane::ahead`].
+    pub fn resume_ahead(&mut self, ahead: BTreeMap<Name, u64>) {
+        self.sweeps.ahead = ahead;
+    }
+
+    /// The bases whose times are far ahead of the clock, each with the [`Time::steady_ms`] since
+    /// which it is known.
+    #[must_use]
+    pub fn ahead(&self) -> &BTreeMap<Name, u64> {
+        &self.sweeps.ahead
+    }
+
     /// The unneeded objects, each with the [`Time::steady_ms`] at which its grace period began.
     #[must_use]
     pub fn unneeded(&self) -> &BTreeMap<Name, u64> {
@@ -78,7 +94,26 @@ impl FilesLane {
 
 impl Sweeps {
     pub(super) fn for_new_term(&mut self) -> Sweeps {
-        Sweeps { contradiction: self.contradiction, unneeded: std::mem::take(&mut self.unneeded), ..Sweeps::default() }
+        Sweeps {
+            contradiction: self.contradiction,
+            unneeded: std::mem::take(&mut self.unneeded),
+            ahead: std::mem::take(&mut self.ahead),
+            ..Sweeps::default()
+        }
+    }
+
+    /// For how long `base` is known, if its own time says nothing about its age.
+    pub(super) fn counted_age_ms(&self, base: BaseName, time: Time) -> Option<u64> {
+        self.ahead.get(&Name::Base(base)).map(|since_ms| time.steady_ms.saturating_sub(*since_ms))
+    }
+
+    fn note_ahead(&mut self, listing: &Listing, time: Time, settings: &Settings) {
+        self.ahead.retain(|name, _| listing.0.contains_key(name));
+        for base in listing.bases() {
+            if base.timestamp_ms > time.wall_ms.saturating_add(settings.base_ms) {
+                self.ahead.entry(Name::Base(base)).or_insert(time.steady_ms);
+            }
+        }
     }
 
     pub(super) fn has_listing(&self) -> bool {
@@ -105,6 +140,8 @@ struct Needs {
     snapshots: BTreeSet<u64>,
     /// The bases that can be restored from this cluster's folder alone, oldest first.
     complete: Vec<BaseName>,
+    /// The ages of the complete bases that are [ahead](Sweeps::ahead) of the clock.
+    counted_ages_ms: BTreeMap<BaseName, u64>,
     /// Whether a base cannot be read, so that any object may be needed.
     is_uncertain: bool,
 }
@@ -122,7 +159,8 @@ impl Needs {
         let interval = |base: BaseName| base.timestamp_ms / interval_ms.max(1);
         let is_surplus =
             |it: &&[BaseName]| interval(it[0]) == interval(it[2]) && runs.end(it[0].checkpoint) >= it[1].index;
-        self.complete.windows(3).filter(is_surplus).map(|it| it[1]).collect()
+        let surplus = self.complete.windows(3).filter(is_surplus).map(|it| it[1]);
+        surplus.filter(|base| !self.counted_ages_ms.contains_key(base)).collect()
     }
 
     /// Whether `base` is incomplete, and the complete bases around it restore all its moments.
@@ -145,7 +183,10 @@ impl Needs {
         // The log's time stays ahead after a wrong clock was corrected.
         let horizon_ms = task.at.timestamp_ms.min(time.wall_ms).saturating_sub(settings.keep_ms);
         let surplus = self.surplus(runs, settings.sweep_ms.min(settings.keep_ms));
-        let oldest_kept = self.complete.iter().rfind(|base| base.timestamp_ms < horizon_ms && !surplus.contains(base));
+        let is_old = |base: &BaseName| {
+            base.timestamp_ms < horizon_ms || self.counted_ages_ms.get(base).is_some_and(|ms| *ms > settings.keep_ms)
+        };
+        let oldest_kept = self.complete.iter().rfind(|base| is_old(base) && !surplus.contains(base));
         let log_begins = bases.iter().map(|base| base.checkpoint).min().unwrap_or(0);
         let is_unneeded = |name: &Name| match *name {
             Name::Base(base) if self.is_bridged(&base, runs) => true,
@@ -280,6 +321,10 @@ impl<D: Disk> BucketKeeper<D> {
         if let Some(planned) = lane.planned() {
             needs.add(planned);
         }
+
+        lane.sweeps.note_ahead(listing, time, &self.settings);
+        let counted = |base: &BaseName| Some((*base, lane.sweeps.counted_age_ms(*base, time)?));
+        needs.counted_ages_ms = needs.complete.iter().filter_map(counted).collect();
 
         let Some(mut ledger) = self.ledger(task) else { return Ok(()) };
         ledger.findings.retain(|name, _| !matches!(name, Name::Log(log) if log.is_gap()));

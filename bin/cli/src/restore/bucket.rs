@@ -1,6 +1,7 @@
 //! The part of `graven restore` that reads a bucket.
 
 use std::path::Path;
+use std::time::Duration;
 
 use graven_net::tls::UnixTime;
 use graven_node::backup::Until;
@@ -13,6 +14,9 @@ use graven_replica::disk::replay::Undone;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::progress::Progress;
 use crate::{Global, backup, out};
+
+/// Without `--timeout`, a restore that is under way waits this long for the bucket to come back.
+const OUTAGE_MAX: Duration = Duration::from_secs(90);
 
 /// The bucket to restore from.
 pub(super) struct BucketSource {
@@ -72,7 +76,8 @@ impl BucketSource {
         let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;
         let bar = Progress::new(global, 0, "{bytes} {msg} {elapsed}");
         let progress = |bytes| bar.show(bytes, "fetched");
-        let downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress);
+        let outage_max = if global.has_timeout { global.timeout } else { OUTAGE_MAX };
+        let downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress).outlasting(outage_max);
 
         let fetch = async {
             let source = Source::open(downloads, cluster, self.history).await?;

@@ -23,7 +23,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 pub struct Downloads<'a> {
     pub(super) bucket: Bucket,
     pub(super) dir: PathBuf,
-    timeout: Duration,
+    timeout: Cell<Duration>,
+    /// The timeout once the bucket has answered a request.
+    outage_max: Duration,
     /// When the first request has failed since the last success.
     failing_since: Cell<Option<Instant>>,
     bytes: Cell<u64>,
@@ -43,11 +45,18 @@ impl<'a> Downloads<'a> {
         Downloads {
             bucket,
             dir: dir.to_owned(),
-            timeout,
+            timeout: Cell::new(timeout),
+            outage_max: timeout,
             failing_since: Cell::new(None),
             bytes: Cell::new(0),
             progress,
         }
+    }
+
+    /// Sets the timeout that applies after the first answer. A wrong endpoint still fails soon.
+    #[must_use]
+    pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
+        Downloads { outage_max, ..self }
     }
 
     /// Repeats a request about `key` while its failure may pass.
@@ -58,6 +67,7 @@ impl<'a> Downloads<'a> {
                 Err(cause @ client::BucketError::Unavailable(_)) => cause,
                 answered => {
                     self.failing_since.set(None);
+                    self.timeout.set(self.outage_max);
                     return answered.map_err(|cause| failure(key.to_owned(), &cause));
                 }
             };
@@ -67,13 +77,13 @@ impl<'a> Downloads<'a> {
             if self.has_timed_out() {
                 return Err(failure(key.to_owned(), &cause));
             }
-            tokio::time::sleep(pause.min(self.timeout.saturating_sub(since.elapsed()))).await;
+            tokio::time::sleep(pause.min(self.timeout.get().saturating_sub(since.elapsed()))).await;
             pause = PAUSE_MAX.min(2 * pause);
         }
     }
 
     pub(super) fn has_timed_out(&self) -> bool {
-        self.failing_since.get().is_some_and(|since| since.elapsed() >= self.timeout)
+        self.failing_since.get().is_some_and(|since| since.elapsed() >= self.timeout.get())
     }
 
     /// Fetches and verifies the archive file in the object `key`, or only its index. Returns the

@@ -113,7 +113,11 @@ impl Execute for DescribeStream {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
         read_index(context).await?;
-        DescribeLocalStream(self.0).execute(context, caller).await
+
+        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
+        let first = first_offset(context, Arc::clone(&stream)).await?;
+        Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }
 }
 
@@ -124,6 +128,7 @@ impl Execute for DescribeLocalStream {
         caller.check_stream(&self.0, Access::Read)?;
         let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
+        // Readers without a leader ask this, and must reach new records while the bucket is down.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }

@@ -23,7 +23,7 @@ fn the_newest_base_stays_however_old_it_is() {
 }
 
 #[test]
-fn no_base_expires_while_the_log_is_ahead_of_the_clock() {
+fn bases_expire_neither_early_nor_never_while_the_log_is_ahead_of_the_clock() {
     let (bucket, mut leader) = (Memory::default(), Leader::with(Settings { keep_ms: 10_000, ..SETTINGS }));
     (0..3).for_each(|_| _ = leader.work(&bucket, 300));
     leader.node.now.wall_ms += 1 << 30;
@@ -31,6 +31,13 @@ fn no_base_expires_while_the_log_is_ahead_of_the_clock() {
     leader.node.now.wall_ms -= 1 << 30;
     leader.run(&bucket, 2000);
     assert!(bucket.listing().bases().len() > 2 && bucket.requested("delete", "").is_empty());
+
+    let newest = *bucket.listing().bases().last().expect("a base");
+    leader.run(&bucket, 9000);
+    assert!(bucket.listing().bases().contains(&newest));
+    leader.run(&bucket, 4000);
+    assert!(!bucket.listing().bases().contains(&newest));
+    assert_eq!(bucket.losses(), []);
 }
 
 #[test]
