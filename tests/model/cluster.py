@@ -10,6 +10,7 @@ from pathlib import Path
 
 import s3
 from rules import PATIENCE_S, Rule, Violation, require
+from s3_proxy import Proxy
 
 NODES = ("n1", "n2", "n3")
 DISK_BYTES = 28 << 20
@@ -35,6 +36,7 @@ class Cluster:
         self.archiving = ARCHIVING[seed % len(ARCHIVING)]
         self.dir = home / "cluster"
         self.bucket = s3.Server(home, BUCKET_PORT) if has_bucket else None
+        self.proxy = Proxy(BUCKET_PORT)
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         # Counts starts and kills. Connections from an earlier epoch may be dead.
         self.epoch = 0
@@ -44,6 +46,7 @@ class Cluster:
 
     def close(self) -> None:
         self.kill(*NODES)
+        self.proxy.stop()
         if self.bucket:
             self.bucket.stop()
         for node in NODES:
@@ -65,7 +68,7 @@ class Cluster:
         if self.retention_bytes:
             settings.append(f"retention.bytes={self.retention_bytes}")
         if self.bucket:
-            settings += [*self.bucket.settings(), "bucket.every=1s", "archive.local_bytes=0"]
+            settings += [*self.bucket.settings(self.proxy.endpoint), "bucket.every=1s", "archive.local_bytes=0"]
         nodes = [f"--node={node}={HOST}:{port_of(node)}" for node in NODES]
         self.offline(*command, "--dir", self.dir, *nodes, *(f"--set={setting}" for setting in settings))
         for node in NODES:
@@ -78,7 +81,7 @@ class Cluster:
     def offline(self, *arguments: str | Path) -> None:
         """Runs a command that needs no cluster."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-        env |= self.bucket.env() if self.bucket else {}
+        env |= self.bucket.env(self.proxy.endpoint) if self.bucket else {}
         command = [self.program, *arguments]
         done = subprocess.run(command, env=env, capture_output=True, timeout=PATIENCE_S, check=False)
         require(done.returncode == 0, Rule.ACCEPTED, f"graven {arguments[0]}: {done.stderr.decode()}")

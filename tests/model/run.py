@@ -41,7 +41,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=seconds, help="no step begins after this time")
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
-    parser.add_argument("--bucket", action="store_true", help="give each cluster a bucket; needs MinIO")
+    parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -102,7 +102,7 @@ def report(world: World, error: Exception, program: Path) -> str:
     print("last requests:", *lines[-15:], sep="\n    ")
     print(f"all requests, and the nodes' logs and files: {log.parent}")
     command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
-    command += ["--bucket"] if world.cluster.bucket else []
+    command += ["--bucket"] if world.cluster.bucket else ["--no-bucket"]
     print(f"repeat: {shlex.join(command)}")
     return name
 
@@ -128,13 +128,17 @@ def run(options: argparse.Namespace) -> int:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     for module in ["checks", "faults", *(f"features.{it.name}" for it in pkgutil.iter_modules(features.__path__))]:
         importlib.import_module(module)
+    if options.bucket is None and not s3.program():
+        print("SKIPPED: the model test's bucket needs MinIO")
+        options.bucket = False
+
     deadline = time.monotonic() + options.seconds
     counts: Counter[str] = Counter()
     failures: defaultdict[str, list[int]] = defaultdict(list)
     for seed in itertools.islice(itertools.count(options.seed), options.seeds):
         print(f"seed {seed}")
         counts["clusters"] += 1
-        has_bucket = options.bucket or (os.environ.get("GRAVEN_LONG") == "1" and seed % 3 == 0 and bool(s3.program()))
+        has_bucket = (seed - options.seed) % 3 == 0 if options.bucket is None else options.bucket
         if rule := run_seed(options.program, seed, has_bucket, deadline, counts):
             failures[rule].append(seed)
         if time.monotonic() > deadline or (failures and not options.keep_going):

@@ -63,16 +63,22 @@ class Server:
         listing.check_returncode()
         return re.findall("<Key>([^<]*)</Key>", listing.stdout.decode())
 
+    def download(self, key: str, file: Path) -> None:
+        curl(f"{self.endpoint}/{BUCKET}/{key}", f"-o{file}").check_returncode()
+
+    def upload(self, key: str, file: Path) -> None:
+        curl(f"{self.endpoint}/{BUCKET}/{key}", f"-T{file}").check_returncode()
+
     def overwrite(self, key: str) -> None:
         curl(f"{self.endpoint}/{BUCKET}/{key}", "-XPUT", "-drotten").check_returncode()
 
     def delete(self, key: str) -> None:
         curl(f"{self.endpoint}/{BUCKET}/{key}", "-XDELETE").check_returncode()
 
-    def env(self) -> dict[str, str]:
+    def env(self, endpoint: str | None = None) -> dict[str, str]:
         """The environment of `graven restore`."""
         keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
-        return keys | {"AWS_ENDPOINT_URL": self.endpoint, "AWS_REGION": "us-east-1"}
+        return keys | {"AWS_ENDPOINT_URL": endpoint or self.endpoint, "AWS_REGION": "us-east-1"}
 
     def set_secret(self, secret: str) -> None:
         """Changes the secret with which nodes sign. The server refuses all but `SECRET`."""

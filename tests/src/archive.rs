@@ -101,7 +101,17 @@ impl Cluster {
             return self.input_of(node, life, |replica, now| replica.archive_kept(now, report));
         }
         match process.archive.task.take() {
-            Some(task) => self.archive_round(node, &task),
+            Some(task) => {
+                let needed = self.copies_of_spoiled(node, task.archive.list());
+                self.archive_round(node, &task);
+
+                let disk = &self.node(node).disk;
+                let is_dropped =
+                    |file: &&FileId| disk.bytes_of(&file.name()).is_none() && has_intact_index(disk, **file);
+                if let Some(file) = needed.iter().find(is_dropped).filter(|_| self.replica(node).is_some()) {
+                    return violated("P1", format!("n{node} drops {} for a spoiled object", file.name()));
+                }
+            }
             None => {
                 let (timing, time_ms) =
                     (process.archive.timing.get_or_insert(drawn), process.clock.now(now_us).wall_ms);
@@ -115,6 +125,13 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// The listed files that are intact on `node`, and spoiled in the bucket.
+    fn copies_of_spoiled(&self, node: u64, list: &FileList) -> Vec<FileId> {
+        let Some(bucket) = &self.bucket else { return Vec::new() };
+        let spoiled = list.files.iter().filter(|file| list.object_of(file).is_some_and(|key| bucket.is_spoiled(&key)));
+        spoiled.map(|file| file.id).filter(|id| is_intact(&self.node(node).disk, *id)).collect()
     }
 
     fn some_timing(&mut self) -> Timing {

@@ -95,6 +95,10 @@ impl Cluster {
         if !deleted.is_empty() {
             self.check_deletions(&bucket.without_faults(), &deleted)?;
         }
+        if let Some(promised) = bucket.draw_restore() {
+            self.check_lagging(&bucket.without_faults(), promised)?;
+        }
+
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         let (thread, time) =
             (&mut process.bucket, Time { wall_ms: process.clock.now(now_us).wall_ms, steady_ms: now_us / 1000 });
@@ -120,6 +124,7 @@ impl Cluster {
             && let Some(mut lane) = thread.lane.take()
         {
             let keeper = Rc::clone(&thread.keeper);
+            let bucket = bucket.clone();
             thread.files = Some(Box::pin(async move {
                 let command = keeper.files_round(&mut lane, &bucket, &task, time).await;
                 (lane, task.term(), command)
@@ -129,7 +134,12 @@ impl Cluster {
         if let Some((lane, term, found)) = poll(&mut thread.files) {
             (thread.lane, command) = (Some(lane), found.map(|command| (term, command)));
         }
-        let uploaded = thread.keeper.progress(process.replica.view().term.0).uploaded.filter(|_| has_sent);
+        let progress = thread.keeper.progress(process.replica.view().term.0);
+        if progress.recovery_point_ms == Some(time.wall_ms) {
+            bucket.promise(progress.uploaded.unwrap_or(0));
+        }
+
+        let uploaded = progress.uploaded.filter(|_| has_sent);
         let pause_us = if process.replica.leads() { 15_000 } else { 60_000 };
         self.schedule(now_us + pause_us, Event::Bucket { node, life });
         if let Some(uploaded) = uploaded {
@@ -138,6 +148,20 @@ impl Cluster {
         let Some((term, command)) = command else { return Ok(()) };
         self.trace.line(now_us, format_args!("n{node} tells of the bucket: {command:?}"));
         self.input_of(node, life, |replica, now| replica.bucket_kept(now, term, command))
+    }
+
+    /// Restores while the faults go on. However far the bucket lags, it must have the entries up
+    /// to `promised`.
+    fn check_lagging(&self, bucket: &SimBucket, promised: u64) -> Checked {
+        let listing = at_once(Listing::read(bucket, self.node(1).cluster)).unwrap_or_default();
+        let mut ends = Vec::new();
+        for base in listing.bases().into_iter().rev() {
+            match at_once(self.restore((bucket, &listing), base, promised)) {
+                Ok(end) if end >= promised => return Ok(()),
+                end => ends.push(end),
+            }
+        }
+        violated("P1", format!("a recovery point has covered entry {promised}, but the bases restore {ends:?}"))
     }
 
     /// Checks that neither the committed list nor a base needs the deleted objects.
@@ -169,7 +193,8 @@ impl Cluster {
         for key in keys {
             let Some((_, Name::Base(base))) = Name::of_key(key) else { continue };
             let (earlier, later) = complete.split_at(complete.partition_point(|other| *other < base));
-            let has_expired = later.iter().any(|later| later.timestamp_ms < horizon_ms);
+            let has_expired =
+                later.iter().any(|later| later.timestamp_ms < horizon_ms || bucket.age_ms(later) > SETTINGS.keep_ms);
             let is_covered = earlier.iter().any(|earlier| log_end(&listing, earlier.checkpoint) >= base.index);
             if !has_expired && (!is_covered || later.is_empty()) {
                 return violated("P1", format!("the sweep deletes {base:?}, for which no other base stands"));
@@ -209,6 +234,10 @@ impl Cluster {
         let Some(bucket) = self.bucket.as_ref().map(SimBucket::without_faults) else { return Ok(()) };
         let (entries, cluster) = (self.checkers.log().len() as u64, self.node(1).cluster);
         let has_caught_up = self.await_recovery_point(entries)?;
+        if bucket.has_decayed() {
+            return self.await_true_report(&bucket, &[]);
+        }
+
         let listing = at_once(Listing::read(&bucket, cluster)).unwrap_or_default();
         let mut reached = None;
         for base in listing.bases() {

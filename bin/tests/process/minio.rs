@@ -1,7 +1,8 @@
-//! An S3 server on loopback with one empty bucket. `.ci/run` installs MinIO.
+//! An S3 server on loopback with one empty bucket. `.ci/run` installs MinIO. If `GRAVEN_SEAWEEDFS`
+//! names the program `weed`, that server runs instead.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use graven_node::bucket::Bucket;
@@ -19,6 +20,8 @@ pub(crate) const SECRET: &str = "graven-test-secret";
 pub(crate) struct Minio {
     pub(crate) endpoint: String,
     child: Child,
+    /// The words in the server's log that prove that the port is this server's.
+    greeting: String,
     temp: TempDir,
 }
 
@@ -29,24 +32,55 @@ fn program() -> Option<PathBuf> {
     var("GRAVEN_MINIO").or_else(|| Some(cache?.join("graven/minio/bin/minio"))).filter(|path| path.exists())
 }
 
+fn minio_command(program: &Path, home: &Path, port: u16) -> Command {
+    let mut command = Command::new(program);
+    // The server must not look for updates, report to its maker, or open a console port.
+    command.env_clear().envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|name| (name, "off")));
+    command.env("MINIO_ROOT_USER", KEY).env("MINIO_ROOT_PASSWORD", SECRET);
+    command.args(["server", "--address", &format!("127.0.0.1:{port}")]).arg(home.join("data"));
+    command
+}
+
+/// The server takes eight ports, of which S3 has the first.
+fn seaweedfs_command(program: &Path, home: &Path, first_port: u16) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", SECRET);
+    command.arg("-logdir").arg(home).args(["server", "-s3", "-dir"]).arg(home);
+    command.args(["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3.port.iceberg=0"]);
+    command.args(["-master.volumeSizeLimitMB=64", "-volume.max=32"]);
+
+    for (service, port) in ["s3", "master", "volume", "filer"].into_iter().zip((first_port..).step_by(2)) {
+        command.arg(format!("-{service}.port={port}")).arg(format!("-{service}.port.grpc={}", port + 1));
+    }
+    for service in ["s3", "filer"] {
+        command.arg(format!("-{service}.localSocket")).arg(home.join(format!("{service}.sock")));
+    }
+    command
+}
+
 impl Minio {
     /// Starts a server. Without the program, says that the test is skipped.
     pub(crate) fn start() -> Option<Minio> {
-        let Some(program) = program().filter(|_| has_curl()) else {
+        let seaweedfs = std::env::var_os("GRAVEN_SEAWEEDFS").map(PathBuf::from);
+        let Some(program) = seaweedfs.clone().or_else(program).filter(|_| has_curl()) else {
             skipped("MinIO or curl is not installed; see tests/README.md");
             return None;
         };
-        Some(wait_for("MinIO on a free port", || {
-            let (temp, address) =
-                (tempfile::tempdir().expect("a temporary directory"), format!("127.0.0.1:{}", free_base_port(1)));
+
+        Some(wait_for("an S3 server on a free port", || {
+            let temp = tempfile::tempdir().expect("a temporary directory");
+            let port = free_base_port(1);
+            let endpoint = format!("http://127.0.0.1:{port}");
+            let (mut command, greeting) = if seaweedfs.is_some() {
+                (seaweedfs_command(&program, temp.path(), port), format!("at http port {port}"))
+            } else {
+                (minio_command(&program, temp.path(), port), format!("API: {endpoint}"))
+            };
+
             let log = File::create(temp.path().join("log")).expect("a log");
-            let mut command = Command::new(&program);
-            // The server must not look for updates, report to its maker, or open a console port.
-            command.env_clear().envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|it| (it, "off")));
-            command.env("HOME", temp.path()).env("MINIO_ROOT_USER", KEY).env("MINIO_ROOT_PASSWORD", SECRET);
-            command.args(["server", "--address", &address]).arg(temp.path().join("data")).stdin(Stdio::null());
+            command.env("HOME", temp.path()).stdin(Stdio::null());
             let child = command.stdout(log.try_clone().expect("a log")).stderr(log).spawn().expect("starts");
-            let mut minio = Minio { endpoint: format!("http://{address}"), child, temp };
+            let mut minio = Minio { endpoint, child, greeting, temp };
             minio.set_secret(SECRET);
             wait_for("MinIO to start", || minio.try_create_bucket()).then_some(minio)
         }))
@@ -57,8 +91,7 @@ impl Minio {
         if self.child.try_wait().expect("a child").is_some() {
             return Some(false);
         }
-        // This line proves that the port is this server's.
-        fs::read_to_string(self.temp.path().join("log")).ok()?.find(&format!("API: {}", self.endpoint))?;
+        fs::read_to_string(self.temp.path().join("log")).ok()?.find(&self.greeting)?;
         let mut curl = isolated("curl");
         curl.args(["-sf", "--noproxy", "*", "-X", "PUT", "--aws-sigv4", "aws:amz:us-east-1:s3"]);
         curl.args(["-u", &format!("{KEY}:{SECRET}"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);

@@ -1,4 +1,5 @@
-//! The last phase of a run with a bucket: stored objects rot, vanish or are refused.
+//! The last phase of a run with a bucket: stored objects rot, vanish or are refused, and nobody
+//! puts them back.
 //!
 //! It comes last, because a bucket that loses the only copy of a record breaks promises that the
 //! other phases check.
@@ -40,8 +41,13 @@ impl Cluster {
             self.crash(leader, false);
         }
 
+        self.await_true_report(&bucket, &mendable)
+    }
+
+    /// Runs until the objects in `mendable` are intact, and the leader's report is true.
+    pub(super) fn await_true_report(&mut self, bucket: &SimBucket, mendable: &[Name]) -> Checked {
         let began = self.now_us;
-        while let Err(why) = self.judge_bucket(&bucket, &mendable) {
+        while let Err(why) = self.judge_bucket(bucket, mendable) {
             if self.now_us > began + MEND_US {
                 return violated("P15", why);
             }

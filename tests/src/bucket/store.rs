@@ -1,4 +1,5 @@
-//! A bucket that delays, loses and damages requests until the faults end.
+//! A bucket that delays, loses and damages requests until the faults end. In some runs, stored
+//! objects also rot, vanish or are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,6 +20,15 @@ const OUTAGE_US: u64 = 800_000;
 /// A failed write takes effect at most this much later. Shorter than the sweep's grace.
 const LATE_US: u64 = 300_000;
 
+/// A kind of request. Each can fail alone, as under a wrong policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verb {
+    Put,
+    Get,
+    List,
+    Delete,
+}
+
 /// The bucket of a cluster. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct SimBucket {
@@ -33,6 +43,8 @@ struct State {
     now_us: u64,
     is_healed: bool,
     down_until_us: u64,
+    /// The only kind of request that the outage hits; `None` for all.
+    down_for: Option<Verb>,
     objects: BTreeMap<String, Bytes>,
     /// Writes that have failed and will take effect, each with its time.
     late: Vec<(u64, String, Bytes)>,
@@ -50,6 +62,12 @@ struct State {
     refused: BTreeSet<String>,
     /// Whether a stored object was spoiled, so that any base may be incomplete.
     has_decayed: bool,
+    /// Whether objects are spoiled at random until the faults end.
+    decays: bool,
+    /// The last intact version of each spoiled object that was neither written nor deleted since.
+    versions: BTreeMap<String, Bytes>,
+    /// The last entry that a leader's recovery point has covered.
+    promised: u64,
 }
 
 impl State {
@@ -71,8 +89,37 @@ impl State {
                 self.overdue.insert(base);
             }
         }
+        if !is_damaged {
+            self.versions.remove(&key);
+        }
         self.refused.remove(&key);
         self.objects.insert(key, bytes);
+    }
+
+    fn spoil(&mut self, key: String, problem: Problem) {
+        self.has_decayed = true;
+        let Some(bytes) = self.objects.get(&key).cloned() else { return };
+        let intact = self.versions.entry(key.clone()).or_insert(bytes).clone();
+
+        match problem {
+            Problem::Missing => _ = self.objects.remove(&key),
+            Problem::Refused => _ = self.refused.insert(key),
+            Problem::Damaged => {
+                let damaged = self.damage(&intact);
+                self.objects.insert(key, damaged);
+            }
+        }
+    }
+
+    /// Spoils a random object. Archive files are few, so every other choice is one of them.
+    fn spoil_any(&mut self) {
+        let folder = *self.rng.pick(&["/", "/archive/"]);
+        let keys: Vec<&String> = self.objects.keys().filter(|key| key.contains(folder)).collect();
+        if !keys.is_empty() {
+            let key = String::clone(self.rng.pick(&keys));
+            let problem = *self.rng.pick(&[Problem::Missing, Problem::Damaged, Problem::Refused]);
+            self.spoil(key, problem);
+        }
     }
 
     fn read(&self, key: &str) -> Result<Bytes, BucketError> {
@@ -93,8 +140,13 @@ impl State {
 
 impl SimBucket {
     pub(crate) fn new(seed: u64) -> SimBucket {
+        let mut rng = Rng::new(seed);
         let state = State {
-            rng: Rng::new(seed),
+            decays: rng.chance(333),
+            versions: BTreeMap::new(),
+            promised: 0,
+            down_for: None,
+            rng,
             now_us: 0,
             is_healed: false,
             down_until_us: 0,
@@ -116,22 +168,38 @@ impl SimBucket {
         SimBucket { has_faults: false, ..self.clone() }
     }
 
+    /// Ends the faults. The bucket may have had the only copy of an archive file, so the last
+    /// versions of those are put back, as the manual advises. The cluster must mend all others.
     pub(crate) fn heal(&self) {
-        self.state().is_healed = true;
+        let state = &mut *self.state();
+        state.is_healed = true;
+        for (key, bytes) in state.versions.clone() {
+            if key.contains("/archive/") {
+                state.write(key, bytes);
+            }
+        }
+    }
+
+    /// Whether the object cannot be read, or differs from its upload.
+    pub(crate) fn is_spoiled(&self, key: &str) -> bool {
+        self.state().versions.contains_key(key)
+    }
+
+    /// Notes that a leader's recovery point covers the entry `index`.
+    pub(super) fn promise(&self, index: u64) {
+        let state = &mut *self.state();
+        state.promised = state.promised.max(index);
+    }
+
+    /// The entry that a restore must reach, if one is to be tried now.
+    pub(super) fn draw_restore(&self) -> Option<u64> {
+        let state = &mut *self.state();
+        (state.promised > 0 && !state.has_decayed && self.strikes(state, 10)).then_some(state.promised)
     }
 
     /// Gives a stored object a problem.
     pub(super) fn spoil(&self, key: String, problem: Problem) {
-        let state = &mut *self.state();
-        state.has_decayed = true;
-        match problem {
-            Problem::Missing => _ = state.objects.remove(&key),
-            Problem::Refused => _ = state.refused.insert(key),
-            Problem::Damaged => {
-                let damaged = state.read(&key).map(|bytes| (key, state.damage(&bytes)));
-                state.objects.extend(damaged);
-            }
-        }
+        self.state().spoil(key, problem);
     }
 
     pub(super) fn has_decayed(&self) -> bool {
@@ -148,13 +216,24 @@ impl SimBucket {
                 state.claims.entry(base).or_insert((now_us, frame.header().term));
             }
         }
-        if state.rng.chance(1) {
+        if state.rng.chance(2) {
+            let verb = *state.rng.pick(&[Verb::Put, Verb::Get, Verb::List, Verb::Delete]);
+            state.down_for = state.rng.chance(600).then_some(verb);
             state.down_until_us = now_us + state.rng.below(OUTAGE_US);
+        }
+        if state.decays && self.strikes(state, 15) {
+            state.spoil_any();
         }
         for (_, key, bytes) in state.late.extract_if(.., |(at_us, ..)| *at_us <= now_us).collect::<Vec<_>>() {
             state.write(key, bytes);
         }
         std::mem::take(&mut state.deleted)
+    }
+
+    /// The true time since the claim of `base` was committed, which no wrong clock changes.
+    pub(super) fn age_ms(&self, base: &BaseName) -> u64 {
+        let state = self.state();
+        state.claims.get(base).map_or(0, |(at_us, _)| (state.now_us - at_us) / 1000)
     }
 
     /// Whether `base` need not restore.
@@ -172,8 +251,9 @@ impl SimBucket {
         self.has_faults && !state.is_healed && state.rng.chance(share)
     }
 
-    fn maybe_lose(&self, state: &mut State) -> Result<(), BucketError> {
-        let share = if state.now_us < state.down_until_us { 1000 } else { 30 };
+    fn maybe_lose(&self, state: &mut State, verb: Verb) -> Result<(), BucketError> {
+        let is_down = state.now_us < state.down_until_us && state.down_for.is_none_or(|down| down == verb);
+        let share = if is_down { 1000 } else { 30 };
         if self.strikes(state, share) {
             return Err(BucketError::Unavailable("the request is lost".to_owned()));
         }
@@ -211,7 +291,7 @@ impl SimBucket {
 impl Store for SimBucket {
     fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()> {
         self.request(move |state| {
-            let result = self.maybe_lose(state);
+            let result = self.maybe_lose(state, Verb::Put);
             if result.is_ok() {
                 state.write(key, bytes);
             } else if state.rng.chance(300) {
@@ -223,7 +303,7 @@ impl Store for SimBucket {
 
     fn get(&self, key: String) -> Pending<'_, Bytes> {
         self.request(move |state| {
-            self.maybe_lose(state)?;
+            self.maybe_lose(state, Verb::Get)?;
             let bytes = state.read(&key)?;
             Ok(self.maybe_damaged(state, bytes))
         })
@@ -231,14 +311,16 @@ impl Store for SimBucket {
 
     fn list(&self, _: String) -> Pending<'_, Vec<(String, u64)>> {
         self.request(move |state| {
-            self.maybe_lose(state)?;
+            self.maybe_lose(state, Verb::List)?;
             Ok(state.objects.iter().map(|(key, bytes)| (key.clone(), bytes.len() as u64)).collect())
         })
     }
 
     fn delete(&self, key: String) -> Pending<'_, ()> {
         self.request(move |state| {
-            self.maybe_lose(state)?;
+            self.maybe_lose(state, Verb::Delete)?;
+            state.versions.remove(&key);
+            state.refused.remove(&key);
             if state.objects.remove(&key).is_some() {
                 state.deleted.push(key);
             }
@@ -255,7 +337,7 @@ impl Store for SimBucket {
 impl Objects for SimBucket {
     fn read(&self, key: &str, range: Range<u64>, _: u64) -> Result<Vec<u8>, ObjectFault> {
         let state = &mut *self.state();
-        self.maybe_lose(state).map_err(|cause| ObjectFault::Unavailable(cause.to_string()))?;
+        self.maybe_lose(state, Verb::Get).map_err(|cause| ObjectFault::Unavailable(cause.to_string()))?;
         let object = state.read(key).map_err(|cause| match cause {
             BucketError::Unavailable(why) => ObjectFault::Unavailable(why),
             loss => ObjectFault::Damaged(loss.to_string()),
