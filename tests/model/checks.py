@@ -41,12 +41,7 @@ def check_first(stream: Stream, first: int) -> None:
 
 
 def check_described_first(world: World, stream: Stream) -> None:
-    """While a bucket is slow, a description has only a lower bound."""
-    for _ in patiently(Rule.SAME, f"{stream.name} to begin at {stream.first} or later"):
-        first = describe(world, stream.name)["first_offset"]
-        if first >= stream.first or not world.cluster.bucket:
-            break
-    check_first(stream, first)
+    check_first(stream, describe(world, stream.name)["first_offset"])
 
 
 def check_record(stream: Stream, seen: Seen) -> None:

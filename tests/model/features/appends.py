@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from checks import describe, seen_in
+from checks import seen_in
 from model import ADMIN, COMPACTED, Caller, Record, Stream, headers_of
 from ports import Port, Reply, wire
 from rules import Rule, equal
@@ -36,7 +36,9 @@ def expectation(caller: Caller, stream: Stream) -> Expect:
 
 
 def has_grown(world: World, stream: Stream) -> bool:
-    return bool(describe(world, stream.name)["next_offset"] > stream.end)
+    # Unlike a description, this request never needs the bucket.
+    position = world.get(f"/v1/stream/{stream.name}?offset=now").headers["stream-next-offset"]
+    return int(position.split("_")[0]) > stream.end
 
 
 def append_cli(world: World, caller: Caller, stream: Stream, records: list[Record]) -> bool:

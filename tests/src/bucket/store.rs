@@ -116,7 +116,7 @@ impl State {
         let folder = *self.rng.pick(&["/", "/archive/"]);
         let keys: Vec<&String> = self.objects.keys().filter(|key| key.contains(folder)).collect();
         if !keys.is_empty() {
-            let key = String::clone(self.rng.pick(&keys));
+            let key = (*self.rng.pick(&keys)).clone();
             let problem = *self.rng.pick(&[Problem::Missing, Problem::Damaged, Problem::Refused]);
             self.spoil(key, problem);
         }

@@ -9,7 +9,7 @@ use crate::common::Dev;
 
 fn get(bare: &Bare, path: &str) -> Reply {
     let config = graven_node::config::NodeConfig::load(bare.dir.join("n1/graven.toml")).expect("valid");
-    curl(&[&format!("http://localhost:{}{path}", config.listen_peer.port() + 2)])
+    curl(&[&format!("http://localhost:{}{path}", config.http.listen.expect("a port").port())])
 }
 
 fn next_offset(reply: &Reply) -> String {

@@ -116,7 +116,7 @@ impl Execute for DescribeStream {
 
         let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
-        let first = first_offset(context, Arc::clone(&stream)).await?;
+        let first = feed::first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }
 }
