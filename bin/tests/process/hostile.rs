@@ -133,9 +133,14 @@ async fn all_connections(scene: &Scene, from: u8, name: &str, role: Role, window
     let mut attacker = scene.insider(from, name, role);
     attacker.window_bytes = window_bytes;
     let mut connections = Vec::new();
+    let began = Instant::now();
     while connections.len() < CONNECTIONS {
         match attacker.client(scene.clients).await {
             Ok(connection) => connections.push(connection),
+            // The node may still count the connections of the attack before.
+            Err(_) if connections.len() < CONNECTIONS / 2 && began.elapsed() < PATIENCE => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
             Err(_full) => break,
         }
     }

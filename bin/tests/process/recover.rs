@@ -230,7 +230,10 @@ fn an_interrupted_recovery_is_gone_on_with_and_nothing_starts_meanwhile() {
 fn a_trimmed_log_keeps_its_checkpoints_and_snapshots_and_gives_them_to_new_nodes() {
     let mut dev = Dev::start(3, &["wal.segment_bytes=64K"]);
     let text = |from: u64| (from..6000).map(|line| format!("{line:060}\n")).collect::<String>();
-    dev.run_with(&["append"], text(0).as_bytes()).expect(0);
+    // One command's records may be committed at once, which leaves no checkpoint before the trim.
+    for lines in text(0).as_bytes().chunks(61 * 1000) {
+        dev.run_with(&["append"], lines).expect(0);
+    }
     dev.run(&["trim", "--before", "5000"]).expect(0);
     let first = dev.dir.join("n1/data/0000000000000001.seg");
     wait_for("the log to be let go of", || (!first.exists()).then_some(()));

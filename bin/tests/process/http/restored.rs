@@ -1,11 +1,23 @@
 //! Readers whose positions are from before a restore.
 
+use std::path::Path;
+
 use serde_json::Value;
 
 use super::{Reply, curl, has_curl};
-use crate::backup::restored;
+use crate::backup::restore_command;
 use crate::bare::Bare;
-use crate::common::Dev;
+use crate::common::{Dev, finish};
+
+fn restored(backup: &Path) -> Bare {
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp.path().join("restored");
+    finish(restore_command(backup, &dir, 1).args(["--set", "http.plain=true"]), b"").expect(0);
+
+    let mut bare = Bare::over(dir, 1, temp);
+    bare.start_all();
+    bare
+}
 
 fn get(bare: &Bare, path: &str) -> Reply {
     let config = graven_node::config::NodeConfig::load(bare.dir.join("n1/graven.toml")).expect("valid");
@@ -62,7 +74,7 @@ fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
     dev.run_with(&["append", "--stream", "chat"], b"lost\nlost\n").expect(0);
     let beyond = store(|path| curl(&[&dev.url(1, path)]));
 
-    let (first, _) = restored(&backup, 1);
+    let first = restored(&backup);
     assert_eq!(resume(&first, &beyond), REFUSED);
 
     // The log offset of the lost record goes to another stream.
@@ -73,7 +85,7 @@ fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
     assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&first, stored)), [ACCEPTED, ACCEPTED, REFUSED]);
     assert_eq!(get(&first, &format!("/v1/stream/chat?offset={}", within.offset)).body, "abc");
 
-    let (second, _) = restored(&backup, 1);
+    let second = restored(&backup);
     second.run(&["append", "--stream", "chat"], b"d\ne\nf\n").expect(0);
     assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&second, stored)), [ACCEPTED, REFUSED, REFUSED]);
 }
