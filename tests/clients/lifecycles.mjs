@@ -1,6 +1,8 @@
 // JavaScript's ways to stop and fail: lifecycles.mjs INDEX_JS URL TOPIC SECURE_URL CA. An unhandled
 // error ends the process, and a forgotten timer or connection keeps it from ending.
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
 import { pathToFileURL } from "node:url";
 
 const [index, url, topicName, secureUrl, ca] = process.argv.slice(2);
@@ -90,6 +92,52 @@ const checks = {
     await assertReleased(name);
   },
 
+  async anAbortReleasesATaskThatTheLoopSkips(name) {
+    await client.stream(name).append("a");
+    const stop = new AbortController();
+
+    await assert.rejects(async () => {
+      for await (const task of client.stream(name).work("w", { lease: HOUR, signal: stop.signal })) {
+        if (task) stop.abort();
+      }
+    }, { name: "AbortError" });
+    await assertReleased(name);
+  },
+
+  async anAbortEndsTheLastCommitOfACursor(name) {
+    await client.stream(name).append("a");
+    const stop = new AbortController();
+    const hangingOnce = (address, request) => {
+      if (request.method !== "PUT" || stop.signal.aborted) return fetch(address, request);
+      stop.abort();
+      return new Promise(() => undefined);
+    };
+
+    const stream = new Client(url, { timeout, fetch: hangingOnce }).stream(name);
+    await assert.rejects(all(stream.read({ cursor: "c", signal: stop.signal })), { name: "AbortError" });
+    assert.deepEqual(await all(stream.read({ cursor: "c" })), []);
+  },
+
+  async aThrownValueWithoutTextFailsItsTask(name) {
+    await client.stream(name).append("a");
+    const thrown = Object.create(null);
+    const tasks = client.stream(name).work("w", { lease: HOUR, retry: 1, wait: timeout });
+    const { value: task } = await tasks.next();
+
+    await assert.rejects(task.run(() => Promise.reject(thrown)), (error) => error === thrown);
+    assert.equal((await tasks.next()).value.attempt, 2);
+    await tasks.return();
+  },
+
+  async headersMayBeAnyIterableOfPairs(name) {
+    const stream = client.stream(name);
+    const pairs = [["trace", "7"]];
+    for (const headers of [new Map(pairs), new Headers(pairs), pairs.values()]) {
+      await stream.append(["a", "b"], { headers });
+    }
+    assert.deepEqual((await all(stream.read())).map(({ headers }) => headers), Array(6).fill(pairs));
+  },
+
   async everyCallCanBeAbortedAndLeavesNothingHeld(name) {
     let count = 0;
     const queue = { lease: HOUR, wait: timeout, ordered: true };
@@ -109,6 +157,27 @@ const checks = {
 
     const texts = (await all(client.stream(name).read())).map(({ text }) => text);
     assert.equal(new Set(texts).size, texts.length);
+  },
+
+  async aReadResumesWhenAProxyWithoutKeepAliveCutsIt(name) {
+    await client.stream(name).append(["a", "b", "c"]);
+    let cut;
+    const proxy = createServer(async (request, response) => {
+      const body = await (await fetch(url + request.url)).text();
+      response.writeHead(200, { connection: "close" }).flushHeaders();
+      if (cut) response.write(body.slice(0, cut(body)), () => response.socket.end());
+      else response.end(body);
+      cut = undefined;
+    });
+    await once(proxy.listen(0, "127.0.0.1"), "listening");
+
+    const proxied = new Client(`http://127.0.0.1:${proxy.address().port}`, { timeout });
+    for (const source of [proxied.stream(name), proxied.topic(name)]) {
+      for (cut of [(body) => body.indexOf("\n") + 1, () => -5, () => 0]) {
+        assert.deepEqual((await all(source.read())).map(({ text }) => text), ["a", "b", "c"]);
+      }
+    }
+    proxy.close();
   },
 
   async errorsAreThoseOfTheClient(name) {

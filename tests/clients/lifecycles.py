@@ -6,6 +6,7 @@ import functools
 import itertools
 import multiprocessing
 import signal
+import socket
 import subprocess
 import sys
 import traceback
@@ -238,6 +239,44 @@ def a_follower_goes_on_after_a_signal(name: str) -> None:
         next(records)
     stream.append("a")
     assert next(records).text == "a"
+
+
+@check
+def a_timeout_error_of_a_signal_handler_ends_the_call(name: str) -> None:
+    def interrupt(*_: object) -> None:
+        raise TimeoutError(name)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        waiting = graven.Client(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=5)
+        calls: list[Callable[[], object]] = [
+            lambda: waiting.get(name),
+            lambda: next(waiting.stream(name).work("w")),
+            lambda: waiting.lock(name).__enter__(),
+        ]
+        for call in calls:
+            signal.signal(signal.SIGALRM, functools.partial(interrupt, name))
+            with contextlib.suppress(TimeoutError):
+                signal.setitimer(signal.ITIMER_REAL, 0.3)
+                call()
+                raise AssertionError("the call has returned")
+
+
+@check
+async def callers_that_share_a_reader_get_each_record_once(name: str) -> None:
+    stream = async_client.stream(name)
+    await stream.create()
+    blocking_records = client.stream(name).read(follow=True)
+    records = stream.read(follow=True)
+    count = 4
+    in_threads = asyncio.gather(*(asyncio.to_thread(blocking_records.__next__) for _ in range(count)))
+    in_tasks = asyncio.gather(*(anext(records) for _ in range(count)))
+
+    for _ in range(count):
+        await stream.append("a")
+        # Lets the remaining callers wait again.
+        await asyncio.sleep(0.1)
+    for received in (await in_threads, await in_tasks):
+        assert sorted(record.offset for record in received) == list(range(count))
 
 
 @check

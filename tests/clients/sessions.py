@@ -152,6 +152,42 @@ def a_read_resumes_at_its_cursor(case: Case) -> None:
 
 
 @scenario
+def a_cursor_is_stored_after_an_outage_without_further_records(case: Case) -> None:
+    direct = case.client().stream(case.name)
+    direct.append(["a", "b"])
+    proxy = case.proxied()[0]
+    timeout = 3 * SECOND
+    records = case.client(proxy.url, timeout=timeout).stream(case.name).read(cursor="c", follow=True)
+    next(records)
+
+    proxy.is_down = True
+    next(records)
+    wait_for("a failed commit", lambda: proxy.faults)
+    time.sleep(timeout.total_seconds())
+    proxy.is_down = False
+
+    wait_for("another commit", lambda: any(request.startswith(b"PUT") for request in proxy.requests))
+    records.leave_loop()
+    assert texts(direct.read(cursor="c")) == ["b"]
+
+
+@scenario
+def a_read_after_a_position_survives_reconnections(case: Case) -> None:
+    proxy, client = case.proxied()
+    topic = case.topic(client)
+    partition = client.topic(case.name, 1)
+    expected = [letter * 1000 for letter in "abc"]
+    client.log().append("makes the offsets of the log and the partition differ")
+    partition.append(["first", *expected])
+
+    proxy.cut_after = 2500
+    for source in (topic, client.prefix(case.name), partition):
+        position = next(source.read()).position
+        assert texts(source.read(after=position)) == expected
+        assert texts(source.read(after=position, follow=True), 3) == expected
+
+
+@scenario
 def a_batch_is_released_and_acknowledged_as_a_whole(case: Case) -> None:
     stream = case.client().stream(case.name)
     stream.append(list("abc"))

@@ -176,7 +176,7 @@ export interface AppendOptions extends RecordFields, Schedule, WriteOptions {
 export interface ReadOptions {
   /** In a topic or a prefix, a number is a `logOffset`. */
   start?: Start;
-  /** Start after the record with this id. */
+  /** Start after the record with this `position`. */
   after?: string | null;
   /** Resume at this cursor, and advance it past a record once the next one is asked for. */
   cursor?: string;

@@ -4,11 +4,13 @@ import { CLEANUP_MS } from "./aborts.js";
 import { GravenError } from "./errors.js";
 import { feed } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
-import { type Nodes, type Query, segment } from "./requests.js";
+import { type Nodes, type Query, type Request, segment } from "./requests.js";
 import { wholeTopic } from "./writer.js";
 
 /** Progress is stored after this delay, so that many records share one request. */
 const COMMIT_MS = 1000;
+
+type Limits = Pick<Request, "timeoutMs" | "signal">;
 
 export class CursorReader {
   readonly #path: string;
@@ -19,6 +21,7 @@ export class CursorReader {
   #committing = Promise.resolve();
   #timer?: ReturnType<typeof setTimeout>;
   #error?: GravenError;
+  #hasEnded = false;
 
   constructor(
     private readonly nodes: Nodes,
@@ -39,22 +42,36 @@ export class CursorReader {
         if (this.#error) throw this.#error;
         yield new StoredRecord(line);
         this.#handled.set(line.partition ?? 0, line.offset + 1);
-        this.#timer ??= setTimeout(() => void this.#commit(CLEANUP_MS), COMMIT_MS);
+        this.#scheduleCommit();
       }
-      await this.#commit(Infinity);
+      await this.#commit({ signal });
     } finally {
-      await this.#commit(CLEANUP_MS).catch(() => undefined);
+      this.#hasEnded = true;
+      await this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => undefined);
     }
   }
 
+  #scheduleCommit(): void {
+    const commit = () => void this.#commit({ timeoutMs: CLEANUP_MS }).catch(() => this.#maybeRetry());
+    this.#timer ??= setTimeout(commit, COMMIT_MS);
+  }
+
+  #maybeRetry(): void {
+    if (this.#hasEnded || this.#error || this.#timer) return;
+
+    this.#scheduleCommit();
+    // In Node.js, the retries of an abandoned reader must not keep the process alive.
+    (this.#timer as { unref?: () => void } | undefined)?.unref?.();
+  }
+
   /** Stores the progress, after any earlier commit. The result need not be awaited. */
-  #commit(timeoutMs: number): Promise<void> {
+  #commit(limits: Limits): Promise<void> {
     const committed = this.#committing.then(async () => {
       clearTimeout(this.#timer);
       this.#timer = undefined;
       for (const [partition, offset] of [...this.#handled]) {
         while ((this.#stored.get(partition) ?? 0) < offset) {
-          await this.#advance(partition, this.#sent.get(partition) ?? offset, timeoutMs);
+          await this.#advance(partition, this.#sent.get(partition) ?? offset, limits);
         }
       }
     });
@@ -65,12 +82,12 @@ export class CursorReader {
     return committed;
   }
 
-  async #advance(partition: number, offset: number, timeoutMs: number): Promise<void> {
+  async #advance(partition: number, offset: number, limits: Limits): Promise<void> {
     const query: Query = { ...this.target, expect: this.#stored.get(partition) ?? 0 };
     if ("topic" in query) query.partition = partition;
 
     this.#sent.set(partition, offset);
-    await this.nodes.send({ method: "PUT", path: this.#path, query, body: String(offset), writes: true, timeoutMs });
+    await this.nodes.send({ method: "PUT", path: this.#path, query, body: String(offset), writes: true, ...limits });
     this.#sent.delete(partition);
     this.#stored.set(partition, offset);
   }

@@ -1,7 +1,7 @@
 /** Long responses with records or changes of keys, which resume at any node. */
 
 import { GravenError, hasCode, malformed, parseError } from "./errors.js";
-import { Attempts, type Nodes, type Query } from "./requests.js";
+import { Attempts, type Nodes, position, type Query } from "./requests.js";
 
 /**
  * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
@@ -25,6 +25,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
   const hasEvents = query.live !== undefined || "watch" in query;
   let silenceMs = SILENCE_MS;
   let source: string | undefined;
+  let isConfirmingEnd = false;
 
   for (;;) {
     const connection = attempts.next();
@@ -49,7 +50,16 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
           }
         }
       }
-      if (!hasEvents) return;
+
+      if (!hasEvents && !parser.isWithinLine) {
+        if (!mayHideCut(headers) || (isConfirmingEnd && !hasItems)) return;
+
+        // Asks for the rest. The time limit lets the read of a busy stream end.
+        isConfirmingEnd = true;
+        query.until ??= position(timeAfter(headers));
+        attempts.restart();
+        continue;
+      }
     } catch (error) {
       failure = error;
     } finally {
@@ -61,6 +71,16 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
     if (hasItems || performance.now() - opened > HEALTHY_MS) attempts.restart();
     await attempts.onFailure(failure);
   }
+}
+
+/** Whether `fetch` of Node.js would take a broken connection for the end of this body. */
+function mayHideCut(headers: Headers): boolean {
+  return /\bclose\b/i.test(headers.get("connection") ?? "") && !headers.has("content-length");
+}
+
+/** A time just after the start of a response, whose `Date` is rounded down to seconds. */
+function timeAfter(headers: Headers): Date {
+  return new Date((Date.parse(headers.get("date") ?? "") || Date.now()) + 1000);
 }
 
 function checkedSource(known: string | undefined, headers: Headers): string | undefined {
@@ -80,7 +100,7 @@ function onItem(query: Query, data: string, eventId: string | undefined): Item {
     throw new GravenError("trimmed", "records were trimmed before they were read", "refused", item.trimmed);
   }
   if (item.log_offset !== undefined && eventId === undefined) {
-    query.from = item.log_offset + 1;
+    Object.assign(query, { from: item.log_offset + 1, after: undefined });
   } else if (item.log_offset !== undefined || "watch" in query) {
     query.lastEventId = eventId;
   } else {
@@ -99,6 +119,10 @@ class Parser {
   #event: Event = {};
 
   constructor(private readonly hasEvents: boolean) {}
+
+  get isWithinLine(): boolean {
+    return this.#rest !== "";
+  }
 
   *receive(chunk: Uint8Array): Generator<Event> {
     const lines = this.#decoder.decode(chunk, { stream: true }).split("\n");

@@ -5,7 +5,7 @@ export type Data = Uint8Array | string;
 
 export interface RecordFields {
   key?: Data | null;
-  headers?: Record<string, Data | null> | readonly (readonly [Data, Data | null])[];
+  headers?: Record<string, Data | null> | Iterable<readonly [Data, Data | null]>;
 }
 
 /** A record to append, with its own key and headers. They replace those of the call. */
@@ -64,6 +64,11 @@ export class StoredRecord {
     this.logOffset = line.log_offset ?? null;
   }
 
+  /** The value of `after` that resumes this read. In a whole topic or a prefix it is not `id`. */
+  get position(): string {
+    return this.logOffset === null ? this.id : `${this.logOffset}-${this.timestamp}`;
+  }
+
   /** The payload, decoded as UTF-8. */
   get text(): string {
     return toText(this.data);
@@ -112,19 +117,23 @@ export function encode(data: Data): string {
 /** @internal Converts records to the lines of `POST /v1/log?format=json`. */
 export function encodeRecords(records: Records, shared: RecordFields) {
   const list = (Array.isArray(records) ? records : [records]) as (Data | NewRecord)[];
+  const sharedHeaders = encodeHeaders(shared.headers ?? []);
   return list.map((item) => {
     const record: NewRecord = isData(item) ? { data: item } : item;
     const key = record.key ?? shared.key ?? null;
-    const headers = record.headers ?? shared.headers ?? [];
-    const pairs = (Array.isArray(headers) ? headers : Object.entries(headers)) as [Data, Data | null][];
-    const encodePair = (pair: (Data | null)[]) => pair.map((it) => (it === null ? null : { base64: encode(it) }));
+    const headers = record.headers ? encodeHeaders(record.headers) : sharedHeaders;
     return {
       base64: record.data === null ? undefined : encode(record.data),
       null: record.data === null || undefined,
       key_base64: key === null ? undefined : encode(key),
-      headers: pairs.length ? pairs.map(encodePair) : undefined,
+      headers: headers.length ? headers : undefined,
     };
   });
+}
+
+function encodeHeaders(headers: NonNullable<RecordFields["headers"]>) {
+  const pairs = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
+  return pairs.map((pair) => pair.map((part) => (part === null ? null : { base64: encode(part) })));
 }
 
 function isData(value: unknown): value is Data {

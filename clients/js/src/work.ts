@@ -83,7 +83,7 @@ export class Task extends StoredRecord {
       task.#lease.start();
       try {
         yield task;
-        task.#isClaimed = true;
+        if (!signal?.aborted) task.#isClaimed = true;
       } finally {
         task.#lease.stop();
         if (!task.#isClaimed) await task.#giveBack();
@@ -157,7 +157,7 @@ export class Task extends StoredRecord {
   /** Counts a failed attempt. The record is delivered again later, or becomes a dead letter. */
   fail(error: unknown = ""): Promise<void> {
     // The cluster keeps 200 bytes.
-    return this.#report("fail", { error: String(error).slice(0, 200) });
+    return this.#report("fail", { error: describe(error).slice(0, 200) });
   }
 
   /** Gives the record back without counting an attempt. */
@@ -174,5 +174,14 @@ export class Task extends StoredRecord {
   #request(action: string, own: Query) {
     const query = { ...this.#worker.target, partition: this.partition, hold: this.#hold, ...own };
     return { method: "POST", path: `${this.#worker.path}/${action}`, query, body: JSON.stringify(this.#offsets) };
+  }
+}
+
+/** The text of a thrown value. `String` throws for some, such as an object without a prototype. */
+function describe(error: unknown): string {
+  try {
+    return String(error);
+  } catch {
+    return Object.prototype.toString.call(error);
   }
 }

@@ -74,7 +74,7 @@ def read(
     after: str | None = None,
     cursor: str | None = None,
 ) -> Reader[Record]:
-    """Iterates over the records from `start` on, or over those after the record with the id `after`.
+    """Iterates over the records from `start` on, or over those after the record whose `position` is `after`.
 
     With `follow` it waits for new records; in one stream or partition, until that is closed. It resumes at another node
     without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a

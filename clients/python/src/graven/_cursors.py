@@ -27,7 +27,8 @@ class CursorReader(Reader[Record]):
         self._stored: dict[int, int] = {}
         self._committing = threading.Lock()
         self._cleanup: Cleanup | None = None
-        self._is_commit_due = False
+        # The transport with a commit that is scheduled and has not begun.
+        self._scheduled_on: Transport | None = None
 
     async def next(self) -> Record | None:
         if self._is_closed:
@@ -72,10 +73,12 @@ class CursorReader(Reader[Record]):
 
     def _on_handled(self, record: Record) -> None:
         self._handled[record.partition or 0] = record.offset + 1
-        if not self._is_commit_due:
-            transport = self._core.transport()
+        self._schedule_commit(self._core.transport())
+
+    def _schedule_commit(self, transport: Transport) -> None:
+        if self._scheduled_on is not transport:
             self._cleanup = Cleanup(transport, functools.partial(self._commit, transport), self._path)
-            self._is_commit_due = True
+            self._scheduled_on = transport
             self._cleanup.start_after(COMMIT_S)
 
     async def _commit(self, transport: Transport) -> None:
@@ -83,13 +86,15 @@ class CursorReader(Reader[Record]):
             await transport.runtime.sleep(PAUSE_S)
 
         try:
-            self._is_commit_due = False
+            self._scheduled_on = None
             for partition, offset in self._handled.copy().items():
                 while self._stored.get(partition, 0) < offset:
                     await self._advance(transport, partition, self._sent.setdefault(partition, offset))
         except Error as error:
             if not error.is_temporary:
                 self._error = error
+            elif not self._is_closed:
+                self._schedule_commit(transport)
             raise
         finally:
             self._committing.release()

@@ -91,7 +91,7 @@ class Feed(Generic[T]):
             raise Error("trimmed", "records were trimmed before they were read", details=line["trimmed"])
         self._has_items = True
         if "log_offset" in line and event_id is None:
-            query["from"] = line["log_offset"] + 1
+            query.update({"from": line["log_offset"] + 1, "after": None})
         elif "log_offset" in line or "watch" in query:
             query["lastEventId"] = event_id
         else:

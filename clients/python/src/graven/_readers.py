@@ -1,5 +1,6 @@
 """Iteration over records or changes of keys. An interrupted wait loses neither an item nor the connection."""
 
+import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from dataclasses import dataclass
@@ -62,6 +63,8 @@ class Reader(Source[T]):
         # The open response, while no job reads it.
         self._body: _Body | None = None
         self._job: Job[None] | None = None
+        # Lets concurrent callers share one job. A second job would receive the same items again.
+        self._mutex = threading.Lock()
         self._error: Error | None = None
         self._is_closed = False
 
@@ -70,8 +73,10 @@ class Reader(Source[T]):
             # A job adds its items before it sets these two, perhaps in another thread.
             error = self._error
             is_complete = self._feed.is_complete
-            if self._items:
+            try:
                 return self._items.popleft()
+            except IndexError:
+                pass
             if error:
                 raise error
             if is_complete:
@@ -95,6 +100,19 @@ class Reader(Source[T]):
     async def _wait(self) -> None:
         self._check_process()
         transport = self._core.transport()
+        with self._mutex:
+            if self._items or self._error or self._feed.is_complete:
+                return
+            job = self._shared_job(transport)
+
+        await job.promise.wait()
+        with self._mutex:
+            if self._job is job:
+                self._job = None
+        if not self._is_closed:
+            job.promise.result()
+
+    def _shared_job(self, transport: Transport) -> Job[None]:
         if transport is not self._transport:
             if self._job:
                 self._job.cancel()
@@ -104,11 +122,7 @@ class Reader(Source[T]):
         if not self._job:
             self._spawn(transport)
         assert self._job
-        promise = self._job.promise
-        await promise.wait()
-        self._job = None
-        if not self._is_closed:
-            promise.result()
+        return self._job
 
     def _spawn(self, transport: Transport) -> None:
         try:

@@ -43,6 +43,11 @@ class Record:
         self.log_offset: int | None = line.get("log_offset")
 
     @property
+    def position(self) -> str:
+        """The value of `after` that resumes this record's read. In a whole topic or a prefix it differs from `id`."""
+        return self.id if self.log_offset is None else f"{self.log_offset}-{self.timestamp}"
+
+    @property
     def text(self) -> str:
         """The payload, decoded as UTF-8."""
         return self.data.decode()

@@ -11,6 +11,7 @@ import httpx
 from ._requests import Attempts, Nodes, Request, T
 from ._results import Error
 from ._runtime import Action, Job, Runtime
+from ._signals import handler_exception
 
 # A caller that stops waits at most this long for its clean-up. It is enough to leave one silent node.
 CLEANUP_S = 5.0
@@ -29,6 +30,8 @@ class Transport:
             try:
                 response = await self.exchange(attempt)
             except Exception as error:
+                if interruption := handler_exception(error):
+                    raise interruption from None
                 if not is_transport_error(error):
                     raise
                 await self.runtime.sleep(attempts.on_failure(error))
