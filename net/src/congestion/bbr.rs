@@ -77,12 +77,14 @@ impl Bbr {
         }
         let Some(bandwidth) = self.rates.iter().copied().reduce(f64::max) else { return };
 
-        let covered = if phase >= CYCLE_ROUNDS - DRAIN_ROUNDS {
-            self.min_rtt.mul_f64(DRAIN_GAIN)
+        let window = if phase >= CYCLE_ROUNDS - DRAIN_ROUNDS {
+            // The latest rate, because the maximum would leave a queue on a path that has just
+            // become slower, and that queue would count as its round trip.
+            self.rates[0] * self.min_rtt.as_secs_f64() * DRAIN_GAIN
         } else {
-            self.min_rtt.mul_f64(GAIN).max(self.min_rtt + ACK_DELAY)
+            bandwidth * self.min_rtt.mul_f64(GAIN).max(self.min_rtt + ACK_DELAY).as_secs_f64()
         };
-        let window = (bandwidth * covered.as_secs_f64()) as u64;
+        let window = window as u64;
 
         // The first rounds include the idle time before the data, so their rates are too low.
         self.window = if self.rates.len() < STARTUP_ROUNDS { window.max(self.window) } else { window };
