@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure, Outcome, Request, Response as Answer};
 use graven_net::tls::Access;
-use graven_node::handle::{Admitted, client_error, is_json_type};
+use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead};
@@ -153,6 +153,10 @@ impl Target {
             return Box::pin(self.append_atomically(by, streams, request, sequenced, body)).await;
         }
         let parts = self.parts(by, streams, request, body)?;
+        if streams.is_json {
+            parts.iter().try_for_each(|part| check_json(&part.group))?;
+        }
+
         // With an idempotency key, send the first partition's records before the others. That
         // append fails if the key was used for a different request, and then nothing must be
         // stored.

@@ -182,3 +182,19 @@ fn a_key_reaches_its_partition_through_all_ports_also_after_the_topic_has_grown(
     let refused = runtime.block_on(writer.append(["old"])).expect_err("the topic was dropped");
     assert_eq!(refused.code(), ErrorCode::NotFound);
 }
+
+#[test]
+fn the_leader_refuses_other_records_than_json_in_a_json_stream() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    curl(&["-X", "PUT", "-H", "content-type: application/json", &dev.url(1, "/v1/stream/events")]).expect(201);
+
+    for target in ["stream=events", "topic=events", "topic=events&partition=0"] {
+        let url = dev.url(1, &format!("/v1/log?{target}"));
+        curl(&[&url, "-d", "{"]).expect(400);
+        curl(&[&url, "-d", "{}"]).expect(200);
+    }
+    assert_eq!(curl(&[&dev.url(1, "/v1/stream/events")]).body, "[{},{},{}]");
+}
