@@ -24,7 +24,7 @@ use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use ring::digest::{SHA256, digest};
 
 use super::execute::Execute;
-use super::streams::types::{INLINE_BYTES, is_json, is_json_type};
+use super::streams::types::{INLINE_BYTES, fits_json_stream, is_json_type};
 use super::work;
 use crate::ask::{ask, submitter};
 use crate::context::NodeContext;
@@ -268,7 +268,7 @@ impl StepBuilder {
                 let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
                 return Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64));
             }
-            if holds_json && !is_json(payload) {
+            if holds_json && !fits_json_stream(meta, payload) {
                 let message = format!("a record is not one JSON value, and {name:?} is of type application/json");
                 return Err(Failure::refused(ErrorCode::Conflict, message));
             }

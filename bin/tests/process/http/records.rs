@@ -193,8 +193,11 @@ fn the_leader_refuses_other_records_than_json_in_a_json_stream() {
 
     for target in ["stream=events", "topic=events", "topic=events&partition=0"] {
         let url = dev.url(1, &format!("/v1/log?{target}"));
-        curl(&[&url, "-d", "{"]).expect(400);
+        curl(&[&url, "-d", "{"]).expect(409);
         curl(&[&url, "-d", "{}"]).expect(200);
     }
     assert_eq!(curl(&[&dev.url(1, "/v1/stream/events")]).body, "[{},{},{}]");
+
+    let tombstones = b"{\"key\":\"ann\",\"null\":true}\n".repeat(2);
+    dev.run_with(&["append", "--stream", "events", "--format", "json"], &tombstones).expect(0);
 }

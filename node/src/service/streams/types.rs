@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use graven_frame::Group;
 use graven_net::server::{ErrorCode, Failure, Rejection};
 use graven_net::text_file;
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::streams::StreamHead;
 use graven_replica::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
@@ -85,11 +87,15 @@ pub fn is_json_type(content_type: &str) -> bool {
     content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
 }
 
-/// Fails unless every record of the append is a JSON value.
+/// Fails unless every record of the append is a JSON value or a tombstone.
 pub fn check_json(group: &Group) -> Result<(), Failure> {
     for (number, record) in group.records().enumerate() {
         let payload = record.payload();
-        if !is_json(&payload) {
+        let meta = record.meta();
+        // The first record's metadata begins with the stream's head.
+        let head = if number == 0 { StreamHead::decode(&meta) } else { None };
+
+        if !fits_json_stream(&meta[head.map_or(0, |(_, len)| len)..], &payload) {
             let text = String::from_utf8_lossy(&payload[..payload.len().min(QUOTED_BYTES)]);
             let more = if payload.len() > QUOTED_BYTES { " and so on" } else { "" };
             let advice = text_file::encoding_problem(&payload).map(|advice| format!("; {advice}")).unwrap_or_default();
@@ -103,7 +109,17 @@ pub fn check_json(group: &Group) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) fn is_json(payload: &[u8]) -> bool {
+/// Whether a record is one JSON value or a tombstone.
+pub(crate) fn fits_json_stream(meta: &[u8], payload: &[u8]) -> bool {
+    if !payload.is_empty() {
+        return is_json(payload);
+    }
+
+    let fields = RecordFields::of(meta);
+    fields.is_null && fields.key.is_some()
+}
+
+fn is_json(payload: &[u8]) -> bool {
     serde_json::from_slice::<&RawValue>(payload).is_ok()
 }
 
