@@ -48,7 +48,7 @@ pub(crate) struct Restore {
 impl Restore {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         let mut cluster = self.files.cluster(None)?;
-        let url = self.backup.to_str().filter(|name| name.starts_with("s3://"));
+        let url = self.backup.to_str().filter(|name| name.contains("://"));
         let source = url.map(|url| bucket::BucketSource::new(url, &mut cluster)).transpose()?;
         if source.is_none() && self.cluster.is_some() {
             return Err(Failure::usage("--cluster goes with s3://BUCKET/PREFIX; a directory has only one cluster"));
@@ -83,7 +83,7 @@ impl Restore {
         global: &Global,
     ) -> CliResult {
         let dir = restoration.fetch_dir();
-        let done = source.fetch(&dir, (self.cluster, self.until), global).and_then(|(fetched, undone)| {
+        let done = source.fetch(&dir, self, global).and_then(|(fetched, undone)| {
             if !fetched.losses.is_empty() && !self.allow_loss {
                 return Err(losses::refusal(&fetched.losses));
             }

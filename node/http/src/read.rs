@@ -161,9 +161,33 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
                     return id.check(Some(frame.header().timestamp_ms));
                 }
             }
-            FeedItem::Trimmed { .. } => return Ok(()),
+            FeedItem::Trimmed { .. } => return check_skipped(by, stream, id).await,
             FeedItem::End(failure) => return Err(failure),
             FeedItem::Done => return id.check(None),
+            _ => {}
+        }
+    }
+}
+
+/// Checks an id whose record is trimmed or compacted. After a restore, records that are newer than
+/// the id may have lower offsets, and the read would skip them.
+async fn check_skipped(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
+    let newer_ms = id.timestamp().saturating_add(1);
+    let until = Some(id.offset + 1);
+    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: true, resume: false };
+    let mut feed = match stream {
+        Some(stream) => ClientFeed::Stream(Box::new(
+            by.read_stream((stream, From::Time(newer_ms).in_stream()), &request).await?.feed,
+        )),
+        None => ClientFeed::Log(Box::new(by.node.log_feed(by.node.offset_at(newer_ms).await?, until))),
+    };
+
+    let is_skipped = |frame: &Frame| frame.header().base_offset <= id.offset && frame.header().timestamp_ms >= newer_ms;
+    loop {
+        match feed.next(1).await {
+            FeedItem::Frames(frames) if frames.iter().any(is_skipped) => return id.check(None),
+            FeedItem::End(failure) if failure.code != ErrorCode::Closed => return Err(failure),
+            FeedItem::End(_) | FeedItem::Done => return Ok(()),
             _ => {}
         }
     }

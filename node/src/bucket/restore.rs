@@ -123,7 +123,8 @@ impl<'a> Source<'a> {
         let listing = Listing::read(&downloads, cluster).await?;
         if listing.bases().is_empty() {
             let url = downloads.bucket.url();
-            let why = format!("{url}/{} has no backup: there is no object in base/", folder(cluster));
+            let next = if listing.0.is_empty() { "; without --cluster, the restore looks for clusters" } else { "" };
+            let why = format!("{url}/{} has no backup: there is no object in base/{next}", folder(cluster));
             return Err(FetchError::Request(why));
         }
         Ok(Source { downloads, cluster, listing, history })
@@ -260,10 +261,9 @@ impl<'a> Source<'a> {
         Ok(None)
     }
 
-    /// Skips a snapshot that was not uploaded. The restore reports it as missing.
     async fn fetch_snapshots(&self, writer: &mut Writer, state: &ReplayedState) -> Result<Vec<Loss>, FetchError> {
         let mut losses = Vec::new();
-        for (name, meta) in state.snapshots().iter().filter(|(_, meta)| self.listing.parts_of(meta).is_some()) {
+        for (name, meta) in &state.snapshots() {
             let mut body = BodyFile::create(writer.dir(), name, meta)?;
             let mut written = Ok(());
             let mut take = |bytes: &[u8]| {

@@ -424,6 +424,8 @@ impl BucketThread<'_> {
             } else if last < uploaded {
                 found.losses.push(BucketError::Missing(format!("{}/log/{:016x}-*", folder(cluster), last + 1)));
             }
+        } else if found.losses.is_empty() && Listing::read(&self.bucket, cluster).await?.bases().is_empty() {
+            return Err(BucketError::Unavailable("the folder has no base yet, so it cannot be restored".to_owned()));
         }
         Ok(found)
     }

@@ -9,6 +9,7 @@ use graven_wal::Disk;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::backoff::Backoff;
+use super::findings::Problem;
 use super::keeper::{BucketKeeper, Ledger, Settings, Time};
 use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
@@ -91,6 +92,11 @@ impl FilesLane {
         result == Ok(true)
     }
 
+    /// Ends the pauses of failed uploads, whose sources an operator may have put back.
+    pub(super) fn retry_uploads(&mut self) {
+        self.backoff.retain(|job| !matches!(job, Job::Upload(_)));
+    }
+
     fn pause_failed_jobs(&mut self, time: Time, settings: &Settings) {
         for job in std::mem::take(&mut self.just_failed) {
             // A lost source seldom comes back, and each attempt may transfer a whole file.
@@ -127,6 +133,23 @@ async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId>
         }
     }
     files
+}
+
+/// Copies `file` from the folder of `home` to that of `cluster`, unless it is intact there. An
+/// operator may have put it there because the source is damaged.
+async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &ArchiveFile) -> Result<(), BucketError> {
+    match read_file(store, cluster, file).await {
+        Err(cause) if cause.is_loss() => {}
+        read => return read.map(drop),
+    }
+
+    let name = Name::Archive(file.id);
+    store.copy(name.key(home), name.key(cluster)).await?;
+    let Err(cause) = read_file(store, cluster, file).await else { return Ok(()) };
+
+    // Name the source if the damage is there, because only it has an earlier version.
+    read_file(store, home, file).await?;
+    Err(cause)
 }
 
 impl<D: Disk> BucketKeeper<D> {
@@ -284,11 +307,17 @@ impl<D: Disk> BucketKeeper<D> {
         match (assemble(&self.disk, file, |_, _| None), task.archive.list().home_of(file)) {
             (Ok(bytes), _) => put_verified(store, key, bytes.into()).await?,
             (Err(_), None) => return Err(BucketError::Local(file.id.name())),
+            (Err(_), Some(home)) if home == task.cluster => _ = read_file(store, home, file).await?,
             (Err(_), Some(home)) => {
-                if home != task.cluster {
-                    store.copy(name.key(home), key).await?;
+                let copied = copy_inherited(store, home, task.cluster, file).await;
+                if let Err(cause) = &copied
+                    && cause.is_loss()
+                    && let Some(mut ledger) = self.ledger(task)
+                {
+                    ledger.report(name, Problem::of(cause));
+                    ledger.review(task);
                 }
-                read_file(store, task.cluster, file).await?;
+                copied?;
             }
         }
         self.note(task, name, file.bytes);

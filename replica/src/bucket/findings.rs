@@ -38,7 +38,7 @@ impl Problem {
         }
     }
 
-    fn of(cause: &BucketError) -> Problem {
+    pub(super) fn of(cause: &BucketError) -> Problem {
         match cause {
             BucketError::Missing(_) => Problem::Missing,
             BucketError::Damaged(_) => Problem::Damaged,

@@ -237,6 +237,7 @@ impl<D: Disk> BucketKeeper<D> {
         }
         if let Some(mut ledger) = self.ledger(task).filter(|ledger| ledger.wants_sweep) {
             ledger.wants_sweep = false;
+            lane.retry_uploads();
             lane.sweeps.next_ms = 0;
             lane.sweeps.next_sweep_ms = 0;
         }

@@ -323,6 +323,30 @@ fn inherited_files_are_copied_to_the_own_folder_and_first_those_that_their_home_
 }
 
 #[test]
+fn a_damaged_inherited_file_is_a_finding_and_overwrites_no_intact_copy() {
+    const HOME: u128 = CLUSTER + 1;
+    let bucket = Memory::default();
+    let mut leader = Leader::with(LASTING);
+    let file = leader.archive().files.remove(0);
+    let name = Name::Archive(file.id);
+    let intact = Bytes::from(assemble(&leader.keeper.disk, &file, |_, _| None).expect("intact"));
+
+    let term = leader.task().0.term();
+    leader.node.replica.bucket_kept(leader.node.now, term, BucketCommand::Uploaded(HOME, vec![file.id]));
+    leader.node.settle();
+    graven_wal::Disk::remove_unfinished(&leader.keeper.disk, &file.id.name()).expect("no fault");
+    bucket.objects.borrow_mut().insert(name.key(HOME), vec![0; intact.len()].into());
+
+    let progress = leader.run(&bucket, 1000);
+    assert!(progress.findings.names(CLUSTER, name), "{progress:?}");
+    assert_eq!(progress.files_problem, Some(BucketError::Damaged(name.key(HOME))));
+
+    bucket.objects.borrow_mut().insert(name.key(CLUSTER), intact.clone());
+    assert_eq!(leader.run(&bucket, 1000).files_problem, None);
+    assert!(bucket.objects.borrow()[&name.key(CLUSTER)] == intact);
+}
+
+#[test]
 fn a_base_follows_a_gap_and_the_sweep_waits_for_its_grace() {
     let (bucket, mut leader) = (Memory::default(), Leader::new());
     leader.run(&bucket, 200);

@@ -15,6 +15,7 @@ use super::directory::Entries;
 use super::front::{Mark, Reading, age_ms};
 use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
+use crate::archive::remote::ObjectFault;
 use crate::archive::{RecordReadError, RecordReader};
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
@@ -142,13 +143,14 @@ impl DueStreams {
 
     fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
         let old = stream.mark();
-        let mut mark = self.first_kept_from(reader, stream, old.offset, budget)?;
-        if mark.is_none() && old.offset < stream.first_offset() {
+        let mut mark = self.first_kept_from(reader, stream, old.offset, budget);
+        let has_met_loss = matches!(mark, Ok(None) | Err(RecordReadError::Bucket(ObjectFault::Damaged(_))));
+        if has_met_loss && old.offset < stream.first_offset() {
             // The scan may have failed on records that a client has already trimmed, if their
             // archive file is lost. Retry from the stream's first offset.
-            mark = self.first_kept_from(reader, stream, stream.first_offset(), budget)?;
+            mark = self.first_kept_from(reader, stream, stream.first_offset(), budget);
         }
-        Ok(mark.unwrap_or(old))
+        Ok(mark?.unwrap_or(old))
     }
 
     /// Finds the first record to keep, scanning from the offset `from`. `None` if the scan hit

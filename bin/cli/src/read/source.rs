@@ -122,7 +122,7 @@ impl<'a> Source<'a> {
         loop {
             match wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
                 Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
-                Some(Item::Trimmed { .. }) => return Ok(()),
+                Some(Item::Trimmed { .. }) => return self.check_skipped(id, global).await,
                 Some(_) => {}
                 None if self.args.is_set() => return self.check_skipped(id, global).await,
                 None => return Ok(id.check(None)?),
@@ -130,9 +130,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Checks an id whose record is not in the topic or prefix, because it was compacted or a
-    /// restore has given its offset to another stream. In the second case, records that are newer
-    /// than the id may have lower offsets, and the read would skip them.
+    /// Checks an id whose record is trimmed, compacted or in another stream. After a restore,
+    /// records that are newer than the id may have lower offsets, and the read would skip them.
     async fn check_skipped(&self, id: RecordId, global: &Global) -> CliResult {
         let mut options = SubscribeOptions::new(Start::Time(id.timestamp().saturating_add(1)));
         options.until = Some(id.offset + 1);
@@ -140,7 +139,9 @@ impl<'a> Source<'a> {
 
         let mut subscription = self.subscribe(options, Vec::new(), global).await?;
         while let Some(item) = wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
-            if matches!(item, Item::Records(_)) {
+            if let Item::Records(records) = item
+                && records.iter().any(|record| record.offset <= id.offset && record.timestamp > id.timestamp())
+            {
                 return Ok(id.check(None)?);
             }
         }

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use graven_net::tls::UnixTime;
-use graven_node::backup::Until;
 use graven_node::bucket::restore::{Downloads, FetchError, Fetched, History, Source};
 use graven_node::bucket::{Bucket, ENDPOINT_VARIABLES, REGION_VARIABLES};
 use graven_node::config::{BucketSection, CredentialSource};
 use graven_node::init::{NewCluster, Setting};
 use graven_replica::disk::replay::Undone;
 
+use super::Restore;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::progress::Progress;
 use crate::{Global, backup, out};
@@ -67,17 +67,14 @@ impl BucketSource {
     }
 
     /// Fetches into `dir`. With `until`, later revocations are carried over and returned.
-    pub(super) fn fetch(
-        &self,
-        dir: &Path,
-        (cluster, until): (Option<u128>, Option<Until>),
-        global: &Global,
-    ) -> CliResult<(Fetched, Undone)> {
+    pub(super) fn fetch(&self, dir: &Path, restore: &Restore, global: &Global) -> CliResult<(Fetched, Undone)> {
+        let Restore { cluster, until, allow_loss, .. } = *restore;
         let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;
         let bar = Progress::new(global, 0, "{bytes} {msg} {elapsed}");
         let progress = |bytes| bar.show(bytes, "fetched");
         let outage_max = if global.has_timeout { global.timeout } else { OUTAGE_MAX };
-        let downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress).outlasting(outage_max);
+        let mut downloads = Downloads::new(bucket.clone(), dir, global.timeout, &progress).outlasting(outage_max);
+        downloads.gives_up_refused = allow_loss;
 
         let fetch = async {
             let source = Source::open(downloads, cluster, self.history).await?;
@@ -123,6 +120,9 @@ impl BucketSource {
         if let Some(endpoint) = self.section.endpoint.as_ref().filter(|_| self.inherits_endpoint) {
             let next = "for AWS, remove it from their graven.toml, or restore with `--set bucket.endpoint=`";
             out::note(global, format_args!("the nodes look for their new bucket at the endpoint {endpoint}; {next}"));
+        }
+        if matches!(&self.section.credentials, CredentialSource::File(path) if path.is_relative()) {
+            out::note(global, "each node looks for the file of bucket.credentials beside its own graven.toml");
         }
         if self.uses_env {
             out::note(global, "the nodes need AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or bucket.credentials");

@@ -124,3 +124,22 @@ fn lost_archive_files_come_from_an_older_base_or_else_read_as_damaged() {
     bare.run(&["stream", "drop", "events"], b"").expect(0);
     uploaded(|| bare.run(&STATUS, b""));
 }
+
+#[test]
+fn a_missing_snapshot_is_a_loss() {
+    let Some(minio) = Minio::start() else { return };
+    let dev = super::start(&minio, 1);
+    dev.run_with(&["append"], b"one\n").expect(0);
+    dev.put_snapshot("orders", "1", b"state");
+
+    let bucket = minio.bucket();
+    wait_for("the snapshot's object", || keys(&bucket, "/snapshot/").pop());
+    uploaded(|| dev.run(&STATUS));
+    drop(dev);
+    delete(&bucket, &keys(&bucket, "/snapshot/"));
+
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp.path().join("new");
+    restore(&minio, &dir, &[]).expect(6);
+    assert_eq!(json(restore(&minio, &dir, &["--allow-loss"]))["losses"][0]["snapshot"], "orders");
+}

@@ -89,3 +89,33 @@ fn a_reader_resumes_within_the_restored_records_and_is_refused_beyond_them() {
     second.run(&["append", "--stream", "chat"], b"d\ne\nf\n").expect(0);
     assert_eq!([&within, &of_first, &beyond].map(|stored| resume(&second, stored)), [ACCEPTED, REFUSED, REFUSED]);
 }
+
+#[test]
+fn an_id_detects_a_restore_although_its_offset_is_compacted() {
+    if !has_curl() {
+        return;
+    }
+    let append = ["append", "--stream", "chat", "--format", "json"];
+    let keyed =
+        |keys: &str| String::from_iter(keys.chars().map(|key| format!("{{\"key\":\"{key}\",\"text\":\"1\"}}\n")));
+
+    let dev = Dev::start(1, &[]);
+    let backup = dev.dir.join("backup");
+    dev.run(&["stream", "create", "chat", "--compact"]).expect(0);
+    dev.run_with(&append, keyed("a").as_bytes()).expect(0);
+    let within = store(|path| curl(&[&dev.url(1, path)]));
+    dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
+    dev.run_with(&append, keyed("bc").as_bytes()).expect(0);
+    let beyond = store(|path| curl(&[&dev.url(1, path)]));
+
+    let bare = restored(&backup);
+    bare.run(&append, keyed("xaa").as_bytes()).expect(0);
+    bare.run(&["archive", "now"], b"").expect(0);
+
+    for (Stored { after, .. }, status, code) in [(within, 200, 0), (beyond, 409, 4)] {
+        for source in ["stream", "topic"] {
+            get(&bare, &format!("/v1/log?{source}=chat&after={after}")).expect(status);
+            bare.run(&["read", &format!("--{source}=chat"), "--after", &after], b"").expect(code);
+        }
+    }
+}

@@ -26,6 +26,8 @@ pub struct Downloads<'a> {
     timeout: Cell<Duration>,
     /// The timeout once the bucket has answered a request.
     outage_max: Duration,
+    /// Whether an object that the server refuses, while it answers listings, counts as missing.
+    pub gives_up_refused: bool,
     /// When the first request has failed since the last success.
     failing_since: Cell<Option<Instant>>,
     bytes: Cell<u64>,
@@ -47,6 +49,7 @@ impl<'a> Downloads<'a> {
             dir: dir.to_owned(),
             timeout: Cell::new(timeout),
             outage_max: timeout,
+            gives_up_refused: false,
             failing_since: Cell::new(None),
             bytes: Cell::new(0),
             progress,
@@ -111,10 +114,26 @@ impl<'a> Downloads<'a> {
     }
 
     async fn download(&self, key: &str, request: impl Fn() -> Request<Bytes>) -> Result<Bytes, BucketError> {
-        let bytes = self.retry(key, request).await?;
+        let bytes = match self.retry(key, request).await {
+            Err(BucketError::Unavailable(why)) if !self.has_timed_out() => return Err(self.refusal(key, why).await),
+            fetched => fetched?,
+        };
+
         self.bytes.set(self.bytes.get() + bytes.len() as u64);
         (self.progress)(self.bytes.get());
         Ok(bytes)
+    }
+
+    /// The error for an object that is refused for the reason `why`.
+    async fn refusal(&self, key: &str, why: String) -> BucketError {
+        // Expired credentials must not look like a loss.
+        if self.bucket.directories().await.is_err() {
+            BucketError::Unavailable(why)
+        } else if self.gives_up_refused {
+            BucketError::Missing(format!("{key} ({why})"))
+        } else {
+            BucketError::Unavailable(format!("{why}; if that object stays refused, `--allow-loss` restores the rest"))
+        }
     }
 
     fn keep(&self, path: &Path, bytes: &[u8]) -> Result<(), BackupError> {
