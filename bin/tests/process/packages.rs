@@ -35,6 +35,7 @@ fn every_crate_packages_with_its_licences_and_without_test_data() {
     command.current_dir(root()).args([
         "package",
         "--workspace",
+        "--exclude=graven-tests",
         "--no-verify",
         "--allow-dirty",
         "--offline",

@@ -42,6 +42,8 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
 /// the scan's duration.
 const SURVEY_REST: u32 = 50;
+/// The same multiple on a full disk, or after a step has failed. Appends may wait for the next one.
+const URGENT_SURVEY_REST: u32 = 3;
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
 /// damage.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
@@ -164,7 +166,8 @@ impl ArchiveThread<'_> {
         if has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy {
             self.busy_until = now + BUSY_FOR;
         } else if until.is_some() && task.archive.offered().is_none() {
-            self.next_survey = now + (now - began) * SURVEY_REST;
+            let is_urgent = round.problem.is_some() || context.view.borrow().disk_full;
+            self.next_survey = now + (now - began) * if is_urgent { URGENT_SURVEY_REST } else { SURVEY_REST };
         }
         // A dropped file makes room for a step that did not fit.
         if round.placed > 0 {
