@@ -24,7 +24,7 @@ pub struct Downloads<'a> {
     pub(super) bucket: Bucket,
     pub(super) dir: PathBuf,
     timeout: Cell<Duration>,
-    /// The timeout once the bucket has answered a request.
+    /// The timeout once the folder is listed.
     outage_max: Duration,
     /// Whether an object that the server refuses, while it answers listings, counts as missing.
     pub gives_up_refused: bool,
@@ -56,7 +56,7 @@ impl<'a> Downloads<'a> {
         }
     }
 
-    /// Sets the timeout that applies after the first answer. A wrong endpoint still fails soon.
+    /// Sets the timeout that applies once the folder is listed. A wrong endpoint still fails soon.
     #[must_use]
     pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
         Downloads { outage_max, ..self }
@@ -70,7 +70,6 @@ impl<'a> Downloads<'a> {
                 Err(cause @ client::BucketError::Unavailable(_)) => cause,
                 answered => {
                     self.failing_since.set(None);
-                    self.timeout.set(self.outage_max);
                     return answered.map_err(|cause| failure(key.to_owned(), &cause));
                 }
             };
@@ -170,6 +169,7 @@ impl Store for Downloads<'_> {
     fn list(&self, folder: String) -> Pending<'_, Vec<(String, u64)>> {
         Box::pin(async move {
             let objects = self.retry(&folder, || self.bucket.list(&folder, None)).await?;
+            self.timeout.set(self.outage_max);
             Ok(objects.into_iter().map(|object| (object.name, object.bytes)).collect())
         })
     }
