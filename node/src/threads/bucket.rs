@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
-use graven_replica::bucket::restore::{Verified, verify};
+use graven_replica::bucket::restore::{Verified, verify_without};
 use graven_replica::bucket::{
     BucketError, BucketKeeper, BucketTask, FilesLane, Findings, Listing, MendLane, Progress, Settings, Time, folder,
 };
@@ -414,7 +414,7 @@ impl BucketThread<'_> {
     /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
         let (cluster, progress) = (self.context.identity.cluster, self.keeper.progress(term));
-        let mut found = verify(&self.bucket, cluster).await?;
+        let mut found = verify_without(&self.bucket, cluster, &self.keeper.unneeded_bases()).await?;
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {
             let listing = Listing::read(&self.bucket, cluster).await?;

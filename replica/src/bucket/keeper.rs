@@ -110,6 +110,8 @@ pub(super) struct Ledger {
     pub(super) findings: BTreeMap<Name, Problem>,
     /// When the objects of the findings are read again.
     pub(super) rechecks: Backoff<Name>,
+    /// The bases that the last sweep has found unneeded.
+    pub(super) unneeded_bases: BTreeSet<Name>,
     /// Whether the next sweep should not wait for its interval.
     pub(super) wants_sweep: bool,
     /// The ids of the named snapshots whose parts were all listed after the election.
@@ -210,6 +212,11 @@ impl<D: Disk> BucketKeeper<D> {
         let failure = progress.files_problem.take().or_else(|| progress.failing.values().next().cloned());
         progress.files_problem = failure.or_else(|| progress.findings.first_error());
         progress
+    }
+
+    /// The bases that only wait for their deletion.
+    pub fn unneeded_bases(&self) -> BTreeSet<Name> {
+        self.shared.borrow().ledger.as_ref().map(|ledger| ledger.unneeded_bases.clone()).unwrap_or_default()
     }
 
     /// The shared state of the task's term; `None` if a later term has begun.

@@ -179,8 +179,22 @@ impl Verified {
 /// # Errors
 /// [`BucketError::Unavailable`].
 pub async fn verify(store: &dyn Store, cluster: u128) -> Result<Verified, BucketError> {
-    let listing = Listing::read(store, cluster).await?;
+    verify_without(store, cluster, &BTreeSet::new()).await
+}
+
+/// Like [`verify`], but passes over the bases in `unneeded`.
+///
+/// # Errors
+/// [`BucketError::Unavailable`].
+pub async fn verify_without(
+    store: &dyn Store,
+    cluster: u128,
+    unneeded: &BTreeSet<Name>,
+) -> Result<Verified, BucketError> {
+    let mut listing = Listing::read(store, cluster).await?;
     let mut found = Verified { objects: listing.0.len() as u64, bytes: listing.0.values().sum(), losses: Vec::new() };
+    listing.0.retain(|name, _| !unneeded.contains(name));
+
     let (bases, runs) = (listing.bases(), listing.runs());
     let (mut files, mut snapshots, mut state) = (BTreeSet::new(), BTreeSet::new(), None::<ReplayedState>);
     for (at, name) in bases.iter().enumerate() {

@@ -356,6 +356,7 @@ impl<D: Disk> BucketKeeper<D> {
             ledger.objects.0.remove(name);
             ledger.findings.remove(name);
         }
+        ledger.unneeded_bases = unneeded.iter().copied().filter(|name| matches!(name, Name::Base(_))).collect();
         ledger.findings.retain(|name, _| match name {
             Name::Archive(_) | Name::Checkpoint { .. } => needs.is_uncertain || needs.named.contains(name),
             _ => true,

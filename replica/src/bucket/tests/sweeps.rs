@@ -116,3 +116,18 @@ fn a_lost_log_object_is_reported_unless_it_is_uploaded_again() {
     leader.restart_keeper();
     assert!(is_missing(&leader.run(&bucket, 200), "/log/0000000000000001-"));
 }
+
+#[test]
+fn a_damaged_base_between_two_others_fails_neither_the_status_nor_the_verification() {
+    let bucket = Memory::default();
+    let mut leader = Leader::with(Settings { base_ms: 200, ..LASTING });
+    leader.run(&bucket, 1000);
+    let middle = Name::Base(bucket.listing().bases()[1]).key(CLUSTER);
+    bucket.objects.borrow_mut().insert(middle.clone(), Bytes::new());
+
+    assert!(leader.run(&bucket, 200).findings.is_empty());
+    assert_eq!(bucket.losses(), [BucketError::Damaged(middle)]);
+
+    let verified = at_once(restore::verify_without(&bucket, CLUSTER, &leader.keeper.unneeded_bases()));
+    assert_eq!(verified.expect("reachable").losses, []);
+}
