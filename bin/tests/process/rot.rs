@@ -328,6 +328,8 @@ fn what_could_not_be_mended_while_a_node_ran_is_mended_when_it_starts() {
     assert!(log(&dev, &node).contains("reading the whole log") && !asked.exists());
     verify_stopped(&dev, &node);
 
+    // The repair has written the segment anew, which may have moved its entries.
+    let (path, entry) = sealed(&dir, 0);
     flip(&path, entry["at"].as_u64().expect("a place") + 200);
     fs::write(&asked, b"").expect("written");
     for other in ["n1", "n2", "n3"].into_iter().filter(|it| *it != node) {

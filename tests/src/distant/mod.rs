@@ -167,8 +167,16 @@ impl Cluster {
             let Some(leader) = cluster.leader() else { return Ok(false) };
             cluster.append_from_outside(leader, records(1, 100))?;
             cluster.ask_transfer(leader, target);
-            Ok(leader == target)
+            Ok(leader == target || cluster.has_shortcut(target, leader))
         })
+    }
+
+    /// Whether `from` would reach some node much sooner through `via` than directly. That node's
+    /// election timeout can then end before it hears of a transfer from `via` to `from`.
+    fn has_shortcut(&self, from: u64, via: u64) -> bool {
+        let round_trip_us = |from, to| self.link(from, to).round_trip_us;
+        let is_shorter = |to| round_trip_us(from, via) + round_trip_us(via, to) + SHORTCUT_US < round_trip_us(from, to);
+        (1..=self.nodes.len() as u64).any(is_shorter)
     }
 
     fn await_answers(&mut self, limit_us: u64, operation: &str, requests: &[u64]) -> Checked {
@@ -239,6 +247,8 @@ const LASTING_US: u64 = 6_000_000;
 const WRITER_PATIENCE_US: u64 = 3_000_000;
 /// Allowance for the syncs and the pauses of group commit during a burst.
 const DISKS_US: u64 = 300_000;
+/// A round trip that is longer by this much delays a request for votes by an election timeout.
+const SHORTCUT_US: u64 = 300_000;
 const MEASURE_EVERY_US: u64 = 250_000;
 const ATTEMPT_EVERY_US: u64 = 50_000;
 
