@@ -58,9 +58,14 @@ impl RowPart {
         }
         let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
         let (mut begins, mut reach) = (row.offsets.start, Reach { end, log_end, last_ms, highest_ms });
-        if !is_wanted(&reach) {
+
+        // A stream's highest timestamp restarts when all its records are trimmed. So the row's last
+        // append gives no bound for the earlier appends that a fork inherits.
+        let bound = if end < row.offsets.end { Reach { highest_ms: i64::MAX, ..reach } } else { reach };
+        if !is_wanted(&bound) {
             return Ok(None);
         }
+
         let own = RowPart { row, file, limit };
         if end < own.row.offsets.end || first <= first_offset {
             let (block, positions) = own.pieces(entries)?;
