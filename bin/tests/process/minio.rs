@@ -82,8 +82,24 @@ impl Minio {
             let child = command.stdout(log.try_clone().expect("a log")).stderr(log).spawn().expect("starts");
             let mut minio = Minio { endpoint, child, greeting, temp };
             minio.set_secret(SECRET);
-            wait_for("MinIO to start", || minio.try_create_bucket()).then_some(minio)
+            let has_started = wait_for("the server to start", || minio.try_create_bucket());
+            if has_started && seaweedfs.is_some() {
+                minio.await_volumes();
+            }
+            has_started.then_some(minio)
         }))
+    }
+
+    /// Waits until SeaweedFS can store data. It accepts buckets and tiny objects some seconds
+    /// before it has volumes, which a copy needs.
+    fn await_volumes(&self) {
+        let bucket = self.bucket();
+        bucket.wait(bucket.put("probe", b"probe"[..].into())).expect("written");
+        wait_for("a copy", || bucket.wait(bucket.copy("probe", "probe-copy")).ok());
+
+        for name in ["probe", "probe-copy"] {
+            bucket.wait(bucket.delete(name)).expect("deleted");
+        }
     }
 
     /// `Some(false)` if the server has ended, and `None` if it is not ready.

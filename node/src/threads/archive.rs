@@ -42,7 +42,8 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
 /// the scan's duration.
 const SURVEY_REST: u32 = 50;
-/// The same multiple on a full disk, or after a step has failed. Appends may wait for the next one.
+/// Replaces [`SURVEY_REST`] on a full disk or after a failed archive step. It is small, because
+/// appends may be refused until the next step frees space.
 const URGENT_SURVEY_REST: u32 = 3;
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
 /// damage.

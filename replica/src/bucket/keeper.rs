@@ -110,7 +110,7 @@ pub(super) struct Ledger {
     pub(super) findings: BTreeMap<Name, Problem>,
     /// When the objects of the findings are read again.
     pub(super) rechecks: Backoff<Name>,
-    /// The bases that the last sweep has found unneeded.
+    /// The backup manifests (bases) that the last sweep has marked for deletion.
     pub(super) unneeded_bases: BTreeSet<Name>,
     /// Whether the next sweep should not wait for its interval.
     pub(super) wants_sweep: bool,
@@ -214,7 +214,7 @@ impl<D: Disk> BucketKeeper<D> {
         progress
     }
 
-    /// The bases that only wait for their deletion.
+    /// The backup manifests (bases) that are marked for deletion after their grace period.
     pub fn unneeded_bases(&self) -> BTreeSet<Name> {
         self.shared.borrow().ledger.as_ref().map(|ledger| ledger.unneeded_bases.clone()).unwrap_or_default()
     }

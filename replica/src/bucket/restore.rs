@@ -182,7 +182,7 @@ pub async fn verify(store: &dyn Store, cluster: u128) -> Result<Verified, Bucket
     verify_without(store, cluster, &BTreeSet::new()).await
 }
 
-/// Like [`verify`], but passes over the bases in `unneeded`.
+/// Like [`verify`], but skips the backup manifests (bases) in `unneeded`.
 ///
 /// # Errors
 /// [`BucketError::Unavailable`].

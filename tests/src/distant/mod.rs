@@ -247,7 +247,7 @@ const LASTING_US: u64 = 6_000_000;
 const WRITER_PATIENCE_US: u64 = 3_000_000;
 /// Allowance for the syncs and the pauses of group commit during a burst.
 const DISKS_US: u64 = 300_000;
-/// A round trip that is longer by this much delays a request for votes by an election timeout.
+/// The round-trip time that a detour must save to count as a shortcut: two election timeouts.
 const SHORTCUT_US: u64 = 300_000;
 const MEASURE_EVERY_US: u64 = 250_000;
 const ATTEMPT_EVERY_US: u64 = 50_000;

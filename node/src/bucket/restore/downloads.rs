@@ -24,7 +24,7 @@ pub struct Downloads<'a> {
     pub(super) bucket: Bucket,
     pub(super) dir: PathBuf,
     timeout: Cell<Duration>,
-    /// The timeout once the folder is listed.
+    /// How long failed requests are retried after the cluster's folder has been listed.
     outage_max: Duration,
     /// Whether an object that the server refuses, while it answers listings, counts as missing.
     pub gives_up_refused: bool,
@@ -56,7 +56,8 @@ impl<'a> Downloads<'a> {
         }
     }
 
-    /// Sets the timeout that applies once the folder is listed. A wrong endpoint still fails soon.
+    /// Sets how long failed requests are retried after the cluster's folder has been listed. Until
+    /// then the first timeout applies, so that a wrong endpoint is reported early.
     #[must_use]
     pub fn outlasting(self, outage_max: Duration) -> Downloads<'a> {
         Downloads { outage_max, ..self }
