@@ -42,7 +42,8 @@ pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl
 
 /// Converts the caller to the replica's `Submitter`. Unrestricted admins are exempt from quotas.
 pub(crate) fn submitter(caller: &Caller) -> Submitter {
-    Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none())
+    let by = Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none());
+    if caller.role == Role::Read && caller.scope.is_none() { by.read_only() } else { by }
 }
 
 /// Converts the replica's answer to the response that is sent to the client.

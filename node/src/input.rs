@@ -47,8 +47,7 @@ pub(crate) enum Input {
     Compared(Vec<Said>),
     /// Whether the log has known damage.
     Damaged(bool),
-    /// The free bytes of the log's file system.
-    FreeBytes(u64),
+
     /// The state machine has applied the log up to this index.
     Applied(u64),
     /// Log entries that were read from disk in order to send them to a lagging follower.

@@ -166,12 +166,9 @@ pub fn client_error(rejection: Rejection) -> Failure {
             ErrorCode::SessionExpired,
             "the session has expired, so it is unknown whether the append is in the log; read the log to find out",
         ),
-        Rejection::DiskFull => Failure::refused(
-            ErrorCode::DiskFull,
-            "a majority of the nodes has no disk space for records; free space there, or delete old records with \
-            `graven stream trim`, `stream drop` or `graven trim --before OFFSET`, and \
-            appends continue by themselves",
-        ),
+        Rejection::DiskFull => {
+            Failure::refused(ErrorCode::DiskFull, "the cluster has no disk space for new records; see `graven space`")
+        }
         Rejection::MembersChanging => Failure::refused(
             ErrorCode::Unavailable,
             "another membership change is in progress; see `graven member list`",

@@ -214,6 +214,7 @@ impl NodeThreads {
             uploads: Uploads::new(&config),
             objects,
             staged: Arc::default(),
+            space: Arc::default(),
             metrics,
             stages: Arc::clone(replica.stages()),
             write_times: Arc::default(),

@@ -34,6 +34,7 @@ pub mod record_meta;
 pub mod record_time;
 pub mod scheduled;
 pub mod snapshots;
+pub mod space;
 mod stages;
 mod status;
 pub mod stream_retention;

@@ -15,6 +15,8 @@ use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, Reque
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
 use crate::scheduled::judge::Fence;
+use crate::space::account::{Account, Demand};
+use crate::space::reserve::ReserveBudget;
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -22,6 +24,8 @@ pub(crate) struct Context {
     pub(crate) core: Core,
     pub(crate) log: LogView,
     pub(crate) disk: DiskQueue,
+    pub(crate) space: Account,
+    pub(crate) reserve: ReserveBudget,
     pub(crate) members: MemberHistory,
     pub(crate) replies: PendingReplies,
     /// The commit index, as of the Raft core's outputs that the replica has processed so far. The
@@ -121,8 +125,8 @@ impl Context {
         self.not_serving().or_else(|| self.no_room())
     }
 
-    /// The error with which an append must be refused for lack of disk space; `None` if there is
-    /// enough space.
+    /// The error for requests while disks are [full](crate::space); `None` if they are roomy or
+    /// only tight.
     pub(crate) fn no_room(&self) -> Option<Rejection> {
         match self.core.cluster_space() {
             ClusterSpace::Here => None,
@@ -130,6 +134,19 @@ impl Context {
             ClusterSpace::Elsewhere => Some(Rejection::Transferring),
             ClusterSpace::Nowhere => Some(Rejection::DiskFull),
         }
+    }
+
+    /// Whether this node should stop keeping old files for followers, backups and the bucket.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.disk.is_full || self.space.is_starved
+    }
+
+    /// Decides whether the leader may log an entry of `frame_len` bytes for `demand`. An entry that
+    /// does not fit into the log would block all later ones.
+    #[inline]
+    pub(crate) fn admit(&self, demand: Demand, frame_len: usize) -> Result<(), Rejection> {
+        self.space.admit(demand)?;
+        if self.disk.fits(frame_len) { Ok(()) } else { Err(Rejection::DiskFull) }
     }
 
     /// Maps the Raft core's refusal of a proposal to the rejection that the client gets.

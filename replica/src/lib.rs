@@ -45,6 +45,7 @@ pub(crate) mod requests;
 pub mod scheduled;
 pub mod shares;
 pub mod snapshots;
+pub mod space;
 pub mod staged;
 pub(crate) mod status;
 pub mod streams;

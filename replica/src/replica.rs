@@ -40,6 +40,8 @@ use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{Refused, check_append};
 use crate::snapshots::files::{SnapshotFiles, trim_behind_states};
+use crate::space::account::Account;
+use crate::space::reserve::ReserveBudget;
 use crate::staged::deadlines::Deadlines;
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
@@ -160,6 +162,8 @@ impl Replica {
                 core,
                 members,
                 disk: DiskQueue::new(log.last().index),
+                space: Account::default(),
+                reserve: ReserveBudget::default(),
                 replies: PendingReplies::default(),
                 committed: commit,
                 applied,
@@ -172,6 +176,9 @@ impl Replica {
                 config,
             },
         };
+        if let Some(checkpoint) = &restored.checkpoint {
+            replica.checkpoints.note_size(checkpoint.state.len(), &replica.tables);
+        }
         if replica.abstains() {
             replica.ctx.core.abstain(now.tick, true);
         }
@@ -185,6 +192,7 @@ impl Replica {
         self.make_offers(now);
         self.lags.look(&self.ctx, now.tick);
         self.leases.look(now.tick);
+        self.watch_space(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
         self.settle(now);
     }
@@ -217,6 +225,7 @@ impl Replica {
         self.ctx.core.receive(now.tick, from, message);
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
             self.reports.receive(&self.ctx, now, from, report);
+            self.watch_space(now.tick);
         }
         self.settle(now);
     }
@@ -506,7 +515,6 @@ impl Replica {
             self.pins.forget();
             self.lags.forget();
             self.feature_levels.forget_wait();
-            self.ctx.disk.free_bytes = None;
         } else {
             self.membership_change.growth.forget();
             self.idle_time.begins(self.ctx.log.last().timestamp_ms);
@@ -544,6 +552,7 @@ impl Replica {
                 if let Ok(Some(members)) = members_of(&frame) {
                     self.ctx.members.push(index, members);
                 }
+                self.ctx.space.note_entry(index, frame.encoded_len(), &self.tables);
                 self.membership_change.growth.grew(frame.encoded_len());
                 self.checkpoints.grown += frame.encoded_len() as u64;
                 self.ctx.log.push(frame.clone());
@@ -731,6 +740,7 @@ impl Replica {
         self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
         self.snapshot_files.doubt();
         self.checkpoints.installed(checkpoint);
+        self.checkpoints.note_size(checkpoint.state.len(), &self.tables);
         self.stash.clear();
         let ctx = &mut self.ctx;
         ctx.log = LogView::new(mark, ctx.config.ring_bytes);

@@ -26,10 +26,11 @@ use crate::scheduled::judge::trim_refusal;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
 use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
-use crate::streams::full_disk::largest_expired;
+use crate::space::reserve::largest_expired;
 use crate::streams::trim::DueStreams;
 use crate::tokens::table::{SCOPES_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::topics::producers::Batch;
+use crate::trims::expiry::has_expired;
 use crate::trims::retention::trim_time;
 use crate::trims::table::encode_trim;
 use crate::work::slowest::Slowest;
@@ -288,6 +289,8 @@ impl Replica {
         }
         let refused = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !command.frees_space());
         let refused = refused.or_else(|| self.ctx.below_level(command.level()));
+        let refused = refused.or_else(|| self.ctx.space.admit(command.demand()).err());
+        let refused = refused.or_else(|| self.ctx.space.ration(&by, command.demand(), now.tick).err());
         match refused.map_or_else(|| command.enqueue(self.proposals.commands.of::<C>(), request, by), Err) {
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
             Ok(()) => self.settle(now),
@@ -301,19 +304,30 @@ impl Replica {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
         let slowest = Slowest::new(&self.tables.streams, self.tables.stream_cursors.visible());
-        let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), &slowest, most);
+        let expired_before = self.expired_before();
+        let mut streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), &slowest, most);
+        if expired_before > log_first {
+            let room = most - streams.len();
+            streams
+                .extend(self.tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());
+        }
+
         let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
         let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
         let replay_ms = time_ms.unwrap_or(0).min(outage_since.unwrap_or(u64::MAX));
         let full_ms = time_ms.filter(|_| self.ctx.no_room() == Some(Rejection::DiskFull));
         let expired = full_ms.map(|time_ms| largest_expired(&self.tables.streams, time_ms)).unwrap_or_default();
-        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first, expired })));
+        self.ctx.answer(
+            request,
+            Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first, expired, expired_before })),
+        );
     }
 
     /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).
     pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);
+        self.ctx.space.archive_bytes = report.local_bytes;
         if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
             // If the proposal fails, the next leader will plan the same change to the archive
             // again.

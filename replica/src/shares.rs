@@ -44,6 +44,8 @@ impl Owner {
 pub struct Submitter {
     pub(crate) name: Arc<str>,
     pub(crate) owner: Owner,
+    /// Whether the caller's cursors may make a stream delete the records that were read.
+    pub(crate) may_consume: bool,
 }
 
 impl Submitter {
@@ -51,7 +53,18 @@ impl Submitter {
     /// applies to that client.
     #[must_use]
     pub fn new(name: Arc<str>, is_exempt: bool) -> Submitter {
-        Submitter { owner: if is_exempt { Owner::default() } else { Owner::of(&name) }, name }
+        let owner = if is_exempt { Owner::default() } else { Owner::of(&name) };
+        Submitter::for_owner(name, owner)
+    }
+
+    pub(crate) fn for_owner(name: Arc<str>, owner: Owner) -> Submitter {
+        Submitter { name, owner, may_consume: true }
+    }
+
+    /// Marks a caller that may only read, and was granted no cursor by name.
+    #[must_use]
+    pub fn read_only(self) -> Submitter {
+        Submitter { may_consume: false, ..self }
     }
 }
 

@@ -13,6 +13,7 @@ use crate::disk::restore;
 use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
+use crate::space::Measurement;
 
 /// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
@@ -139,6 +140,13 @@ impl TestNode {
         let room = self.wal.free_space();
         let sequence = ran.done.expect("control entries have their reserve");
         self.replica.disk_done(self.now, DiskReport { sequence, room, waits: ran.disk_full, saved: ran.saved });
+    }
+
+    /// Tells the replica how much of the disk is free.
+    pub(crate) fn measure(&mut self) {
+        let disk = Measurement::of(&mut self.wal).expect("no fault").expect("a simulated disk knows its size");
+        self.replica.disk_measured(self.now, disk);
+        self.settle();
     }
 
     /// Appends a 4 KiB record; returns whether it was accepted.

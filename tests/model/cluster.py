@@ -13,7 +13,8 @@ from rules import PATIENCE_S, Rule, Violation, require
 from s3_proxy import Proxy
 
 NODES = ("n1", "n2", "n3")
-DISK_BYTES = 28 << 20
+# The size of the smallest disk. The others have one and two MiB more.
+DISK_BYTES = 29 << 20
 # An empty node takes this much, mostly for preallocated segments.
 EMPTY_BYTES = 18 << 20
 SEGMENT_BYTES = 128 << 10
@@ -40,9 +41,10 @@ class Cluster:
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         # Counts starts and kills. Connections from an earlier epoch may be dead.
         self.epoch = 0
-        for node in NODES:
+        for number, node in enumerate(NODES, seed):
+            size = DISK_BYTES + (number % len(NODES) << 20)
             self.disk(node).mkdir()
-            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk(node)], check=True)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", self.disk(node)], check=True)
 
     def close(self) -> None:
         self.kill(*NODES)

@@ -22,6 +22,7 @@ use crate::bucket::SimBucket;
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
 use crate::node::Node;
+use crate::profile::Profile;
 use crate::streams::StreamRequest;
 use crate::workload::Request;
 
@@ -48,8 +49,9 @@ pub(crate) struct ArchiveThread {
 }
 
 impl ArchiveThread {
-    pub(crate) fn new(disk: SimDisk, records: RecordReader) -> ArchiveThread {
-        let keeper = ArchiveKeeper::new(disk, records, STEP_BYTES);
+    pub(crate) fn new(disk: SimDisk, records: RecordReader, profile: &Profile) -> ArchiveThread {
+        let step_bytes = if profile.has_small_disks() { 4 * STEP_BYTES } else { STEP_BYTES };
+        let keeper = ArchiveKeeper::new(disk, records, step_bytes);
         ArchiveThread {
             keeper,
             task: None,
@@ -96,6 +98,7 @@ impl Cluster {
         let until = self.checkers.committed_records().saturating_sub(self.rng.below(8));
         let (drawn, now_us, is_demanded) = (self.some_timing(), self.now_us, self.rng.chance(60));
         let is_healed = self.healed_at.is_some();
+        let is_demanded = is_demanded && !self.profile.has_small_disks();
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         if let Some(report) = process.archive.report.take() {
             return self.input_of(node, life, |replica, now| replica.archive_kept(now, report));
@@ -135,6 +138,11 @@ impl Cluster {
     }
 
     fn some_timing(&mut self) -> Timing {
+        if self.profile.has_small_disks() {
+            // Only pressure makes the archive run.
+            return Timing { after_ms: Some(1 << 40), ..Timing::default() };
+        }
+
         Timing {
             after_ms: *self.rng.pick(&[None, Some(200), Some(1 << 40)]),
             log_bytes: 48 << 10,
@@ -152,7 +160,8 @@ impl Cluster {
         };
         let mut peers = Reached(self.nodes.iter().filter(is_reached).map(|peer| peer.disk.clone()).collect());
         let (is_healed, scrubs) = (self.healed_at.is_some(), self.rng.chance(50));
-        let power_off = (!is_healed && self.rng.chance(40)).then(|| self.rng.below(10));
+        let power_off = (!is_healed && self.rng.chance(if self.profile.has_small_disks() { 2 } else { 40 }))
+            .then(|| self.rng.below(10));
         let Node { disk, process: Some(process), .. } = self.node_mut(node) else { return };
         let (thread, list, changes) = (&mut process.archive, task.archive.list(), disk.changes());
         let is_verified = thread.verified.as_ref().is_some_and(|verified| Arc::ptr_eq(verified, list));

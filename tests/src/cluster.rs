@@ -207,7 +207,7 @@ impl Cluster {
             events: BinaryHeap::new(),
             network,
             nodes: (1..=nodes).map(|id| Node::new(id, rng.draw(), (id <= members).then_some(&first))).collect(),
-            bucket: (profile.archive && rng.chance(667)).then(|| SimBucket::new(seed)),
+            bucket: (profile.archive && !profile.has_small_disks() && rng.chance(667)).then(|| SimBucket::new(seed)),
             checkers: Checkers::new(nodes, SUBSCRIBERS),
             retention: RetentionCheck::default(),
             client_lanes: vec![[0; 2 * LANES]; writers.len()],

@@ -38,6 +38,7 @@ mod rot;
 mod scheduled;
 mod scrub;
 mod snapshots;
+mod space;
 mod stream_sets;
 mod streams;
 mod tellers;

@@ -101,7 +101,8 @@ impl Cluster {
             let at = now_us + self.rng.between(500, 10_000);
             self.schedule(at, Event::DiskIdle { node, life });
         }
-        self.input_of(node, life, |replica, now| replica.disk_done(now, report))
+        self.input_of(node, life, |replica, now| replica.disk_done(now, report))?;
+        self.measure_disk(node, life)
     }
 
     /// Handles an idle log thread: writes a sync point or prepares a segment.

@@ -52,6 +52,8 @@ pub struct Node {
     pub id: u64,
     /// The node's disk, which outlives its process.
     pub disk: SimDisk,
+    /// The size of the disk, if it is small for the whole run.
+    pub(crate) disk_bytes: Option<u64>,
     /// Number of processes started so far.
     pub life: u64,
     /// The highest wall-clock time at simulated time 0, over all starts of this node.
@@ -162,6 +164,7 @@ impl Node {
         Node {
             id,
             disk: new_log(seed, identity, segment_bytes, first),
+            disk_bytes: None,
             life: 0,
             fastest_clock_ms: 0,
             process: None,
@@ -244,7 +247,7 @@ impl Node {
             .map_err(|error| StartError::Read(error.0))?;
         let records = replica.record_reader(reader.clone(), self.disk.clone());
         self.process = Some(Process {
-            archive: ArchiveThread::new(self.disk.clone(), records.clone()),
+            archive: ArchiveThread::new(self.disk.clone(), records.clone(), profile),
             bucket: BucketThread::new(self.disk.clone(), reader.clone()),
             mover: Mover::with_limit(MOVE_BYTES),
             is_surveying: false,

@@ -31,6 +31,10 @@ impl Cluster {
             return self.run_distant(steps);
         }
 
+        if self.profile.has_small_disks() {
+            return self.run_on_small_disks();
+        }
+
         self.schedule_faults();
         while self.stats.steps < steps {
             self.step()?;

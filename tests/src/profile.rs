@@ -503,6 +503,20 @@ impl Profile {
         promises: &[Counter::TRANSFERS],
         ..Profile::CALM
     };
+    /// Small disks of unequal size, which every feature fills and nobody frees by hand.
+    pub const SPACE: Profile = Profile {
+        name: "space",
+        archive: true,
+        crash_us: 3_000_000,
+        power: 500,
+        transfer_us: 3_000_000,
+        drift: 0,
+        pace: 40,
+        promises: &[Counter::FULL_DISKS, Counter::ARCHIVED, Counter::COMPACTIONS, Counter::SCHEDULED_MOVES],
+        partition_us: 6_000_000,
+        ..Profile::CALM
+    };
+
     /// The profiles that are selected by seed. The others run only when named.
     pub const ALL: [Profile; 19] = [
         Profile::CHAOS,
@@ -530,12 +544,23 @@ impl Profile {
         self.name == Profile::DISTANT.name
     }
 
+    pub(crate) fn has_small_disks(&self) -> bool {
+        self.name == Profile::SPACE.name
+    }
+
     /// The profile of this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Profile> {
         Profile::ALL
             .into_iter()
-            .chain([Profile::RETENTION, Profile::ROT, Profile::SCRUB, Profile::SCHEDULED, Profile::SCHEDULED_RETENTION])
+            .chain([
+                Profile::RETENTION,
+                Profile::ROT,
+                Profile::SCRUB,
+                Profile::SCHEDULED,
+                Profile::SCHEDULED_RETENTION,
+                Profile::SPACE,
+            ])
             .find(|profile| profile.name == name)
     }
 

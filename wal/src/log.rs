@@ -340,6 +340,29 @@ impl<D: Disk> Wal<D> {
         if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
     }
 
+    /// Measures how many bytes the log and the files beside it can still grow, while all spare
+    /// segments stay ready. Unlike the file system's free space, the result falls evenly with the
+    /// appends. `None` if the file system does not report its free space.
+    ///
+    /// If space is scarce, surplus spare segments are deleted, because other files cannot use them.
+    ///
+    /// # Errors
+    /// The first error closes the log for good.
+    pub fn measure_free_bytes(&mut self) -> Result<Option<u64>, AppendError> {
+        self.check_open()?;
+        self.shared.sweep_held(&self.counters);
+        let Ok(free) = self.disk.free_bytes() else { return Ok(None) };
+
+        let segment_bytes = self.options.segment_bytes;
+        let allocated = self.fill().left().min(segment_bytes) + self.pool.len() as u64 * segment_bytes;
+        let kept_ready = (self.pool.target() as u64 + 1) * segment_bytes;
+
+        if free < SCARCE_SEGMENTS * segment_bytes {
+            self.pool.delete_surplus(&self.counters).map_err(|failure| self.close_for(failure))?;
+        }
+        Ok(Some(free.saturating_add(allocated).saturating_sub(kept_ready)))
+    }
+
     /// Whether too little space is preallocated for entries in flight, although [`Wal::free_space`]
     /// still reports no limit. The next [`Wal::prepare`] then allocates more, or finds the disk
     /// full.
@@ -650,6 +673,8 @@ pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static st
 /// Maximum segment size. The format would allow 256 GiB: a hard-state record stores its file
 /// position in 32 bits, in units of 64 bytes.
 const MAX_SEGMENT_BYTES: u64 = 64 << 30;
+/// With less free space than this many segments, no surplus of spare segments is kept.
+const SCARCE_SEGMENTS: u64 = 6;
 /// Free space below which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
 /// flight to this log, and sends more entries until the leader learns that the disk is full. The
 /// margin also covers space wasted at the ends of small segments, and one entry of the largest

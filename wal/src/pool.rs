@@ -252,6 +252,17 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
+    /// The number of spare files that the pool keeps ready.
+    pub(crate) fn target(&self) -> usize {
+        self.target
+    }
+
+    /// Deletes the recycled files beyond the target.
+    pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
+        let surplus = self.waiting.len().saturating_sub(self.target) as u64;
+        self.give_up(surplus * self.segment_bytes, self.target, counters).map(drop)
+    }
+
     /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.
     pub(crate) fn take(&mut self, counters: &Counters) -> Option<Prepared<D::File>> {
         let prepared = self.waiting.pop_front()?;

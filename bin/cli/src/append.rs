@@ -138,6 +138,21 @@ impl Append {
         let nothing = |failure: Failure| failure.with("acknowledged", Value::Null);
         let mut signals = Signals::install()?;
         let client = signals.interrupt(context::connect(global)).await.map_err(nothing)?;
+        match self.append_with(client.clone(), global, sources, format, signals).await {
+            Err(failure) => Err(crate::space::name_hold(&client, failure).await),
+            done => done,
+        }
+    }
+
+    async fn append_with(
+        &self,
+        client: Client,
+        global: &Global,
+        sources: Vec<input::Source>,
+        format: InputFormat,
+        mut signals: Signals,
+    ) -> CliResult {
+        let nothing = |failure: Failure| failure.with("acknowledged", Value::Null);
         let limit = client.max_record_bytes();
         let cut = match (self.whole, self.chunk) {
             (true, _) => Split::Whole,

@@ -68,7 +68,9 @@ async fn archive_now(client: &Client, global: &Global) -> CliResult<ArchiveProgr
             return Err(Failure::new(ErrorCode::Timeout, message));
         }
         let next = client.run(&ArchiveNow(Some(last.goal))).await?;
-        if (next.front, next.step, next.work) != (last.front, last.step, last.work) {
+        // Attempts that fail again and again are work, but no progress.
+        let is_working = next.work != last.work && next.waits_for.is_none();
+        if is_working || (next.front, next.step) != (last.front, last.step) {
             moved = Instant::now();
         }
         bar.show(

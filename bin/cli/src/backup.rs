@@ -205,7 +205,11 @@ async fn update(
     let mut writer = Writer::update(old, replayed, FILE_BYTES).map_err(failure)?;
     let at = *writer.at();
     let has_moved_on = stream.head().first > at.index + 1;
-    let earlier = if has_moved_on { writer.begin_anew(old, stream.checkpoint()).map_err(failure)? } else { None };
+    let earlier = if has_moved_on {
+        writer.begin_anew(old, stream.checkpoint(), stream.head().first_offset).map_err(failure)?
+    } else {
+        None
+    };
     if earlier.is_none() {
         stream.skip_to(at.index + 1, at.chain)?;
     }

@@ -79,7 +79,13 @@ pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
 }
 
 pub(crate) fn with_client<T>(global: &Global, work: impl AsyncFnOnce(Client) -> CliResult<T>) -> CliResult<T> {
-    block_on(global, async { work(connect(global).await?).await })
+    block_on(global, async {
+        let client = connect(global).await?;
+        match work(client.clone()).await {
+            Err(failure) => Err(crate::space::name_hold(&client, failure).await),
+            done => done,
+        }
+    })
 }
 
 /// Runs `work` on a new Tokio runtime. Returns as soon as `work` ends, without waiting for

@@ -12,7 +12,7 @@ const GROUPS: [Group; 7] = [
     Group { heading: "Run nodes", commands: &["dev", "init", "start"] },
     Group { heading: "Write and read", commands: &["append", "read", "stream", "cursor", "work", "transact"] },
     Group { heading: "Coordinate", commands: &["key", "lock", "elect", "fence"] },
-    Group { heading: "Operate and measure", commands: &["status", "doctor", "member", "transfer", "bench"] },
+    Group { heading: "Operate and measure", commands: &["status", "doctor", "space", "member", "transfer", "bench"] },
     Group { heading: "Free disk space", commands: &["trim", "snapshot", "archive"] },
     Group { heading: "Back up and repair", commands: &["backup", "bucket", "restore", "recover", "wal"] },
     Group { heading: "Secure and audit", commands: &["certs", "audit", "verify"] },

@@ -74,6 +74,7 @@ mod restore;
 mod schedule;
 mod scratch;
 mod snapshots;
+mod space;
 mod start;
 mod status;
 mod streams;
@@ -99,6 +100,7 @@ subcommands! {
         Stream(streams::Stream),
         Status(status::Status),
         Doctor(doctor::Doctor),
+        Space(space::Space),
         Transfer(transfer::Transfer),
         Trim(trim::Trim),
         Archive(archive::Archive),

@@ -178,7 +178,9 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
     let warnings = warnings.chain(zones(nodes));
     let leader_status = nodes.iter().find(|node| node.name == leader);
+    let warnings = warnings.chain(leader_status.and_then(crate::space::problem));
     let warnings = warnings.chain(leader_status.and_then(crate::archive::describe));
+    let warnings = warnings.chain(leader_status.and_then(crate::space::describe_reach));
     let warnings = warnings.chain(crate::bucket::Uploads::of(status).map(|uploads| uploads.line()));
     let warnings: String = warnings.map(|warning| warning + "\n").collect();
     let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", crate::cursors::table(cursors)) };

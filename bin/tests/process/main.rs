@@ -47,6 +47,7 @@ mod restore;
 mod retention;
 mod rot;
 mod snapshot;
+mod space;
 mod stall;
 mod start;
 mod states;

@@ -221,6 +221,12 @@ pub trait Service: Send + Sync + 'static {
     /// Returns a channel that holds the current leader. The listener announces every leader change
     /// to all clients.
     fn leader(&self) -> watch::Receiver<LeaderView>;
+
+    /// Whether deleted files still take disk space, because readers have frames from them. The
+    /// listener then ends the subscriptions whose clients have stopped reading.
+    fn has_deleted_files_in_use(&self) -> bool {
+        false
+    }
 }
 
 /// The error for a full service queue. It returns the append and its reply handle to the listener,

@@ -1,6 +1,8 @@
 //! One subscription: sends frames from the service's feed to the client, with the same bytes as on
 //! disk.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_protocol::feed::ItemHead;
@@ -44,7 +46,7 @@ pub(super) async fn serve<S: Service>(
                 let mut chunks = frame_items(&frames);
                 drop(frames);
                 long_path.add_sent(chunks.iter().map(Bytes::len).sum());
-                send.write_all_chunks(&mut chunks).await?;
+                write_frames(service, send, &mut chunks).await?;
                 let Some(failure) = unreadable else { continue };
                 return fail(failure, send).await;
             }
@@ -81,6 +83,26 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
+/// Writes chunks that may borrow from a segment. If the client stalls while deleted segments wait
+/// for their readers, resets the stream. The client subscribes again when it goes on reading.
+async fn write_frames(
+    service: &impl Service,
+    send: &mut quinn::SendStream,
+    mut chunks: &mut [Bytes],
+) -> Result<(), quinn::WriteError> {
+    while !chunks.is_empty() {
+        match tokio::time::timeout(STALL_MAX, send.write_chunks(chunks)).await {
+            Ok(written) => chunks = &mut chunks[written?.chunks..],
+            Err(_) if service.has_deleted_files_in_use() => {
+                send.reset(0_u32.into())?;
+                return Err(quinn::WriteError::ClosedStream);
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
 /// Sends `failure` as the last item of a subscription or a backup.
 pub(super) async fn fail(mut failure: Failure, send: &mut quinn::SendStream) -> Result<(), quinn::WriteError> {
     failure.outcome = Outcome::Refused;
@@ -105,6 +127,8 @@ pub(super) fn frame_items(frames: &[Frame]) -> Vec<Bytes> {
 /// stalled subscriber holds. A fast subscriber does not wait between batches, because QUIC's send
 /// window buffers more.
 const BATCH_BYTES: usize = 64 << 10;
+/// How long a client that reads nothing may keep a deleted segment on the disk.
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

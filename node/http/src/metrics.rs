@@ -233,6 +233,10 @@ impl NodeMetrics {
             u64::from(is_recovering),
         )?;
         out.gauge("disk_full", "Whether the disk is too full for new records.", u64::from(view.disk_full))?;
+        if let Some(balance) = self.node.balance() {
+            out.gauge("disk_owed_bytes", "Free space that is set aside for accepted work.", balance.owed_bytes)?;
+            out.gauge("disk_room_bytes", "Free space that is left for new records.", balance.room_bytes)?;
+        }
         if let Some(disk) = &self.disk {
             out.gauge("disk_size_bytes", "Size of the file system of the log.", disk.total_bytes)?;
             out.gauge("disk_free_bytes", "Free space in the file system of the log.", disk.free_bytes)?;

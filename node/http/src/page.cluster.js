@@ -53,7 +53,11 @@ const NODE_ALARMS = [
     "Start all other nodes and stop none. If it stays so, read “Bit rot” in docs/operations.md."],
   (node) => node.state === "disk_full" && [
     `The disk of ${node.name} is full.`,
-    "Enlarge the file system, remove other files from it, or delete old records:", "graven trim --before OFFSET"],
+    "Enlarge the file system, or remove other files from it. To see what else frees space:", "graven space"],
+  (node) => node.space_problem && [
+    `${node.name} refuses appends: ${node.space_problem}.`, "Consumers go on. To see all holds:", "graven space"],
+  (node) => node.disk_room_bytes === 0 && [
+    `The disk of ${node.name} has no room for new records.`, "To see what frees space:", "graven space"],
   (node) => node.disk_stalled_ms >= 1000 && [
     `The disk of ${node.name} does not finish a write.`,
     "The node stops after 30 seconds of this. Check the disk and its controller, on its host:", "dmesg | tail"],

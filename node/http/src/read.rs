@@ -221,7 +221,7 @@ async fn set_feed(
 
 /// The offset at which a read of the log starts. `next` is the end of the log.
 async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64, Failure> {
-    let first = node.view().borrow().first_offset;
+    let first = node.log_first_offset();
     match range.from {
         From::Start => Ok(first),
         From::End => Ok(next),

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec};
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, HeaderSpec};
 use graven_net::tls::UnixTime;
 use graven_protocol::streams::StreamHead;
-use graven_replica::archive::live::removes_records;
+use graven_replica::archive::reach::Reach;
 use graven_replica::disk::replay::{ReplayedState, Undone};
 use graven_replica::streams::table::stream_of;
 
@@ -167,16 +167,17 @@ impl Entries {
 /// That is the case if the archive holds the later entry's records, or if the later entry trimmed
 /// or dropped records that the archive may lack.
 fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
-    let (as_of, front) = backup.manifest().archive.as_ref().map_or((0, 0), |list| (list.as_of, list.front));
-    let is_archived = |header: &Header| header.count > 0 && header.base_offset < front;
+    let Some(list) = &backup.manifest().archive else { return Ok(()) };
+    let as_of = list.as_of;
+
+    let mut reach = Reach::new(list, backup.manifest().first_offset);
     let mut found = None;
     for frame in backup.frames().take_while(|_| after < as_of) {
         let frame = frame?;
+        let is_needed = reach.needs(&frame);
         match frame.header().index {
             index if index > as_of => break,
-            index if index > after && (is_archived(frame.header()) || removes_records(&frame)) => {
-                found = Some(*frame.header())
-            }
+            index if index > after && is_needed => found = Some(*frame.header()),
             _ => {}
         }
     }

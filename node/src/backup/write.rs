@@ -186,12 +186,17 @@ impl Writer {
     /// when the cluster's log no longer has the entries that come after `old`. Returns the
     /// directory to which the old backup will move.
     ///
-    /// Returns `None` and changes nothing if the cluster never had streams. The log of such a
-    /// cluster shrinks only by trims, so a gap after the backup indicates a mistake.
+    /// Returns `None` and changes nothing if a trim has passed the backup's end in a cluster that
+    /// never had streams. Nothing trims such a log unasked, so the gap indicates a mistake.
     #[doc(hidden)]
-    pub fn begin_anew(&mut self, old: &Backup, checkpoint: &[u8]) -> Result<Option<PathBuf>, BackupError> {
+    pub fn begin_anew(
+        &mut self,
+        old: &Backup,
+        checkpoint: &[u8],
+        first_offset: u64,
+    ) -> Result<Option<PathBuf>, BackupError> {
         let replayed = state_in(checkpoint, self.cluster)?;
-        if replayed.streams().committed_last_id() == 0 {
+        if replayed.streams().committed_last_id() == 0 && first_offset > self.replayed.at().next_offset {
             return Ok(None);
         }
         let at = *replayed.at();

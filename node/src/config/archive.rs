@@ -19,6 +19,8 @@ pub struct ArchiveSection {
     /// The size of the newest files that stay on the disk when the bucket has them. With `None`,
     /// all files stay.
     pub local_bytes: Option<u64>,
+    /// The lowest `max.compaction.lag.ms` that restricted callers may set.
+    pub compaction_floor: Option<Duration>,
 }
 
 #[derive(Deserialize)]
@@ -27,18 +29,19 @@ pub(super) struct RawArchive {
     after: String,
     log_bytes: Size,
     local_bytes: Option<toml::Value>,
+    compaction_floor: Option<String>,
 }
 
 impl Default for RawArchive {
     fn default() -> RawArchive {
-        RawArchive { after: "2d".to_owned(), log_bytes: Size(16 << 30), local_bytes: None }
+        RawArchive { after: "2d".to_owned(), log_bytes: Size(16 << 30), local_bytes: None, compaction_floor: None }
     }
 }
 
 impl RawArchive {
     /// Validates the section. Fails with the name of the invalid key and a message.
     pub(super) fn checked(self, has_bucket: bool) -> Result<ArchiveSection, (&'static str, String)> {
-        let RawArchive { after, log_bytes: Size(log_bytes), local_bytes } = self;
+        let RawArchive { after, log_bytes: Size(log_bytes), local_bytes, compaction_floor } = self;
         let is_valid = |age: &Duration| (1..=100 * 365 * 86_400).contains(&age.as_secs());
         let wrong = || ("archive.after", format!("is {after:?}, it must be \"never\" or 1s to 36500d"));
         let age = (after != "never").then(|| parse_duration(&after).ok().filter(is_valid).ok_or_else(wrong));
@@ -53,6 +56,14 @@ impl RawArchive {
                 return Err(("archive.local_bytes", "must be \"all\" or a size such as \"50G\"".to_owned()));
             }
         };
-        Ok(ArchiveSection { after: age.transpose()?, log_bytes, local_bytes })
+
+        let parse_floor = |text: String| {
+            parse_duration(&text)
+                .ok()
+                .filter(is_valid)
+                .ok_or_else(|| ("archive.compaction_floor", format!("is {text:?}, it must be 1s to 36500d")))
+        };
+        let compaction_floor = compaction_floor.map(parse_floor).transpose()?;
+        Ok(ArchiveSection { after: age.transpose()?, log_bytes, local_bytes, compaction_floor })
     }
 }

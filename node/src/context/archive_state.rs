@@ -46,6 +46,8 @@ pub struct ArchiveSummary {
     pub used_percent: u64,
     /// Whether a compaction pass is running on this node.
     pub is_compacting: bool,
+    /// The earliest moment to which a new backup can be restored; `None` without an archive.
+    pub(crate) restore_earliest_ms: Option<u64>,
     /// The last request to archive now (`graven archive now`) that this node has completed.
     pub(crate) served: Option<Demand>,
     /// The error of the archive thread's last round, if that round failed.

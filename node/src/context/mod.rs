@@ -10,6 +10,7 @@ pub(crate) mod log_front;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod snapshot_readers;
+pub(crate) mod space_state;
 pub(crate) mod staged_state;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
@@ -75,6 +76,7 @@ pub(crate) struct NodeContext {
     /// The bucket, and the ranges that were read from it; `None` without one.
     pub(crate) objects: Option<Arc<ObjectReader>>,
     pub(crate) staged: Arc<StagedState>,
+    pub(crate) space: Arc<space_state::SpaceState>,
     pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(crate) stages: Arc<Stages>,

@@ -33,6 +33,7 @@ mod requests;
 mod rights;
 pub(crate) mod scheduled;
 mod snapshots;
+mod space;
 pub(crate) mod staged;
 mod status;
 pub(crate) mod status_fields;
@@ -206,9 +207,13 @@ impl Service for NodeService {
         Ok(Opened { from, feed: self.lag.guard(feed, resumes) })
     }
 
+    fn has_deleted_files_in_use(&self) -> bool {
+        self.context.reader.stats().held_bytes > 0
+    }
+
     async fn put_snapshot(&self, caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
         caller.check_unrestricted("store snapshots").map_err(PutAnswer::Failed)?;
-        let put = snapshots::put(&self.context, &self.uploads, request).await;
+        let put = snapshots::put(&self.context, &caller, &self.uploads, request).await;
         put.map_err(|refused| refused.redirect(&self.context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
     }
 

@@ -38,6 +38,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<receipts::IssueReceipt>(),
     entry::<receipts::StoreAuthorities>(),
     entry::<scheduled::DescribeScheduled>(),
+    entry::<graven_protocol::space::DescribeSpace>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),
     entry::<stream_retention::DescribeLocalStream>(),

@@ -13,12 +13,12 @@ use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::Replica;
 use graven_replica::shares::{Capacity, Submitter};
 use graven_replica::streams::table::Stream;
-use graven_replica::streams::usage::{dead_letters_beside, kept_by};
+use graven_replica::streams::usage::{Tally, dead_letters_beside};
 
 use super::streams::feed::gone;
 use crate::ask::{look, look_linearizable};
 use crate::context::NodeContext;
-use crate::disk_calls::free_bytes;
+use crate::disk_calls::{Waiter, with_permit};
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
 /// results are filtered later.
@@ -120,9 +120,14 @@ impl DiskShares {
     pub(super) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
         let is_fresh = |(at, _): &(Instant, _)| at.elapsed() < CHECK_AGAIN;
         let results = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, result)) = results().get(&caller.name).filter(|known| is_fresh(known)) {
-            return result.clone();
+        if let Some(known) = results().get_mut(&caller.name) {
+            if is_fresh(known) {
+                return known.1.clone();
+            }
+            // Concurrent requests keep the old result, so that they do not all read samples.
+            known.0 = Instant::now();
         }
+
         let result = check_disk(context, caller).await;
         let mut results = results();
         results.retain(|_, known| is_fresh(known));
@@ -139,8 +144,8 @@ fn size(bytes: u64) -> usize {
 /// disk quotas are enforced.
 fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     let used = size(context.reader.stats().bytes + context.archive.summary().bytes);
-    let free = size(free_bytes(&context.config.data_dir)?);
-    let disk = Capacity { limit: used.saturating_add(free), of: "bytes of disk" };
+    let room = size(context.space.balance()?.room_bytes);
+    let disk = Capacity { limit: used.saturating_add(room), of: "bytes of disk" };
     disk.is_scarce(used).then_some((disk, used))
 }
 
@@ -161,9 +166,17 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
         let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
         // The staged batches of Kafka transactions count twice, because a commit copies them into
         // their streams.
-        kept_by(replica.streams(), streams, record_bytes_max) + 2 * replica.transactional_ids().staged_by(&by)
+        let staged = 2 * replica.transactional_ids().staged_by(&by);
+        (Tally::of(replica.streams(), streams, record_bytes_max, replica.view().first_offset), staged)
     };
-    // `look` fails only while the node shuts down. The quota check may succeed in that case,
-    // because the append will be refused anyway.
-    look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))
+
+    // `look` fails only while the node shuts down, and the append will then be refused anyway.
+    let Ok((tally, staged)) = look(context, held).await else { return Ok(()) };
+    if disk.check(&caller.name, used, size(tally.bytes_max() + staged)).is_ok() {
+        return Ok(());
+    }
+
+    let reader = context.records.clone();
+    let sampled = with_permit(&context.disk_reads.old, move || Waiter::Hurried.run(|| tally.sample(&reader))).await?;
+    disk.check(&caller.name, used, size(sampled + staged))
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_net::server::{
-    ErrorCode, Failure, GetRequest, OpenedSnapshot, PutAnswer, PutRequest, Response, SnapshotBody, SnapshotEntry,
-    SnapshotInfo, SnapshotSink, SnapshotState,
+    Caller, ErrorCode, Failure, GetRequest, OpenedSnapshot, PutAnswer, PutRequest, Response, SnapshotBody,
+    SnapshotEntry, SnapshotInfo, SnapshotSink, SnapshotState,
 };
 use graven_net::task;
 use graven_protocol::snapshots::STATE_MACHINES;
@@ -21,6 +21,7 @@ use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Inf
 use graven_wal::RealDisk;
 use tracing::{info, warn};
 
+use super::space::free_after_snapshot;
 use crate::ask::{ask, look, read_index};
 use crate::background_io::BackgroundPace;
 use crate::context::NodeContext;
@@ -69,6 +70,7 @@ impl Drop for UploadSlot {
 /// Fails unless this node is the leader.
 pub(super) async fn put(
     context: &Arc<NodeContext>,
+    caller: &Caller,
     uploads: &Arc<Uploads>,
     request: PutRequest,
 ) -> Result<Box<dyn SnapshotSink>, Refused> {
@@ -93,7 +95,7 @@ pub(super) async fn put(
         timestamp_ms: timestamp_before(context, offset).await,
     };
     let options = Options {
-        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes,
+        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes.max(free_after_snapshot(context, caller, &name)?),
         expected_bytes: bytes,
         pace: Some(Box::new(BackgroundPace::new(&context.log_activity, context.config.snapshot.transfer_rate))),
         ..Options::default()

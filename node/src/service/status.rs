@@ -24,7 +24,7 @@ use crate::threads::protocol::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
 /// every append acknowledged before the call.
 pub(super) async fn bounds(context: &NodeContext, linearizable: bool) -> Result<Response, Refused> {
     let confirmed = if linearizable { Some(read_index(context).await?) } else { None };
-    let view = *context.view.borrow();
+    let view = context.space.unexpired(*context.view.borrow());
     Ok(Response::Bounds(Bounds {
         first_offset: view.first_offset,
         next_offset: confirmed.unwrap_or(view.next_offset),

@@ -8,9 +8,10 @@
 
 use graven_net::server::Response;
 use graven_protocol::zones::{LEADER_ZONES, PEER_ZONES, ZONE};
-use graven_protocol::{NodeValue, NodeValues, VALUES_MAX};
+use graven_protocol::{NodeValue, NodeValues, VALUES_MAX, space};
 
 use crate::context::NodeContext;
+use crate::disk_calls::size_bytes;
 use crate::threads::log::SYNC_DURATION;
 use crate::{certificate, log_place};
 
@@ -187,6 +188,31 @@ pub const FIELDS: &[StatusField] = &[
         name: ARCHIVE_FIELDS[4],
         heading: None,
         read: |context| Some(NodeValue::Number(context.archive.summary().used_percent)),
+    },
+    StatusField {
+        name: space::SIZE_BYTES,
+        heading: None,
+        read: |context| size_bytes(&context.config.data_dir).map(NodeValue::Number),
+    },
+    StatusField {
+        name: space::OWED_BYTES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.space.balance()?.owed_bytes)),
+    },
+    StatusField {
+        name: space::ROOM_BYTES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.space.balance()?.room_bytes)),
+    },
+    StatusField {
+        name: space::SPACE_PROBLEM,
+        heading: None,
+        read: |context| context.space.problem().map(NodeValue::Text),
+    },
+    StatusField {
+        name: space::RESTORE_EARLIEST_MS,
+        heading: None,
+        read: |context| context.archive.summary().restore_earliest_ms.map(NodeValue::Number),
     },
     StatusField {
         name: "compacting",

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::ask::read_index;
 use crate::context::NodeContext;
+use crate::context::space_state::SpaceState;
 use crate::damage::{DamageReports, intact};
 use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
 use crate::refused::unreadable;
@@ -54,6 +55,7 @@ pub struct NodeFeed {
 
 #[derive(Debug, Clone)]
 struct Log {
+    space: Arc<SpaceState>,
     reader: RecordReader,
     damage_reports: DamageReports,
     disk_reads: DiskReads,
@@ -117,7 +119,7 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
         Start::End | Start::Last(_) => read_index(context).await?,
         _ => 0,
     };
-    let view = *context.view.borrow();
+    let view = context.space.unexpired(*context.view.borrow());
     let from = match start {
         Start::Beginning => view.first_offset,
         Start::End => end,
@@ -165,8 +167,12 @@ pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadErr
 impl NodeFeed {
     pub(crate) fn new(context: &Arc<NodeContext>, from: u64, until: Option<u64>) -> NodeFeed {
         let NodeContext { records, damage_reports, disk_reads, .. } = &**context;
-        let log =
-            Log { reader: records.clone(), damage_reports: damage_reports.clone(), disk_reads: disk_reads.clone() };
+        let log = Log {
+            reader: records.clone(),
+            space: Arc::clone(&context.space),
+            damage_reports: damage_reports.clone(),
+            disk_reads: disk_reads.clone(),
+        };
         NodeFeed::of_log(log, context.view.clone(), from, until)
     }
 
@@ -303,7 +309,7 @@ impl Feed for NodeFeed {
             if let Some((_, failure)) = &self.broken {
                 return FeedItem::End(failure.clone());
             }
-            let mut view = *self.view.borrow_and_update();
+            let mut view = self.log.space.unexpired(*self.view.borrow_and_update());
             if view.diverged {
                 let message = "this node's log differs from the others'; read from another node";
                 return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
@@ -353,7 +359,7 @@ impl Feed for NodeFeed {
     }
 
     fn is_gap(&self, from: u64) -> bool {
-        from >= self.log.reader.first_offset()
+        from >= self.log.reader.first_offset().max(self.log.space.expired_before())
     }
 }
 
@@ -410,6 +416,7 @@ mod tests {
             unsynced_since: None,
         };
         let log = Log {
+            space: Arc::default(),
             reader: RecordReader::without_archive(wal.reader()),
             damage_reports: DamageReports::new().0,
             disk_reads: DiskReads::default(),

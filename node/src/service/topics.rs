@@ -17,6 +17,7 @@ use super::Admitted;
 use super::audit::describe_retention;
 use super::execute::{Change, Execute, Target};
 use super::rights::{check_stream_id, streams_of};
+use super::space::check_compaction_lag;
 use super::streams::check;
 use super::streams::feed::{first_offset, follow};
 use crate::ask::{look, read_index, submit};
@@ -34,6 +35,7 @@ impl Execute for CreateTopic {
         let CreateStream { name, attributes, is_closed, source, retention } = self.stream;
         caller.check_stream(&name, Access::Write)?;
         check_partitions(caller, &name, self.partitions)?;
+        check_compaction_lag(context, caller, &Default::default(), &self.settings)?;
         check(&attributes, retention)?;
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
         match submit(context, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
@@ -56,6 +58,9 @@ impl Execute for ChangeTopic {
         check_stream_id(context, caller, id, Access::Write).await?;
         if let Some(stream) = look(context, move |replica| replica.streams().get(id).cloned()).await? {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
+            if let Some(settings) = &self.settings {
+                check_compaction_lag(context, caller, stream.settings(), settings)?;
+            }
         }
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;

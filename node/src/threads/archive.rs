@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use graven_net::bulk::BulkClient;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
+use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
 use graven_replica::archive::{ArchiveKeeper, Peers, Placement, Round, Timing};
 use graven_snapshot::body::Pace;
@@ -35,6 +36,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// archive has changed. It lets archiving steps follow each other quickly.
 const BUSY: Duration = Duration::from_millis(25);
 const BUSY_FOR: Duration = Duration::from_secs(3);
+/// Replaces [`IDLE`] while a node runs out of room.
+const PRESSED: Duration = Duration::from_millis(200);
 /// Minimum age of a record before it is archived; the actual delay is up to twice as long. The
 /// delay keeps slightly lagging readers of the whole log from seeing gaps. It does not apply while
 /// archiving is behind.
@@ -42,7 +45,7 @@ const SETTLING: Duration = Duration::from_secs(3);
 /// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
 /// the scan's duration.
 const SURVEY_REST: u32 = 50;
-/// Replaces [`SURVEY_REST`] on a full disk or after a failed archive step. It is small, because
+/// Replaces [`SURVEY_REST`] under pressure or after a failed archive step. It is small, because
 /// appends may be refused until the next step frees space.
 const URGENT_SURVEY_REST: u32 = 3;
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
@@ -84,6 +87,8 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         next_survey: now,
         next_scrub: (0, now),
         next_warning: None,
+        is_pressed: false,
+        reach: None,
     };
     if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
         thread.keeper.reserve_permanently();
@@ -130,6 +135,17 @@ struct ArchiveThread<'a> {
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
+    /// See [`Round::is_pressed`].
+    is_pressed: bool,
+    reach: Option<KnownReach>,
+}
+
+/// How far back a backup could be restored when that was last determined.
+struct KnownReach {
+    /// The [`FileList::as_of`] for which `earliest_ms` holds; `None` if it is only an upper bound.
+    as_of: Option<u64>,
+    earliest_ms: u64,
+    next_search: Instant,
 }
 
 impl ArchiveThread<'_> {
@@ -145,11 +161,12 @@ impl ArchiveThread<'_> {
         // Only packed files are uploaded, so a bucket needs the conversion of older ones.
         let converts = context.config.bucket.is_some();
         let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
-        self.nodes.is_behind = self.is_behind(timing);
+        self.nodes.is_behind = self.is_behind(timing) || self.is_pressed;
         if self.nodes.is_behind {
             self.settled = context.view.borrow().next_offset;
         }
-        let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
+        let is_surprised = !self.is_pressed && context.space.balance().is_some_and(|balance| balance.is_refusing);
+        let until = (began >= self.next_survey || demand.is_some() || is_surprised).then_some(self.settled);
         let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
@@ -161,13 +178,17 @@ impl ArchiveThread<'_> {
             let trims = std::mem::take(&mut round.trims);
             let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
+        if until.is_some() && task.archive.offered().is_none() {
+            self.is_pressed = round.is_pressed;
+        }
+        self.update_reach(list);
         self.publish(list, &round);
         self.tell(&round);
         let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
         if has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy {
             self.busy_until = now + BUSY_FOR;
         } else if until.is_some() && task.archive.offered().is_none() {
-            let is_urgent = round.problem.is_some() || context.view.borrow().disk_full;
+            let is_urgent = round.problem.is_some() || self.is_pressed;
             self.next_survey = now + (now - began) * if is_urgent { URGENT_SURVEY_REST } else { SURVEY_REST };
         }
         // A dropped file makes room for a step that did not fit.
@@ -182,7 +203,37 @@ impl ArchiveThread<'_> {
         if let Some(objects) = &context.objects {
             objects.evict_unused();
         }
-        Some(if (now < self.busy_until || demand.is_some()) && round.problem.is_none() { BUSY } else { IDLE })
+
+        Some(if round.problem.is_some() {
+            IDLE
+        } else if now < self.busy_until || demand.is_some() {
+            BUSY
+        } else if self.is_pressed {
+            PRESSED
+        } else {
+            IDLE
+        })
+    }
+
+    fn update_reach(&mut self, list: &FileList) {
+        if list.front == 0 || self.reach.as_ref().is_some_and(|known| known.as_of == Some(list.as_of)) {
+            return;
+        }
+
+        let context = self.nodes.context;
+        let began = Instant::now();
+        if let Some(known) = self.reach.as_mut().filter(|known| began < known.next_search) {
+            known.as_of = None;
+            known.earliest_ms = now_ms();
+            return;
+        }
+
+        let found = earliest_ms(&context.reader, list, context.records.first_offset()).ok();
+        self.reach = Some(KnownReach {
+            as_of: found.map(|_| list.as_of),
+            earliest_ms: found.unwrap_or_else(now_ms),
+            next_search: began + began.elapsed() * SURVEY_REST,
+        });
     }
 
     /// Whether archiving stops yielding to appends. A log that was too large from the start, as
@@ -208,6 +259,7 @@ impl ArchiveThread<'_> {
             step: round.step_in_use,
             used_percent: list.used_percent(),
             is_compacting: self.keeper.is_compacting(),
+            restore_earliest_ms: self.reach.as_ref().map(|known| known.earliest_ms),
             served,
             problem: round.problem.clone(),
         });

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use graven_protocol::Stage;
 use graven_replica::disk::jobs;
 use graven_replica::disk::jobs::{DiskError, DiskReport};
+use graven_replica::space::Measurement;
 use graven_replica::{DiskJob, Stages};
 use graven_wal::{Disk as _, FreeSpace, PrepareState, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
@@ -55,6 +56,8 @@ impl std::fmt::Debug for Errand {
 pub enum LogReport {
     /// All disk jobs up to the report's sequence number are durable.
     Done(DiskReport, Synced),
+    /// The state of the disk after the jobs that were reported as done.
+    Measured(Measurement),
     /// The log failed and is closed.
     Failed(DiskError),
 }
@@ -87,6 +90,8 @@ const BULK_BYTES: usize = 64 << 10;
 const LARGE_SEGMENT_BYTES: u64 = 17 << 20;
 /// How often the log thread checks whether a full disk has room again.
 const FULL_RETRY: Duration = Duration::from_millis(200);
+/// How often the free space is measured while the log grows or little is free.
+const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
 /// long also gives up its leadership.
 const SLOW: Duration = Duration::from_secs(1);
@@ -137,13 +142,16 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
         handed: Vec::new(),
         done: 0,
         full: false,
-        is_tight: false,
+        limits_entries: false,
         preparing: true,
         behind_bytes: 0,
         released: None,
         freeing: Freeing::new(Instant::now()),
         prepared: Instant::now(),
         slow_told: None,
+        next_measurement: Instant::now(),
+        unmeasured_bytes: 0,
+        is_low: false,
     };
     if let Err(error) = thread.work(jobs, reports, measures).and_then(|()| Ok(thread.wal.close()?)) {
         // Sending fails only if the protocol thread has ended, and then nobody can acknowledge the
@@ -162,7 +170,7 @@ struct LogThread {
     full: bool,
     /// Whether the log thread's last report limited the size of new entries because the disk is
     /// nearly full. If so, the log thread must keep sending updates of that limit.
-    is_tight: bool,
+    limits_entries: bool,
     preparing: bool,
     /// Bytes of preallocated segment space that appends have used up, and that have not been
     /// preallocated again yet.
@@ -175,6 +183,11 @@ struct LogThread {
     prepared: Instant,
     /// When the last warning about a slow disk was printed.
     slow_told: Option<Instant>,
+    next_measurement: Instant,
+    /// Bytes appended since the free space was last measured.
+    unmeasured_bytes: u64,
+    /// See [`Measurement::is_low`].
+    is_low: bool,
 }
 
 impl LogThread {
@@ -185,6 +198,7 @@ impl LogThread {
         measures: &LogMeasures,
     ) -> Result<(), DiskError> {
         loop {
+            self.maybe_measure(reports)?;
             match jobs.recv_timeout(self.pause()) {
                 Ok(LogInput::Job(job, handed)) => self.gather(job, handed, jobs),
                 Ok(LogInput::Errand(errand)) => (errand.0)(&mut self.wal),
@@ -198,7 +212,7 @@ impl LogThread {
             }
             // If the disk is full, run this block even when no job is queued, so that the protocol
             // thread gets a report about the full disk.
-            if !self.queue.is_empty() || self.full || self.wal.disk_full() || self.is_tight {
+            if !self.queue.is_empty() || self.full || self.wal.disk_full() || self.limits_entries {
                 let appended: usize = self.queue.iter().map(bytes_of).sum();
                 let began = Instant::now();
                 let records = self.begins(began, measures);
@@ -232,6 +246,7 @@ impl LogThread {
                     return Ok(());
                 }
                 self.freeing.note_append(appended as u64, Instant::now());
+                self.unmeasured_bytes += appended as u64;
                 self.keep_ahead(appended)?;
             }
             self.free_space()?;
@@ -243,13 +258,31 @@ impl LogThread {
         }
     }
 
+    fn maybe_measure(&mut self, reports: &Sender<LogReport>) -> Result<(), DiskError> {
+        // The replica counts the entries, but not the unused ends of segments.
+        let may_have_drifted = self.is_low && self.unmeasured_bytes > self.wal.segment_bytes() / 2;
+        let now = Instant::now();
+        if now < self.next_measurement && !may_have_drifted {
+            return Ok(());
+        }
+
+        self.next_measurement = now + MEASURE_EVERY;
+        self.unmeasured_bytes = 0;
+        if let Some(disk) = Measurement::of(&mut self.wal)? {
+            self.is_low = disk.is_low();
+            // Best effort: the next measurement replaces this one.
+            let _ = reports.try_send(LogReport::Measured(disk));
+        }
+        Ok(())
+    }
+
     /// The space available for further entries. An entry larger than a segment also needs free
     /// space in the file system.
     fn room(&mut self) -> FreeSpace {
         let segment_bytes = self.wal.segment_bytes();
         let free = (segment_bytes < LARGE_SEGMENT_BYTES).then(|| self.wal.disk().free_bytes().ok()).flatten();
         let largest = free.map(|free| free.saturating_add(segment_bytes)).filter(|it| *it < LARGE_SEGMENT_BYTES);
-        self.is_tight = largest.is_some();
+        self.limits_entries = largest.is_some();
         largest.map_or(self.wal.free_space(), |largest| self.wal.free_space().with_largest_segment(largest))
     }
 
@@ -261,7 +294,7 @@ impl LogThread {
             self.freeing.begin(file, Instant::now());
         }
         if self.freeing.due().is_some() {
-            self.freeing.step(Instant::now(), self.full);
+            self.freeing.step(Instant::now(), self.full || self.is_low);
         }
         Ok(())
     }
@@ -277,6 +310,8 @@ impl LogThread {
             SYNC_POINT_AFTER
         } else if self.preparing {
             PREPARE_PAUSE
+        } else if self.is_low {
+            MEASURE_EVERY
         } else {
             IDLE
         }
@@ -356,7 +391,7 @@ impl LogThread {
         if full != self.full {
             let dir = self.wal.disk().path().display();
             if full {
-                warn!("the disk of {dir} is full: appends wait for room; free space there, or trim the log");
+                warn!("the disk of {dir} is full: appends wait for room; free space there, or see `graven space`");
             } else {
                 warn!("the disk of {dir} has room again");
             }

@@ -49,7 +49,9 @@ impl PeerWatch {
 
         let core = replica.core();
         self.note_commit(core);
-        let keeping_up = core.progress().filter(|follower| self.keeps_up(core, follower, now));
+        let keeping_up = core
+            .progress()
+            .filter(|follower| self.keeps_up(core, follower, now) && !replica.lacks_room(follower.node, now));
 
         self.status.update(|seen| {
             let socket = stats.socket;

@@ -15,7 +15,7 @@ use graven_net::peer::{Held, PeerEvent, PeerPlane, Refusal, RefusedBy};
 use graven_net::server::{Ack, DeferredWake, ForwardedClients, LeaderView, Rejection as Rejected};
 use graven_net::task;
 use graven_net::task::boxed;
-use graven_protocol::Stage;
+use graven_protocol::{ErrorCode, Stage};
 use graven_raft::{NodeId, Role, Tick};
 use graven_replica::id_map::IdMap;
 use graven_replica::membership::Members;
@@ -32,6 +32,7 @@ use super::turn;
 use super::turn::TURN_INPUTS;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
+use crate::context::space_state::SpaceState;
 use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
@@ -135,6 +136,7 @@ pub(crate) struct Protocol {
     stages: Arc<Stages>,
     peer_status: Arc<PeerStatus>,
     peer_watch: PeerWatch,
+    space: Arc<SpaceState>,
     forwarded_clients: ForwardedClients,
     forwarding: ForwardingThread,
     started: Instant,
@@ -237,6 +239,7 @@ impl Protocol {
             stages: Arc::clone(&context.stages),
             peer_status: Arc::clone(&context.peer_status),
             peer_watch: PeerWatch::new(context),
+            space: Arc::clone(&context.space),
             forwarded_clients: context.forwarded_clients.clone(),
             forwarding: ForwardingThread::default(),
             started: context.started,
@@ -338,6 +341,11 @@ impl Protocol {
                 }
                 Go::On
             }
+            LogReport::Measured(disk) => {
+                self.replica.disk_measured(self.now(), disk);
+                self.space.publish(&self.replica);
+                Go::On
+            }
             LogReport::Failed(cause) => {
                 // No message or answer is sent from here on, so nothing that failed to sync can be
                 // acknowledged.
@@ -427,7 +435,7 @@ impl Protocol {
                 Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),
                 Input::Compared(said) => self.replica.compared(now, &said),
                 Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
-                Input::FreeBytes(bytes) => self.replica.note_free_bytes(bytes),
+
                 Input::Applied(index) => self.replica.applied(now, index),
                 Input::Loaded(token, frames) => self.replica.loaded(now, token, frames),
                 Input::StepDown(done) => self.step_down(now, done),
@@ -573,6 +581,10 @@ impl Protocol {
             // startup.
             Effect::DeleteSnapshot(id) => drop(self.channels.snapshot_files.try_send(SnapshotFileTask::Remove(id))),
             Effect::Recovered => info!("this node has again all entries that it may have acknowledged, and votes"),
+            Effect::Answer { request, answer: Err(Rejection::DiskFull) } => {
+                let message = self.space.explain(&self.replica);
+                self.answer(request, Err(Rejection::refused(ErrorCode::DiskFull, message)));
+            }
             Effect::Answer { request, answer } => self.answer(request, answer),
             Effect::Role { role, term, leader } => self.on_role(role, term.0, leader),
             Effect::Alarm(alarm) => {
@@ -732,6 +744,7 @@ impl Protocol {
             self.channels.members.send_replace(members);
         }
         self.publish_names();
+        self.space.publish_expiry(&self.replica);
         let view = self.replica.view();
         // Always stores the new view, but wakes subscribers only if a field that matters to reading
         // the log has changed.
@@ -767,6 +780,7 @@ impl Protocol {
             self.replica.tell_of_readers(now);
         }
 
+        self.space.publish(&self.replica);
         self.peer_watch.look(&mut self.replica, &self.plane.stats(), now.tick);
     }
 }

@@ -127,8 +127,9 @@ impl SnapshotFetcher {
             disk: RealDisk::open(&context.config.data_dir),
             bytes_per_second: context.config.snapshot.transfer_rate,
             // Leaves room for two log segments, plus the margin below which the log considers the
-            // disk full.
-            keep_free_bytes: 2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES,
+            // disk full, and for the node's obligations.
+            keep_free_bytes: (2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES)
+                .max(context.space.balance().map_or(0, |balance| balance.owed_bytes)),
             pause: PAUSE,
             log_activity: Arc::clone(&context.log_activity),
         }

@@ -9,7 +9,6 @@ use graven_frame::{Body, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_B
 use graven_protocol::locks::LOCK_BIT;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 use graven_raft::Tick;
-use graven_wal::FreeSpace;
 
 use super::append_window::AppendWindow;
 use super::fair_queue::FairQueue;
@@ -23,6 +22,7 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::locks::table::Locks;
+use crate::space::Demand;
 use crate::staged::{self, table::TransactionalIds};
 use crate::streams::table::{StreamAppend, Streams, stream_of};
 use crate::topics::producers::{Batch, ProducerJudge, Producers};
@@ -224,8 +224,8 @@ impl ProposalQueue {
                 draft.replies.push((request, Answer::SessionOpened { session }));
             }
         } else {
-            let (most, room) = (self.frame_bytes(now), ctx.disk.room_beside(tables.4.staged_bytes()));
-            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, (room, ctx.feature_level()));
+            let max_bytes = self.frame_bytes(now);
+            draft.gather((&mut self.queue, &mut self.key_shares), tables, max_bytes, ctx);
         }
         draft
     }
@@ -282,15 +282,15 @@ impl Draft {
     }
 
     /// Validates queued appends in order, and adds the accepted ones to the log entry, up to `most`
-    /// bytes. Refuses an append that does not fit into the free disk space `room`, because that
-    /// append would block all later entries.
+    /// bytes.
     fn gather(
         &mut self,
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
         (sessions, streams, locks, producers, ids): AppendTables<'_>,
         most: usize,
-        (room, level): (FreeSpace, u32),
+        ctx: &Context,
     ) {
+        let level = ctx.feature_level();
         let mut producers = ProducerJudge::new(producers);
         while let Some(Proposal::Append(_, group)) = queue.front() {
             if self.bytes > 0 && self.bytes + group.body().len() > most {
@@ -318,10 +318,9 @@ impl Draft {
                 self.judged.push((request, verdict.map(stored).map_err(Rejection::from)));
                 continue;
             }
+            let frame_len = HEADER_BYTES + self.bytes + group.body().len();
             let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
-                Verdict::Accept if !room.admits(HEADER_BYTES + self.bytes + group.body().len()) => {
-                    Err(Rejection::DiskFull)
-                }
+                Verdict::Accept if let Err(rejection) = admit_append(ctx, append.as_ref(), frame_len) => Err(rejection),
                 Verdict::Accept if is_hidden => Err(Rejection::StreamGone),
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
                 Verdict::Accept if append.is_some_and(|it| it.head.closes && ids.has_batches_for(it.id)) => {
@@ -377,6 +376,20 @@ impl Draft {
             };
             self.judged.push((request, answer));
         }
+    }
+}
+
+/// Checks the disk space for an append that would make its entry `frame_len` bytes long.
+#[inline]
+fn admit_append(ctx: &Context, append: Option<&StreamAppend<'_>>, frame_len: usize) -> Result<(), Rejection> {
+    match ctx.admit(Demand::Data(frame_len), frame_len) {
+        // A queue cannot pass a failed record until its dead letter is stored.
+        Err(_)
+            if append.is_some_and(|append| append.head.producer.is_some() && append.head.name.ends_with("/failed")) =>
+        {
+            ctx.admit(Demand::Output(frame_len), frame_len)
+        }
+        verdict => verdict,
     }
 }
 

@@ -19,6 +19,7 @@ use crate::membership::change::ChangeRefused;
 use crate::membership::{Member, MemberRole, Members};
 use crate::replicate::follower_report::FollowerReports;
 use crate::snapshots::files::needed_by_snapshot;
+use crate::space::account::Pressure;
 use crate::streams::table::Stream;
 use crate::tables::Tables;
 
@@ -34,6 +35,8 @@ pub struct ArchiveTask {
     pub timing: Timing,
     pub(super) leads: bool,
     pub(super) is_full: bool,
+    /// This node's own room.
+    pub(super) room: u64,
     pub(super) has_streams: bool,
     /// The inputs for planning an archive step; `None` if this node may not plan one.
     pub(super) survey: Option<Survey>,
@@ -56,9 +59,10 @@ pub(super) struct Survey {
     pub(super) timestamp_ms: u64,
     /// Whether the feature level allows archive files in the packed format.
     pub(super) packs: bool,
-    /// Whether to look for dead records (trimmed or dropped), whose space archiving could reclaim.
-    pub(super) frees_space: bool,
-    pub(super) has_room: bool,
+    /// Whether any record was trimmed from its stream, was dropped, or has expired.
+    pub(super) has_dead_records: bool,
+    pub(super) expired_before: u64,
+    pub(super) pressure: Pressure,
     /// For each compacted stream that has cursors, the offset of its slowest cursor.
     pub(super) slowest: IdMap<u64>,
 }
@@ -71,6 +75,8 @@ pub struct ArchiveReport {
     /// The log offset up to which this node has the archive, so that it no longer needs the log
     /// before that offset.
     pub(crate) front: u64,
+    /// The size of the archive's files on this node's disk.
+    pub(crate) local_bytes: u64,
     /// A new archive step for the leader to propose. The step's file is already durable on this
     /// node.
     pub step: Option<Step>,
@@ -84,14 +90,15 @@ impl ArchiveTask {
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let (streams, readable) = (&tables.streams, ctx.log.readable());
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
-        // Archiving can also free the log space taken by updates to keys, locks and cursors. That
-        // space alone triggers archiving only when the disk is full, because archiving limits how
-        // far back in time a backup can be restored.
-        let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
+        let expired_before = tables.expiry.visible().before;
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
-        let (frees_space, packs) = (until.is_some() && is_worth_a_survey(), ctx.feature_level() >= PACKED_LEVEL);
+        let packs = ctx.feature_level() >= PACKED_LEVEL;
+        let mut pressure = ctx.space.pressure();
+        if ctx.no_room().is_some() {
+            pressure = Pressure { room: 0, affords_step: false, ..pressure };
+        }
         let end = readable.next_offset.min(front_max(tables));
-        let survey = until.filter(|_| frees_space || packs).map(|until| Survey {
+        let survey = until.filter(|_| has_streams || packs).map(|until| Survey {
             as_of: readable.index,
             streams: streams.all().cloned().collect(),
             last_id: streams.committed_last_id(),
@@ -101,8 +108,9 @@ impl ArchiveTask {
             keeps_from: keeps_from(tables),
             timestamp_ms: readable.timestamp_ms,
             packs,
-            frees_space,
-            has_room: ctx.no_room().is_none(),
+            has_dead_records: streams.has_dead_records() || expired_before > 0,
+            expired_before,
+            pressure,
             slowest: slowest_cursors(tables),
         });
         ArchiveTask {
@@ -110,7 +118,8 @@ impl ArchiveTask {
             is_backed_up: false,
             timing: Timing::default(),
             leads: ctx.leads(),
-            is_full: ctx.disk.is_full,
+            is_full: ctx.is_starved(),
+            room: ctx.space.room_for_files(),
             has_streams,
             survey,
         }

@@ -21,7 +21,7 @@ use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::remote::{ObjectFault, has_intact_index};
-use super::steps::{Demand, Steps, Timing};
+use super::steps::{Demand, Steps, Timing, log_bytes_max};
 use super::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
@@ -38,6 +38,7 @@ const FETCHES_MAX: usize = 4;
 /// Maximum number of archive files checked in one search for reclaimable space, such as the records
 /// of trimmed or dropped streams.
 const SURVEYED_MAX: usize = 8;
+const SURVEYED_PRESSED_MAX: usize = 256;
 
 /// The keeper's access to other nodes, and its disk rate limiter. If the rate limiter grants 0
 /// bytes, the disk access is cancelled.
@@ -68,6 +69,8 @@ pub struct Round {
     pub step_in_use: u64,
     /// Whether a compaction pass is in progress and needs another round.
     pub is_busy: bool,
+    /// Whether a node runs out of room, so that the next round should not wait or yield to appends.
+    pub is_pressed: bool,
     /// The last `graven archive now` request that this node has completed as leader.
     pub served: Option<Demand>,
     /// Commands that update the streams' sizes after compaction. The caller must submit them.
@@ -111,7 +114,7 @@ struct Sampling {
     next_surveyed: usize,
     /// Identifies the replica state that the last search for dead records examined. Also counts the
     /// files sampled since that state last changed.
-    surveyed: ((u64, u64), usize),
+    surveyed: ((u64, u64, bool), usize),
 }
 
 impl Sampling {
@@ -125,9 +128,12 @@ impl Sampling {
     ) -> Result<Option<Built>, RecordReadError> {
         let (files, until) = (&planner.list.files, survey.until.min(survey.keeps_from));
         let (last, sampled) = std::mem::take(&mut self.surveyed);
-        let sampled = if last == (survey.as_of, until) { sampled } else { 0 };
+        let state = (survey.as_of, until, planner.is_pressed);
+        let sampled = if last == state { sampled } else { 0 };
+        let at_once = if planner.is_pressed { SURVEYED_PRESSED_MAX } else { SURVEYED_MAX };
+
         if sampled < files.len().max(1) {
-            for _ in 0..files.len().min(SURVEYED_MAX) {
+            for _ in 0..files.len().min(at_once) {
                 self.next_surveyed = (self.next_surveyed + 1) % files.len();
                 let built = match &mut packing {
                     Some((packer, steps)) => {
@@ -152,7 +158,7 @@ impl Sampling {
                 return Ok(built);
             }
         }
-        self.surveyed = ((survey.as_of, until), sampled.saturating_add(SURVEYED_MAX));
+        self.surveyed = (state, sampled.saturating_add(at_once));
         Ok(None)
     }
 }
@@ -264,6 +270,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         }
         self.place(task, &cold, peers, round);
         round.report.front = self.front;
+        round.report.local_bytes = wanted().filter(|file| self.is_stored(file.id)).map(|file| file.bytes).sum();
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
         match &task.survey {
             // An earlier leader announced an archive step, but no node can supply the step's file.
@@ -504,11 +511,15 @@ impl<D: Disk> ArchiveKeeper<D> {
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
         let (list, timing) = (task.archive.list(), &self.fit(task.timing));
+        round.is_pressed = self.records.log().stats().bytes > log_bytes_max(survey);
         let planner = &Planner {
+            is_pressed: round.is_pressed,
             disk: &self.disk,
             records: &self.records,
             list,
-            live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset).keeping(survey.keeps_from),
+            live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset)
+                .keeping(survey.keeps_from)
+                .expiring(survey.expired_before),
             first_offset: survey.first_offset,
             segment_bytes: self.segment_bytes,
             // The file size limit. It leaves room for the index, so that a new archive file fits
@@ -519,7 +530,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         let packer =
             Packer { planner, compacted: compacted.collect(), omits_before: 0.into(), copied: Default::default() };
         let packs = survey.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
-        if survey.frees_space
+        if (survey.has_dead_records || round.is_pressed)
             && let Some(built) =
                 self.sampling.next((planner, packs.then_some((&packer, &mut self.steps))), survey, pace)?
         {
@@ -540,8 +551,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             return self.shrink_reserve();
         }
         if is_permanent || (task.has_streams && segments >= RESERVE_SEGMENTS) {
-            for _ in self.reserve.len()..RESERVE.len() {
-                if self.disk.free_bytes()? > 2 * bytes {
+            for count in 1..=(RESERVE.len() - self.reserve.len()) as u64 {
+                if task.room > count * bytes && self.disk.free_bytes()? > 2 * bytes {
                     self.grow_reserve()?;
                 }
             }
@@ -611,6 +622,7 @@ mod tests {
             let mut archive = Archive::default();
             archive.apply(&Change::Command(ArchiveCommand::Set(FileList { files: vec![file], ..FileList::default() })));
             let task = ArchiveTask {
+                room: u64::MAX,
                 archive,
                 is_backed_up: false,
                 timing: Default::default(),

@@ -1,6 +1,6 @@
 //! Decides which records are live: those that the plain log, a stream or a fork can still return.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use super::packed::{PLAIN, Row};
 use crate::streams::entry::commands_of;
 use crate::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
+use crate::trims::expiry::Expiry;
 use crate::trims::table::Trims;
 
 /// The set of live records as of one committed entry.
@@ -25,6 +26,10 @@ pub(super) struct LiveRecords {
     links: BTreeMap<u64, u64>,
     /// All records from this log offset on count as live, because a named snapshot needs them.
     keeps_from: u64,
+    /// The records outside of streams are dead before this log offset.
+    expired_before: u64,
+    /// The ids of the streams in which scheduled records wait.
+    hidden: HashSet<u64>,
 }
 
 impl LiveRecords {
@@ -47,7 +52,20 @@ impl LiveRecords {
             let end: &mut u64 = links.entry(source.place - 1).or_default();
             *end = source.next_offset().max(*end);
         }
-        LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX }
+        let hidden = streams.iter().filter(|stream| stream.is_hidden()).map(|stream| stream.info.id).collect();
+        LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
+    }
+
+    /// Makes the records outside of streams dead before the log offset `expired_before`.
+    pub(super) fn expiring(self, expired_before: u64) -> LiveRecords {
+        LiveRecords { expired_before, ..self }
+    }
+
+    /// Whether an entry has nothing that readers of streams or of plain records ever see: only
+    /// commands, staged batches or scheduled records.
+    pub(super) fn is_housekeeping(&self, frame: &Frame) -> bool {
+        let is_hidden = |group: Group| self.place_in_stream(&group).is_some_and(|(id, _)| self.hidden.contains(&id));
+        frame.header().count == 0 || frame.groups().map_while(Result::ok).all(is_hidden)
     }
 
     /// Makes all records from the log offset `keeps_from` on live.
@@ -86,7 +104,7 @@ impl LiveRecords {
         if log_offset + count <= self.first_offset {
             return false;
         }
-        let Some((id, number)) = self.place_in_stream(group) else { return true };
+        let Some((id, number)) = self.place_in_stream(group) else { return log_offset + count > self.expired_before };
         self.has_any(id, number..number.saturating_add(count), log_offset + count)
     }
 
@@ -95,7 +113,8 @@ impl LiveRecords {
     pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
         let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
         let is_kept = || self.ranges.get(&stream).is_some_and(|ranges| ranges.iter().any(overlaps));
-        log_end > self.first_offset && (stream == PLAIN || log_end > self.keeps_from || is_kept())
+        let is_plain = stream == PLAIN && log_end > self.expired_before;
+        log_end > self.first_offset && (is_plain || log_end > self.keeps_from || is_kept())
     }
 
     /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
@@ -124,7 +143,10 @@ impl LiveRecords {
     /// The fraction of an entry's bytes that belong to dead records, from 0 to 1.
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
-        1.0 - live as f64 / frame.body().len().max(1) as f64
+
+        // The commands of a transaction share the fate of its records.
+        let all: usize = frame.groups().map_while(Result::ok).map(|group| group.body().len()).sum();
+        1.0 - live as f64 / all.max(1) as f64
     }
 }
 
@@ -144,7 +166,9 @@ pub fn removes_records(frame: &Frame) -> bool {
     if frame.header().has_commands() {
         return frame.commands().is_ok_and(|commands| commands.iter().any(removes_records));
     }
-    Trims::concerns(frame) || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
+    Trims::concerns(frame)
+        || Expiry::concerns(frame)
+        || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
 }
 
 #[cfg(test)]

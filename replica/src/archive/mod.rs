@@ -32,6 +32,7 @@ mod lost;
 pub(crate) mod packed;
 mod packer;
 pub mod plan;
+pub mod reach;
 pub mod reader;
 pub mod remote;
 mod steps;

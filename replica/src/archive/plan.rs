@@ -41,6 +41,8 @@ pub(super) struct Planner<'a, D> {
     /// The log's first offset at the time when `live` was computed.
     pub(super) first_offset: u64,
     pub(super) segment_bytes: u64,
+    /// Whether a node has too little room for a log of this size.
+    pub(super) is_pressed: bool,
     /// Limit on the total size of the frames in one archive file. A file may exceed the limit only
     /// if it holds a single entry.
     pub(super) file_bytes: u64,
@@ -130,6 +132,9 @@ impl<D: Disk> Planner<'_, D> {
 
     /// Finds the prefix of the log that is most worth archiving because its records are mostly
     /// dead. Returns the prefix's end offset, which is at most `until`.
+    ///
+    /// Housekeeping is dead too, but counts only under pressure, because archiving limits how far back
+    /// a backup can be restored.
     pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
@@ -144,6 +149,9 @@ impl<D: Disk> Planner<'_, D> {
             };
             if entry.next_offset() > offsets.end {
                 break;
+            }
+            if !self.is_pressed && self.live.is_housekeeping(&entry) {
+                continue;
             }
             (count, dead, last) = (count + 1.0, dead + self.live.dead_share(&entry), entry.next_offset());
             let gain = dead - DEAD_SHARE * count;

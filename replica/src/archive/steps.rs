@@ -90,15 +90,23 @@ impl Steps {
     ) -> Result<Option<Built>, RecordReadError> {
         let (planner, policies) = (packer.planner, Policies::of(survey));
         let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
-        // On a full disk, save the reserve files for steps that are known to free space.
-        if !survey.has_room && timing.demand.is_none() {
-            let frees_space = timing.drops_files && timing.after_ms.is_some();
-            return if frees_space { packer.advance(survey.until, pace) } else { Ok(None) };
+
+        // Without space for a file, save the reserve files for steps that are likely to free space.
+        let is_promising = (timing.drops_files && timing.after_ms.is_some()) || !policies.is_empty();
+        if !survey.pressure.affords_step && !is_promising && timing.demand.is_none() {
+            return Ok(None);
         }
-        if !(std::mem::take(&mut self.has_advanced) && self.is_compacting()) {
+
+        let wants_turn = self.is_compacting() || (planner.is_pressed && !policies.is_empty());
+        if !(std::mem::take(&mut self.has_advanced) && wants_turn) {
             let demanded = timing.demand.map_or(0, |demand| demand.until.min(survey.end));
-            let target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?.min(survey.until);
-            if let Some(built) = packer.advance(target.max(demanded), pace)? {
+            let mut target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?;
+
+            // `archive.after = "never"` still allows freeing old values and bookkeeping.
+            if planner.is_pressed && (timing.after_ms.is_some() || !policies.is_empty() || survey.pressure.is_short) {
+                target = target.max(target_for_size(planner, log_bytes_max(survey))?);
+            }
+            if let Some(built) = packer.advance(target.min(survey.until).max(demanded), pace)? {
                 self.has_advanced = true;
                 return Ok(Some(built));
             }
@@ -154,12 +162,26 @@ fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max
         let young = log.index_of_time(newest_ms)?.map(|index| log.header(index)).transpose()?;
         target = young.map_or(u64::MAX, |header| header.base_offset);
     }
+    Ok(target.max(target_for_size(planner, timing.log_bytes)?))
+}
+
+/// The size of log that the nodes can afford. It falls to nothing as their room runs out, so that
+/// dead bytes of every kind are gone by then.
+pub(super) fn log_bytes_max(survey: &Survey) -> u64 {
+    survey.pressure.room.saturating_mul(2)
+}
+
+/// The offset up to which the log is due for archiving if only `log_bytes` may stay; 0 if nothing
+/// is due.
+fn target_for_size<D: Disk>(planner: &Planner<'_, D>, log_bytes: u64) -> Result<u64, RecordReadError> {
+    if log_bytes == 0 {
+        return Ok(u64::MAX);
+    }
+
+    let log = planner.records.log();
     let offset_before = |kept_bytes: u64| -> Result<u64, RecordReadError> {
         let Some(position) = log.stats().bytes.checked_sub(kept_bytes) else { return Ok(0) };
         Ok(log.frame_at_byte(position)?.map_or(0, |entry| entry.next_offset()))
     };
-    if offset_before(timing.log_bytes)? > from {
-        target = target.max(offset_before(timing.log_bytes - timing.log_bytes / 4)?);
-    }
-    Ok(target)
+    if offset_before(log_bytes)? > planner.from() { offset_before(log_bytes - log_bytes / 4) } else { Ok(0) }
 }

@@ -17,6 +17,7 @@ use crate::codec::Fields;
 use crate::staged::entry::changes_transactional_ids;
 use crate::streams::table::changes_streams;
 use crate::tables::table::Table;
+use crate::trims::expiry::is_expiry;
 use crate::trims::table::{ARCHIVE_VERSION, Trims};
 
 /// The lowest feature level at which the log may be archived.
@@ -490,7 +491,7 @@ impl Table for Archive {
     const SECTION: Option<u32> = Some(11);
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| changes_streams(body) || changes_transactional_ids(body);
+        let is_other = |body: &[u8]| is_expiry(body) || changes_streams(body) || changes_transactional_ids(body);
         frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }
 

@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::locks::leases::LeaseTimers;
 use crate::shares::Submitter;
+use crate::space::Demand;
 use crate::tables::Tables;
 
 /// A client's request to change a replicated table; see [`crate::Replica::submit`].
@@ -20,6 +21,11 @@ pub trait Command: Send + 'static {
 
     /// The lowest feature level at which all nodes can decode the log entry for this command.
     fn level(&self) -> u32;
+
+    /// What the command needs disk space for.
+    fn demand(&self) -> Demand {
+        Demand::COMMAND
+    }
 
     /// Whether the command can free disk space. Such a command is accepted on a full disk, so
     /// `Queue::drain_without_room` must leave the command in the queue.

@@ -49,6 +49,9 @@ const ROOM_US: u64 = 1_000_000;
 /// the log must grow by at least this factor times the total size of the key table, the stream
 /// table and the list of archive files.
 const TABLES_SPACING: u64 = 16;
+/// The log between two checkpoints takes at most this part of a node's capacity, unless a checkpoint
+/// is larger.
+const CAPACITY_PARTS: u64 = 32;
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
 
@@ -135,6 +138,12 @@ pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
     encode_state((members_index, &members), &sessions, &tables)
 }
 
+/// The size of the tables that are usually the largest in a checkpoint.
+fn table_bytes(tables: &Tables) -> u64 {
+    let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
+    (tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes) as u64
+}
+
 /// A replica's checkpoints, and when to make the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
@@ -143,6 +152,10 @@ pub(crate) struct Checkpoints {
     pub(crate) kept: Vec<Kept>,
     /// Log growth in bytes since the last checkpoint.
     pub(crate) grown: u64,
+    /// The size of the newest checkpoint.
+    last_bytes: u64,
+    /// The part of `last_bytes` that [`table_bytes`] does not count.
+    other_bytes: u64,
     saving: usize,
     /// The time at which the last save of a checkpoint failed because the disk was full; `None` if
     /// the last save succeeded.
@@ -190,6 +203,48 @@ impl Checkpoints {
         (self.released, self.log_begins) = (kept.index, kept.next_offset);
     }
 
+    /// An estimate of the size of all checkpoints.
+    pub(crate) fn bytes_on_disk(&self) -> u64 {
+        self.kept.len() as u64 * self.last_bytes
+    }
+
+    /// An estimate of the next checkpoint's size.
+    pub(crate) fn next_bytes(&self, tables: &Tables) -> u64 {
+        self.other_bytes + table_bytes(tables)
+    }
+
+    /// Notes the size of the newest checkpoint, which has about the state of `tables`.
+    pub(crate) fn note_size(&mut self, bytes: usize, tables: &Tables) {
+        self.last_bytes = bytes as u64;
+        self.other_bytes = self.last_bytes.saturating_sub(table_bytes(tables));
+    }
+
+    /// The usual size of the log between two checkpoints. The log is freed in steps of this size, so
+    /// it must stay well below the disk's capacity, and below what retention keeps.
+    pub(crate) fn spacing(&self, ctx: &Context, tables: &Tables) -> u64 {
+        let wide = TABLES_SPACING * table_bytes(tables);
+        let Some(capacity) = ctx.space.capacity else { return wide.max(ctx.config.checkpoint_bytes) };
+
+        let affordable = (capacity / CAPACITY_PARTS).min(ctx.config.retention.bytes.unwrap_or(u64::MAX));
+        wide.min(affordable).max(self.next_bytes(tables)).max(ctx.config.checkpoint_bytes)
+    }
+
+    /// Whether `grown` bytes of log since the last checkpoint justify the next one.
+    fn is_due(&self, ctx: &Context, tables: &Tables, grown: u64) -> bool {
+        let is_pressed = ctx.space.is_pressed();
+        if grown < ctx.config.checkpoint_bytes && !is_pressed {
+            return false;
+        }
+
+        // Freeing must not wait for appends, which may be refused until it has happened.
+        let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
+        let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
+        let next_bytes = self.next_bytes(tables);
+        let gain = grown + self.last_bytes.saturating_sub(next_bytes);
+        let is_urgent = is_pressed && frees_all && grown > 0 && gain >= next_bytes.max(ctx.config.checkpoint_bytes / 4);
+        is_urgent || grown >= self.spacing(ctx, tables)
+    }
+
     /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown
     /// enough since the previous checkpoint.
     pub(crate) fn maybe_make(&mut self, ctx: &mut Context, sessions: &Sessions, tables: &Tables, now: Tick) {
@@ -197,8 +252,6 @@ impl Checkpoints {
         if self.refused.is_some_and(|refused| now.since(refused) < ROOM_US) || self.saving >= SAVING_MAX {
             return;
         }
-        let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
-        let table_bytes = tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes;
         // Leave out the bytes of entries that are not yet committed and durable: this checkpoint
         // cannot cover them, so they count towards the next checkpoint. Otherwise a node with a
         // slow disk could go without a checkpoint for many log segments.
@@ -207,7 +260,7 @@ impl Checkpoints {
         let today = (at.timestamp_ms > 0).then_some(at.timestamp_ms / DAY_MS);
         self.day = self.day.or(today);
         let is_daily = self.hold.is_some() && self.day < today;
-        if !is_daily && grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
+        if !is_daily && !self.is_due(ctx, tables, grown) {
             return;
         }
         let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
@@ -216,6 +269,7 @@ impl Checkpoints {
         };
         let state = encode_state((*members_index, members), &sessions.as_of(at.index), tables);
         let Some(state) = state else { return };
+        self.note_size(state.len(), tables);
         let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
         self.grown -= grown;
         self.day = today;
@@ -269,7 +323,7 @@ impl Checkpoints {
         };
         let Some(at) = last(&self.kept, most) else { return };
         let unpinned = pins.release_up_to(ctx, (&self.kept, PIN_CHECKPOINTS_MAX), now, at.index);
-        let hold = self.hold.filter(|hold| hold.after >= released && !ctx.disk.is_full);
+        let hold = self.hold.filter(|hold| hold.after >= released && !ctx.is_starved());
         let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));
         let Some(at) = last(&self.kept, unpinned) else { return };
 

@@ -56,8 +56,6 @@ pub(crate) struct DiskQueue {
     messages: VecDeque<(u64, NodeId, Message)>,
     pub(crate) is_full: bool,
     room: FreeSpace,
-    /// The file system's free bytes at the last report, minus the bytes written since.
-    pub(crate) free_bytes: Option<u64>,
 }
 
 impl DiskQueue {
@@ -69,7 +67,6 @@ impl DiskQueue {
             messages: VecDeque::new(),
             is_full: false,
             room: FreeSpace::unlimited(),
-            free_bytes: None,
         }
     }
 
@@ -85,7 +82,7 @@ impl DiskQueue {
     pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<u64>, bytes: usize) -> u64 {
         self.sequence += 1;
         self.room.reserve(bytes);
-        self.free_bytes = self.free_bytes.map(|free| free.saturating_sub(bytes as u64));
+
         let job = Job { sequence: self.sequence, persist: Some(persist), first, bytes, after: After::Nothing };
         self.jobs.push_back(job);
         self.sequence
@@ -136,19 +133,13 @@ impl DiskQueue {
         }
     }
 
-    /// Sets the file system's free bytes to the measured `bytes`, minus what the queued jobs will
-    /// write.
-    pub(crate) fn set_free_bytes(&mut self, bytes: u64) {
-        self.free_bytes = Some(bytes.saturating_sub(self.jobs.iter().map(|job| job.bytes as u64).sum()));
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.jobs.iter().map(|job| job.bytes as u64).sum()
     }
 
-    /// The disk space that will be free once all queued disk jobs are written. `promised` bytes of
-    /// the file system are set aside and do not count as free.
-    pub(crate) fn room_beside(&self, promised: u64) -> FreeSpace {
-        match self.free_bytes {
-            Some(free) if promised > 0 => self.room.with_largest_segment(free.saturating_sub(promised)),
-            _ => self.room,
-        }
+    /// Whether the log can store a frame of `frame_len` bytes after the queued jobs.
+    pub(crate) fn fits(&self, frame_len: usize) -> bool {
+        self.room.admits(frame_len)
     }
 
     pub(crate) fn is_writing(&self) -> bool {

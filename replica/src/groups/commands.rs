@@ -13,8 +13,10 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::idle_time::OUTAGE_LEVEL;
 use crate::shares::{Owner, Submitter};
+use crate::space::Demand;
 use crate::tables::Tables;
 use crate::work::commands::Room;
+use crate::work::slowest::check_consumer;
 use crate::work::table::CURSOR_BYTES;
 
 /// No further commands are added to a log entry once it has this size.
@@ -42,6 +44,10 @@ impl Command for GroupCommand {
 
     fn level(&self) -> u32 {
         KAFKA_LEVEL
+    }
+
+    fn demand(&self) -> Demand {
+        Demand::Bookkeeping(size(self))
     }
 
     fn enqueue(mut self, queue: &mut GroupQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
@@ -93,7 +99,7 @@ impl Queue for GroupQueue {
         {
             let group = latest.groups().get(&command.name);
             let is_recent = group.is_some_and(|it| !it.members.is_empty() || it.used_ms + REFRESH_MS > time_ms);
-            match growth(leader.tables, &mut command) {
+            match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
                 Ok(None) if is_recent && !changed.contains(&command.name) => {
                     draft.judged.push((request, Ok(Answer::of(()))))
                 }
@@ -119,6 +125,11 @@ impl Queue for GroupQueue {
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }
+}
+
+fn check_reader(tables: &Tables, by: &Submitter, command: &GroupCommand) -> Result<(), Rejection> {
+    let GroupChange::Commit(offsets) = &command.change else { return Ok(()) };
+    offsets.iter().try_for_each(|(stream, _)| check_consumer(tables, by, *stream, &command.name))
 }
 
 /// Checks that a commit of `offsets` by the client `by` would be accepted now.

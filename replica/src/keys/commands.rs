@@ -14,6 +14,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::locks::commands::foreign_lease;
 use crate::locks::table::Locks;
 use crate::shares::{Capacity, Submitter, Usage};
+use crate::space::account::{Account, Demand};
 use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
@@ -101,6 +102,19 @@ impl Command for KeyBatch {
 }
 
 impl KeyBatch {
+    /// The demand of this batch in an entry that already has `entry_bytes`.
+    fn demand_after(&self, entry_bytes: usize) -> Demand {
+        let puts = || self.0.iter().map(|request| &request.change).filter(|change| change.value.is_some());
+        if puts().next().is_none() {
+            Demand::Owed
+        } else if puts().all(|change| change.lease.is_some()) {
+            // Programs announce themselves with such keys before they begin to work.
+            Demand::Output(entry_bytes + self.len_bytes())
+        } else {
+            Demand::Data(entry_bytes + self.len_bytes())
+        }
+    }
+
     fn len_bytes(&self) -> usize {
         self.0.iter().map(|request| request.change.len_bytes()).sum()
     }
@@ -133,7 +147,7 @@ impl Queue for KeyQueue {
             self.orphans = entry.delete_orphans(locks);
             leader.leases.has_orphans = !entry.changes.is_empty();
         }
-        self.fill(&mut entry, locks)
+        self.fill(&mut entry, locks, &leader.ctx.space)
     }
 
     fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
@@ -144,13 +158,13 @@ impl Queue for KeyQueue {
 }
 
 impl KeyQueue {
-    fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks) -> Draft {
+    fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks, space: &Account) -> Draft {
         let mut draft = Draft::default();
         while entry.bytes < ENTRY_BYTES
             && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             self.bytes -= wanted.len_bytes();
-            match entry.judge(locks, &by, wanted) {
+            match space.admit(wanted.demand_after(entry.bytes)).and_then(|()| entry.judge(locks, &by, wanted)) {
                 Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
                 Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
@@ -330,7 +344,7 @@ mod tests {
             command.enqueue(&mut queue, RequestId(request), "".into()).expect("valid");
         }
         entry.delete_orphans(&Locks::default());
-        let draft = queue.fill(&mut entry, &Locks::default());
+        let draft = queue.fill(&mut entry, &Locks::default(), &Account::default());
         let mut after = latest.clone();
         after.apply(&KeyCommand::Change(entry.changes));
         assert_eq!((after.revision(), after.bytes()), (entry.revision, entry.total), "the draft predicts the table");

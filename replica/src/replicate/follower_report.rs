@@ -1,4 +1,4 @@
-//! Status reports from followers to the leader: their clocks, snapshots and archive files.
+//! Status reports from followers to the leader: their clocks, snapshots, archive files and room.
 //!
 //! Consensus does not depend on reports. The leader uses them only to choose what to propose: how
 //! far to trim the log, and which timestamps are plausible. Reports are periodic, so a lost one
@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Message, NodeId, Report, Tick};
 
 use crate::context::Context;
@@ -22,11 +23,16 @@ const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
 /// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;
+/// Ends the ids in a report, none of which is 0. The follower's last index and its spare bytes come
+/// next. They have no fields of their own, because the message's format is released.
+const ROOM_FOLLOWS: u64 = 0;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Heard {
     pub(crate) at: Now,
     pub(crate) report: Report,
+    /// The follower's limit in the [account](crate::space::account) of disk space.
+    pub(crate) limit: Option<i64>,
 }
 
 /// This node's own status report, and the status reports that it has received from followers while
@@ -55,6 +61,10 @@ impl FollowerReports {
         let before = self.own.clone();
         change(&mut self.own);
         self.has_news |= self.own != before;
+    }
+
+    pub(crate) fn note_news(&mut self) {
+        self.has_news = true;
     }
 
     pub(crate) fn set_archive(&mut self, held: Vec<u64>) {
@@ -100,6 +110,10 @@ impl FollowerReports {
         let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
         report.held.extend(&self.archive);
         report.held.sort_unstable();
+        if let Some(spare) = ctx.space.spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
+            report.held.extend([ROOM_FOLLOWS, ctx.log.last().index, spare.cast_unsigned()]);
+        }
+
         self.sent = Some(now.tick);
         self.has_news = false;
         let message = Message::Report { term: ctx.core.term(), report };
@@ -115,8 +129,14 @@ impl FollowerReports {
     pub(crate) fn receive(&mut self, ctx: &Context, now: Now, from: NodeId, mut report: Report) {
         let known = ctx.members.newest().is_some_and(|members| members.present().any(|member| member.id == from.0));
         if ctx.leads() && known {
+            let mut limit = None;
+            if let [.., ROOM_FOLLOWS, index, spare] = report.held[..] {
+                limit = Some(ctx.space.limit_of(index, spare.cast_signed()));
+                report.held.truncate(report.held.len() - 3);
+            }
+
             report.held.truncate(HELD_MAX);
-            self.heard.insert(from, Heard { at: now, report });
+            self.heard.insert(from, Heard { at: now, report, limit });
         }
     }
 

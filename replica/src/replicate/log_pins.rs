@@ -93,6 +93,11 @@ impl LogPins {
         new
     }
 
+    /// Each follower with a pin, and the last entry of the checkpoint that it was offered.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.0.iter().map(|(node, pin)| (*node, pin.index))
+    }
+
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }
@@ -112,7 +117,7 @@ impl LogPins {
         for (node, pin) in &self.0 {
             let follower = ctx.core.progress().find(|follower| follower.node == *node);
             let ended = match &follower {
-                Some(_) if ctx.disk.is_full => Some(Over::Loudly("the disk is full")),
+                Some(_) if ctx.is_starved() => Some(Over::Loudly("the disk is full")),
                 Some(follower) => pin.judge(follower, now, (kept, most), until),
                 None => Some(Over::Quietly),
             };

@@ -94,6 +94,7 @@ impl SnapshotFiles {
         // A snapshot's offset must not lie in the part of the archive that has gaps from trimmed
         // streams. A client could not replay the log from such an offset.
         let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_whole_from());
+        let first_offset = first_offset.max(tables.expiry.latest().before);
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });
         }

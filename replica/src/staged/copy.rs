@@ -21,6 +21,7 @@ use crate::groups::commands::commit_unchecked;
 use crate::groups::table::GroupBatch;
 use crate::replica::Replica;
 use crate::shares::Submitter;
+use crate::space::Demand;
 use crate::streams::table::stream_of;
 use crate::transactions::{Extension, Step, Transaction};
 
@@ -28,7 +29,7 @@ use crate::transactions::{Extension, Step, Transaction};
 const WHOLE_BYTES: u64 = 4 << 20;
 /// A transaction that is too large for one log entry is copied in entries of about this size, so
 /// that other appends can interleave.
-const PART_BYTES: u64 = 1 << 20;
+pub(crate) const PART_BYTES: u64 = 1 << 20;
 /// Maximum number of log indexes of staged entries that a `Copier` caches at a time.
 const INDEXES_MAX: usize = 65_536;
 
@@ -272,8 +273,8 @@ struct Condition {
 }
 
 impl Extension for Condition {
-    fn copies_staged(&self) -> bool {
-        true
+    fn demand(&self) -> Demand {
+        if self.client.is_some() { Demand::Commit } else { Demand::Owed }
     }
 
     fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {

@@ -3,10 +3,10 @@
 
 use graven_frame::Kind;
 use graven_raft::Tick;
-use graven_wal::FreeSpace;
 
 use super::entry::{Change, Changes};
-use crate::context::{Context, ControlEntry};
+use super::row::Row;
+use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection};
 use crate::replica::Replica;
 use crate::trims::retention::cluster_time;
@@ -16,9 +16,6 @@ const LOOK_EVERY_US: u64 = 50_000;
 /// Maximum number of transactional ids that one log entry aborts or removes. With the longest ids,
 /// such an entry has half a megabyte.
 const IDS_AT_ONCE: usize = 512;
-/// While the disk is full, aborts that clients request may use up to 1/`RESERVE_PARTS` of a
-/// segment.
-const RESERVE_PARTS: u64 = 16;
 
 /// The leader's unreplicated state for enforcing transaction deadlines, and for aborting
 /// transactions on a full disk.
@@ -28,23 +25,9 @@ pub(crate) struct Deadlines {
     /// Used while the disk is full. Holds the Raft term, the start of the outage that cannot be
     /// logged, and the time at which this leader first noticed the full disk.
     unlogged: Option<(u64, u64, u64)>,
-    /// Bytes of the disk reserve that clients' aborts have used since the disk became full.
-    spent: u64,
 }
 
 impl Deadlines {
-    /// Whether a client may abort the transaction of `id` on a full disk. If not, the transaction
-    /// is aborted at its deadline, when many aborts can share one entry.
-    pub(super) fn may_use_reserve(&self, ctx: &Context, id: &str) -> bool {
-        self.spent + id.len() as u64 <= ctx.config.checkpoint_bytes / RESERVE_PARTS
-    }
-
-    pub(super) fn spend(&mut self, frame_len: usize) {
-        if frame_len > 0 {
-            self.spent += FreeSpace::record_bytes(frame_len);
-        }
-    }
-
     /// The current time for checking transaction deadlines, on a full disk, during an outage that
     /// began at `since_ms`. Other outages stop this clock. Here, the time since this leader noticed
     /// the full disk still counts, because an abort may be the only way to free space.
@@ -72,10 +55,7 @@ impl Replica {
         }
         let time_ms = cluster_time(ctx, reports, now)?;
         let (kind, due_ms) = match (ctx.no_room(), idle_time.outage_since) {
-            (None, None) => {
-                deadlines.spent = 0;
-                (Kind::Cursor, time_ms)
-            }
+            (None, None) => (Kind::Cursor, time_ms),
             (Some(Rejection::DiskFull), Some(since_ms)) => {
                 (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
             }
@@ -85,7 +65,22 @@ impl Replica {
         };
         let due = tables.transactional_ids.latest().due(due_ms);
         let due = due.filter(|(_, change)| kind == Kind::Cursor || matches!(change, Change::TimeOut));
-        let changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
+        let mut changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
+
+        let ids = tables.transactional_ids.latest();
+        if kind == Kind::Trim {
+            // A full disk takes no copies. But a commit whose streams are all dropped needs none.
+            let emptied = ids.unfinished().filter(|(_, row, open)| row.is_copying() && open.counts.is_empty());
+            changes.extend(emptied.take(1).map(|(id, ..)| (id.to_owned(), Change::Commit)));
+        } else if changes.is_empty()
+            && ctx.space.is_short()
+            && let Some((id, _)) = ids.holder().filter(|(id, _)| !ids.get(id).is_some_and(Row::is_copying))
+        {
+            // The oldest transaction keeps all later bookkeeping from being freed.
+            changes.push((id.to_owned(), Change::TimeOut));
+            ctx.space.note_release();
+        }
+
         (!changes.is_empty()).then(|| ControlEntry::new(kind, Changes { time_ms, changes }.encode()))
     }
 }

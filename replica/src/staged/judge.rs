@@ -20,6 +20,8 @@ use crate::groups::commands::{check_commit, is_group_name};
 use crate::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
 use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
+use crate::space::Demand;
+use crate::space::reserve::Purpose;
 use crate::streams::table::{StreamAppend, StreamRefusal};
 use crate::tables::Tables;
 use crate::topics::producers::{self, Batch, judge_sequence};
@@ -75,6 +77,12 @@ impl Replica {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = Queued { claim, action, members };
         let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| validate(&queued).err());
+        let demand = if matches!(queued.action, Action::Stage(_)) {
+            Demand::Deferred(queued.len_bytes())
+        } else {
+            Demand::Bookkeeping(HEADER_BYTES + queued.len_bytes())
+        };
+        let invalid = invalid.or_else(|| self.ctx.space.ration(&queued.claim.by, demand, now.tick).err());
         match (self.ctx.refusal(), invalid) {
             (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
             (Some(rejection), _) | (None, Some(rejection)) => self.ctx.answer(request, Err(rejection)),
@@ -92,10 +100,14 @@ impl Replica {
             Action::Abort(_) | Action::Abandon(_) => true,
             Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
         };
+
+        // Beyond the budget, a transaction is aborted at its deadline, when many aborts share an entry.
+        let Claim { id, by, .. } = &queued.claim;
+        let is_granted =
+            aborts && self.ctx.reserve.spend(by, Purpose::Others, id.len(), self.ctx.config.checkpoint_bytes).is_ok();
         match cluster_time(&self.ctx, &self.reports, now) {
-            Some(time_ms) if aborts && self.deadlines.may_use_reserve(&self.ctx, &queued.claim.id) => {
-                let bytes = self.propose_staged(now, time_ms, request, queued);
-                self.deadlines.spend(bytes);
+            Some(time_ms) if is_granted => {
+                self.propose_staged(now, time_ms, request, queued);
                 self.drain_core(now);
             }
             _ => self.ctx.answer(request, Err(Rejection::DiskFull)),
@@ -132,12 +144,6 @@ impl Replica {
         self.proposals.proposed(index, (lane(&claim.by), bytes), 1, now.tick);
         self.ctx.replies.on_commit(index, request, answer);
         bytes
-    }
-
-    /// Reports the free bytes of the log's file system. While transactions have staged batches, the
-    /// leader reserves free space equal to the size of those batches, because a commit copies them.
-    pub fn note_free_bytes(&mut self, bytes: u64) {
-        self.ctx.disk.set_free_bytes(bytes);
     }
 
     /// The transactional ids, as of the last entry that is committed and durable here.
@@ -335,12 +341,8 @@ impl Judge<'_> {
         if growth > 0 {
             self.grow(row, accepted.growth + growth)?;
         }
-        // Require enough free disk space for a second copy of all staged batches, because the
-        // commit copies them.
-        let room = self.ctx.disk.room_beside(self.ids().staged_bytes() + bytes as u64);
-        if !room.admits(HEADER_BYTES + ID_BYTES_MAX + bytes) {
-            return Err(Rejection::DiskFull);
-        }
+        self.ctx.admit(Demand::Deferred(bytes), HEADER_BYTES + ID_BYTES_MAX + bytes)?;
+
         let (mut sequences, count) = known.unwrap_or_default();
         sequences.add(&batch.at(end + count));
         accepted.streams.insert(id, (sequences, count + u64::from(batch.count())));

@@ -342,7 +342,8 @@ fn a_transaction_is_aborted_at_its_deadline_without_the_time_of_an_outage() {
 #[test]
 fn staged_batches_keep_space_for_their_commit() {
     let mut shop = Shop::begun();
-    shop.node.replica.note_free_bytes(1000 << 10);
+    shop.disk.full(Some(shop.disk.used_bytes() + (1500 << 10)));
+    shop.node.measure();
     assert_eq!([shop.stage(1, 0, 300 << 10), shop.stage(1, 1, 300 << 10)], [Ok(0), Err(Rejection::DiskFull)]);
     let appended = [(); 2].map(|()| shop.append(StreamHead::default(), 300 << 10));
     assert_eq!((appended, shop.commit(), shop.ends()), ([Ok(()), Err(Rejection::DiskFull)], Ok(()), [2, 0]));

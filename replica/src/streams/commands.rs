@@ -10,10 +10,9 @@ use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChan
 use graven_protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
 };
-use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL};
+use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
 
-use super::full_disk::FullDiskBudgets;
 use super::table::{
     NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, Topic,
     encode_commands, streams_full,
@@ -25,6 +24,8 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::scheduled::judge::check_close;
 use crate::scheduled::target_of;
 use crate::shares::{Submitter, Usage};
+use crate::space::Demand;
+use crate::space::reserve::Purpose;
 use crate::staged::keeps_open;
 use crate::tables::Tables;
 use crate::topics::commands as topics;
@@ -35,6 +36,8 @@ use crate::work::table::StreamCursors;
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
 const COMMANDS_MAX: usize = 512;
+/// The bytes that each partition adds to a command for a topic.
+const PARTITION_BYTES: usize = 25;
 /// Maximum number of bytes that one command adds to the stream table.
 const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
 
@@ -44,7 +47,7 @@ pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
     topics: Waiting<(Submitter, TopicCommand)>,
-    on_full_disk: FullDiskBudgets,
+
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
     /// The highest stream id that was assigned before the log entry now being built. Streams with
@@ -64,6 +67,15 @@ impl Command for StreamCommand {
             StreamCommand::Create(new) if new.retention != StreamRetention::default() => STREAM_RETENTION_LEVEL,
             StreamCommand::Set { .. } | StreamCommand::Trim { .. } => STREAM_RETENTION_LEVEL,
             _ => STREAMS_LEVEL,
+        }
+    }
+
+    fn demand(&self) -> Demand {
+        match self {
+            // A queue may need a stream for its dead letters.
+            StreamCommand::Create(_) => Demand::Output(COMMAND_BYTES_MAX),
+            StreamCommand::Drop(_) => Demand::Owed,
+            _ => Demand::COMMAND,
         }
     }
 
@@ -89,6 +101,10 @@ impl Command for PlannedTrims {
         STREAM_RETENTION_LEVEL
     }
 
+    fn demand(&self) -> Demand {
+        Demand::Owed
+    }
+
     fn frees_space(&self) -> bool {
         true
     }
@@ -103,6 +119,16 @@ impl Command for TopicCommand {
 
     fn level(&self) -> u32 {
         if matches!(self, TopicCommand::Compact(..)) { PACKED_LEVEL } else { KAFKA_LEVEL }
+    }
+
+    fn demand(&self) -> Demand {
+        match self {
+            TopicCommand::Create(_, partitions, _)
+            | TopicCommand::Change(ChangeTopic { partitions: Some(partitions), .. }) => {
+                Demand::Output((*partitions).min(PARTITIONS_MAX) as usize * PARTITION_BYTES)
+            }
+            _ => Demand::COMMAND,
+        }
     }
 
     fn frees_space(&self) -> bool {
@@ -126,30 +152,12 @@ impl StreamQueue {
         self.waiting.push(request, (by, command), "streams")
     }
 
-    /// Counts a command against the limited number of stream commands that are allowed on a full
-    /// disk.
-    fn spend(
-        &mut self,
-        ctx: &Context,
-        streams: &Streams,
-        by: &Submitter,
-        command: &StreamCommand,
-    ) -> Result<(), Failure> {
-        let partitions = match command {
-            StreamCommand::Drop(id) | StreamCommand::Set { id, .. } => {
-                streams.latest(*id).map_or(1, |it| it.partitions())
-            }
-            _ => 1,
-        };
-        self.on_full_disk.spend(by, (command, partitions), ctx.config.checkpoint_bytes)
-    }
-
     /// Adds the requests about topics to `commands`. These must be the last commands of the log
     /// entry, because the other commands are validated against the partitions that existed before
     /// the entry.
     fn draft_topics(
         &mut self,
-        ctx: &Context,
+        ctx: &mut Context,
         judge: &mut Judge<'_>,
         draft: &mut Draft,
         commands: &mut Vec<StreamCommand>,
@@ -161,7 +169,7 @@ impl StreamQueue {
                 let spent = match &command {
                     TopicCommand::Change(ChangeTopic { id, changes, .. }) if command.frees_space() => {
                         let set = StreamCommand::Set { id: *id, changes: *changes };
-                        self.spend(ctx, judge.streams, &by, &set).map_err(Rejection::from)
+                        spend_reserve(ctx, judge.streams, &by, &set).map_err(Rejection::from)
                     }
                     _ => Err(Rejection::DiskFull),
                 };
@@ -189,7 +197,7 @@ impl StreamQueue {
     /// Adds the next batch of retention trims to `commands`, skipping outdated ones. These must be
     /// the first commands of the log entry, because an earlier command could change the retention
     /// that a trim is based on.
-    fn draft_planned(&mut self, leader: &Leader<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+    fn draft_planned(&mut self, leader: &mut Leader<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
         let Leader { ctx, tables, time_ms, .. } = leader;
         let slowest = Slowest::new(&tables.streams, tables.stream_cursors.latest());
@@ -199,7 +207,7 @@ impl StreamQueue {
             })
         });
         if draft.uses_reserve {
-            self.on_full_disk.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
+            ctx.reserve.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
         for PlannedTrim { id, mark, needs_sample, .. } in trims {
             commands.push(StreamCommand::Advance { id, mark });
@@ -229,22 +237,25 @@ impl Queue for StreamQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let Leader { ctx, tables, time_ms, counts_idle_time, .. } = &*leader;
+        let Leader { tables, time_ms, counts_idle_time, .. } = *leader;
+        let ctx = &mut *leader.ctx;
         let streams = &tables.streams;
-        let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && *counts_idle_time;
-        let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
+        let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && counts_idle_time;
+        let ended = if may_end { streams.ended(time_ms) } else { Vec::new() };
         let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
         if !draft.uses_reserve {
-            self.on_full_disk = FullDiskBudgets::default();
+            ctx.reserve.refill();
         }
         if ended.is_empty() && self.len() == 0 {
             return draft;
         }
         let mut commands = Vec::new();
         self.draft_planned(leader, &mut draft, &mut commands);
+
+        let ctx = &mut *leader.ctx;
         let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
         let mut judge = Judge { cursors, ..Judge::new(streams) };
-        ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
+        ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, time_ms), &mut commands));
         self.last_id = streams.last_id();
         // On a full disk, stream commands are logged in `Trim` entries. Refuse them until the
         // feature level shows that all nodes understand such entries.
@@ -267,7 +278,7 @@ impl Queue for StreamQueue {
                 continue;
             }
             if draft.uses_reserve
-                && let Err(failure) = self.spend(ctx, streams, &by, &command)
+                && let Err(failure) = spend_reserve(ctx, streams, &by, &command)
             {
                 draft.judged.push((request, Err(failure.into())));
                 continue;
@@ -310,6 +321,22 @@ impl Queue for StreamQueue {
         }
         leader.ctx.hold(leader.now, index, refused);
     }
+}
+
+/// Charges a command to the budget of a full disk.
+fn spend_reserve(ctx: &mut Context, streams: &Streams, by: &Submitter, command: &StreamCommand) -> Result<(), Failure> {
+    let purpose = match command {
+        _ if by.owner.is_some() => Purpose::Others,
+        StreamCommand::Drop(_) => Purpose::AdminDrops,
+        _ => Purpose::AdminChanges,
+    };
+    let partitions = match command {
+        StreamCommand::Drop(id) | StreamCommand::Set { id, .. } => {
+            streams.latest(*id).map_or(1, |row| row.partitions())
+        }
+        _ => 1,
+    };
+    ctx.reserve.spend(by, purpose, partitions as usize * PARTITION_BYTES, ctx.config.checkpoint_bytes)
 }
 
 /// Whether `command` would close a stream or a partition in which an open transaction has staged

@@ -5,7 +5,7 @@ pub mod commands;
 pub mod directory;
 pub(crate) mod entry;
 pub(crate) mod front;
-pub(crate) mod full_disk;
+
 pub mod merge;
 pub mod part;
 pub mod reader;

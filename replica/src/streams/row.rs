@@ -279,7 +279,7 @@ impl Stream {
     /// submits on the client's behalf.
     #[must_use]
     pub fn creator(&self) -> Submitter {
-        Submitter { name: format!("the creator of stream {}", self.name).into(), owner: self.owner }
+        Submitter::for_owner(format!("the creator of stream {}", self.name).into(), self.owner)
     }
 
     /// Number of appends to this stream, including trimmed ones.

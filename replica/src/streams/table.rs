@@ -279,6 +279,14 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
+    /// Like [`Streams::first_kept`], but only for the streams that admins have created, and at most
+    /// `limit`. Hidden streams count too, because their records are copied out of the way.
+    pub(crate) fn first_kept_for_admin(&self, limit: u64) -> u64 {
+        let stops_retention = |id| self.latest(id).is_none_or(|row| !row.owner.is_some() || row.is_hidden());
+        let mut pins = self.summary.pins.range(..=(limit, u64::MAX));
+        pins.find(|(_, id)| stops_retention(*id)).map_or(limit, |(place, _)| place.saturating_sub(1))
+    }
+
     /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also
     /// keep the offsets that compaction has emptied, or a consumer at such an offset would get an
     /// out-of-range error. Takes time linear in the number of streams.

@@ -17,6 +17,7 @@ use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
 use crate::archive::remote::ObjectFault;
 use crate::archive::{RecordReadError, RecordReader};
+use crate::trims::expiry::has_expired;
 
 /// Maximum number of streams trimmed by one log entry. An entry with this many trims has about 200
 /// KB.
@@ -45,6 +46,8 @@ pub struct DueStreams {
     /// The log's first offset. A trim of the log has removed all earlier records.
     pub log_first: u64,
     pub(crate) expired: Vec<u64>,
+    /// See [`Replica::expired_before`](crate::Replica::expired_before).
+    pub(crate) expired_before: u64,
 }
 
 /// A command that trims streams; see [`Replica::submit`](crate::Replica::submit).
@@ -186,7 +189,12 @@ impl DueStreams {
             })?;
         }
         let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
-        let floor = stream.first_offset().max(self.reading(stream).floor);
+        let mut floor = stream.first_offset().max(self.reading(stream).floor);
+        if self.expired_before > self.log_first && has_expired(stream, self.expired_before) {
+            let unexpired = &mut Entries::new(reader, self.expired_before);
+            floor = floor.max(StreamCursor::open_in(unexpired, stream, StreamStart::Beginning)?.1);
+        }
+
         let mut mark = Mark { offset: end, ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));

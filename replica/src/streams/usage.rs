@@ -1,47 +1,167 @@
 //! Estimates the disk space used by a client's streams, to enforce the client's disk quota.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{GROUP_HEADER_BYTES, RECORD_HEADER_BYTES};
+use graven_protocol::streams::StreamStart;
 
+use super::directory::Entries;
+use super::reader::{StreamCursor, StreamStep};
 use super::table::{Stream, Streams};
+use crate::archive::RecordReader;
 
-/// Estimates the disk space used by the streams in `own`. This includes their records with headers.
-/// For a fork, it also includes the inherited records that the source stream has trimmed or
-/// dropped.
+/// The disk space that some streams use: their records with headers, and for a fork also the
+/// inherited records that the source has trimmed or dropped.
 ///
-/// The table has no sizes of single records, so inherited records are counted at an upper bound.
-/// `record_bytes_max` is the size limit of a record.
-pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
-    let (mut bytes, mut inherited) = (0_u64, HashMap::<u64, Range<u64>>::new());
-    for stream in own {
-        bytes += with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes());
-        // Count scheduled records twice, because delivery copies them from the hidden stream into
-        // this stream.
-        bytes += streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
-        for source in stream.sources() {
-            let (first, end) = (stream.first_offset(), source.end.0 + u64::from(source.end.1 > 0));
-            if first < end {
-                let range = inherited.entry(source.id).or_insert(first..end);
-                *range = range.start.min(first)..range.end.max(end);
+/// The table has no sizes of single records. So it gives only an upper bound for inherited records,
+/// and for a stream that a trim of the log has cut. [`Tally::sample`] corrects those.
+#[derive(Debug, Default)]
+pub struct Tally {
+    counted: u64,
+    uncertain: Vec<Uncertain>,
+    log_first: u64,
+}
+
+/// Records whose size only reading can tell.
+#[derive(Debug)]
+struct Uncertain {
+    /// A stream through which at least some of the records can be read.
+    stream: Arc<Stream>,
+    offsets: Range<u64>,
+    bytes_max: u64,
+}
+
+impl Tally {
+    /// Counts the streams in `own`. `record_bytes_max` is the size limit of a record, and
+    /// `log_first` the log's first offset.
+    pub fn of<'a>(
+        streams: &Streams,
+        own: impl Iterator<Item = &'a Arc<Stream>>,
+        record_bytes_max: u64,
+        log_first: u64,
+    ) -> Tally {
+        let mut tally = Tally { log_first, ..Tally::default() };
+        let mut inherited = HashMap::<u64, Uncertain>::new();
+
+        for stream in own {
+            tally.add_own(stream);
+            // Scheduled records count twice, because delivery copies them into this stream.
+            tally.counted +=
+                streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
+
+            for source in stream.sources() {
+                let offsets = stream.first_offset()..source.end.0 + u64::from(source.end.1 > 0);
+                if offsets.is_empty() {
+                    continue;
+                }
+                let new = || Uncertain { stream: Arc::clone(stream), offsets: offsets.clone(), bytes_max: 0 };
+                let part = inherited.entry(source.id).or_insert_with(new);
+                if offsets.end > part.offsets.end {
+                    part.stream = Arc::clone(stream);
+                }
+                part.offsets = part.offsets.start.min(offsets.start)..part.offsets.end.max(offsets.end);
             }
         }
+
+        for (id, part) in inherited {
+            if let Some(source) = streams.get(id) {
+                tally.add_inherited(source, part, record_bytes_max);
+            }
+        }
+        tally
     }
-    let of_source = |(id, Range { start, end }): (u64, Range<u64>)| {
-        let source = streams.get(id)?;
-        let trimmed = if start < source.first_offset() { source.info.bytes - source.kept_bytes() } else { 0 };
-        // The untrimmed records of an undropped source are charged to the source, not to the fork.
-        let (end, most) = if source.info.is_dropped {
-            (end, trimmed + source.kept_bytes())
+
+    fn add_own(&mut self, stream: &Arc<Stream>) {
+        let offsets = stream.first_offset().max(own_first(stream))..stream.info.next_offset;
+        let bytes_max = with_headers(stream, offsets.clone(), |_| stream.kept_bytes());
+
+        if stream.mark().place.saturating_sub(1) >= self.log_first {
+            self.counted += bytes_max;
         } else {
-            (end.min(source.first_offset()), trimmed)
-        };
-        Some(with_headers(source, start..end, |records| most.min(records.saturating_mul(record_bytes_max))))
-    };
-    inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
+            self.uncertain.push(Uncertain { stream: Arc::clone(stream), offsets, bytes_max });
+        }
+    }
+
+    fn add_inherited(&mut self, source: &Stream, mut part: Uncertain, record_bytes_max: u64) {
+        let has_trimmed = part.offsets.start < source.first_offset();
+        let mut payload_max = if has_trimmed { source.info.bytes - source.kept_bytes() } else { 0 };
+
+        // The untrimmed records of an undropped source are charged to the source, not to the fork.
+        if source.info.is_dropped {
+            payload_max += source.kept_bytes();
+        } else {
+            part.offsets.end = part.offsets.end.min(source.first_offset());
+        }
+
+        let payload = |records: u64| payload_max.min(records.saturating_mul(record_bytes_max));
+        part.offsets.start = part.offsets.start.max(own_first(source));
+        part.bytes_max = with_headers(source, part.offsets.clone(), payload);
+        self.uncertain.push(part);
+    }
+
+    /// An upper bound of the disk space.
+    #[must_use]
+    pub fn bytes_max(&self) -> u64 {
+        self.uncertain.iter().map(|part| part.bytes_max).fold(self.counted, u64::saturating_add)
+    }
+
+    /// An estimate of the disk space, from samples of the records. Blocks on the disk.
+    #[must_use]
+    pub fn sample(mut self, reader: &RecordReader) -> u64 {
+        self.uncertain.sort_by_key(|part| Reverse(part.bytes_max));
+        for part in self.uncertain.iter_mut().take(SAMPLED_STREAMS_MAX) {
+            let sampled = part.sample(&mut Entries::new(reader, self.log_first));
+            part.bytes_max = part.bytes_max.min(sampled.unwrap_or(u64::MAX));
+        }
+        self.bytes_max()
+    }
 }
+
+impl Uncertain {
+    /// Splits the remaining offsets into equal strata, and scales up the beginning of each. `None`
+    /// if the records cannot be read.
+    fn sample(&self, entries: &mut Entries<'_>) -> Option<u64> {
+        let Uncertain { stream, offsets, .. } = self;
+        if offsets.start < stream.first_offset() {
+            return None;
+        }
+
+        let (_, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
+        let first = begins.max(offsets.start);
+        let width = offsets.end.saturating_sub(first).div_ceil(STRATA).max(1);
+
+        let mut bytes = 0;
+        for from in (first..offsets.end).step_by(width as usize) {
+            let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(from)).ok()?;
+            let frames = match cursor.read_on(entries, stream, 1).ok()? {
+                StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
+                StreamStep::Trimmed { .. } => continue,
+            };
+
+            let read: u64 = frames.iter().map(|frame| frame.body().len() as u64).sum();
+            let covered = cursor.next_offset().saturating_sub(frames.first()?.header().base_offset.min(from));
+            bytes += read * width.min(offsets.end - from) / covered.max(1);
+        }
+        Some(bytes)
+    }
+}
+
+/// The [upper bound](Tally::bytes_max) of the disk space of the streams in `own`.
+pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
+    Tally::of(streams, own, record_bytes_max, 0).bytes_max()
+}
+
+/// The offset of the first record that `stream` has not inherited.
+fn own_first(stream: &Stream) -> u64 {
+    stream.info.source.map_or(0, |source| source.next_offset())
+}
+
+/// Together, these limit one estimate to about a thousand reads.
+const SAMPLED_STREAMS_MAX: usize = 64;
+const STRATA: u64 = 16;
 
 /// Total size of the dead letter streams that count against the quota of the client that created
 /// `source`; 0 if that client is an admin.
@@ -56,7 +176,7 @@ pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
 /// inherited as a fork are not counted. `payload` returns the size of a given number of records
 /// without headers.
 fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
-    let own_first = stream.info.source.map_or(0, |source| source.next_offset());
+    let own_first = own_first(stream);
     let records = offsets.end.saturating_sub(offsets.start.max(own_first));
     let all = stream.info.next_offset.saturating_sub(own_first).max(1);
     // Assume that this range has the same average number of records per append as the whole stream.

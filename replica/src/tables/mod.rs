@@ -27,6 +27,7 @@ use crate::streams::table::Streams;
 use crate::tokens::table::Tokens;
 use crate::topics::producers::Producers;
 use crate::transactions::entry::table_commands;
+use crate::trims::expiry::Expiry;
 use crate::trims::table::Trims;
 use crate::work::table::StreamCursors;
 // Re-exports that keep older import paths working.
@@ -53,6 +54,7 @@ pub(crate) struct Tables {
     pub(crate) archive: Replicated<Archive>,
     pub(crate) transactional_ids: Replicated<TransactionalIds>,
     pub(crate) histories: Replicated<Histories>,
+    pub(crate) expiry: Replicated<Expiry>,
 }
 
 impl Tables {
@@ -67,7 +69,7 @@ impl Tables {
     }
 
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 13] {
+    fn all(&self) -> [&dyn LogTable; 14] {
         [
             &self.trims,
             &self.cursors,
@@ -82,10 +84,11 @@ impl Tables {
             &self.archive,
             &self.transactional_ids,
             &self.histories,
+            &self.expiry,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 13] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 14] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -100,6 +103,7 @@ impl Tables {
             &mut self.archive,
             &mut self.transactional_ids,
             &mut self.histories,
+            &mut self.expiry,
         ]
     }
 

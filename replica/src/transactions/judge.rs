@@ -118,10 +118,8 @@ impl Replica {
         {
             return Ok((None, answer));
         }
-        // A Kafka transaction's batches are first staged in the log, and copied into their streams
-        // on commit. Disk space is reserved for the copies; only a copying transaction may use it.
-        let is_copy = transaction.extension.as_ref().is_some_and(|extension| extension.copies_staged());
-        let promised = if is_copy { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
+
+        let demand = transaction.demand();
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
         let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;
@@ -135,9 +133,9 @@ impl Replica {
         if bytes > MAX_BODY_BYTES {
             return Err(Rejection::refused(ErrorCode::TooLarge, "the transaction does not fit into a log entry"));
         }
-        if !self.ctx.disk.room_beside(promised).admits(HEADER_BYTES + bytes) {
-            return Err(Rejection::DiskFull);
-        }
+        self.ctx.space.ration(&by, demand, now.tick)?;
+        self.ctx.admit(demand, HEADER_BYTES + bytes)?;
+
         let (mut spec, mut features, mut chunks, mut crc) = (spec, FEATURE_COMMANDS, Vec::new(), 0);
         for (line, group) in appends {
             let admitted = append(&mut self.tables, &group, (self.ctx.feature_level(), spec), &mut effects);

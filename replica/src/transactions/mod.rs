@@ -21,6 +21,7 @@ use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::keys::commands::KeyRequest;
 use crate::scheduled::judge::Scheduling;
+use crate::space::Demand;
 use crate::work::table::CursorKey;
 
 /// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
@@ -74,10 +75,9 @@ pub(crate) trait Extension: Debug + Send {
     /// the body of a `Cursor` entry.
     fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
 
-    /// Whether the transaction copies staged batches into their streams, and so may use the disk
-    /// space that is reserved for that copy.
-    fn copies_staged(&self) -> bool {
-        false
+    /// What the transaction needs disk space for.
+    fn demand(&self) -> Demand {
+        Demand::Owed
     }
 }
 
@@ -111,6 +111,30 @@ impl Transaction {
     #[must_use]
     pub fn new(steps: Vec<(u32, Step)>, attempt: Option<Attempt>) -> Transaction {
         Transaction { steps, attempt, extension: None }
+    }
+
+    /// What the transaction needs disk space for.
+    pub(crate) fn demand(&self) -> Demand {
+        if let Some(extension) = &self.extension {
+            return extension.demand();
+        }
+
+        let has = |is_wanted: fn(&Step) -> bool| self.steps.iter().any(|(_, step)| is_wanted(step));
+        let schedules = has(|step| matches!(step, Step::Schedule(_)));
+        let appends = has(|step| matches!(step, Step::Append(_)));
+        let puts = has(|step| matches!(step, Step::Key(request) if request.change.value.is_some()));
+        let consumes = has(|step| matches!(step, Step::Ack { .. } | Step::Advance { .. }));
+
+        let bytes = self.len_bytes();
+        if !(schedules || appends || puts) {
+            Demand::Bookkeeping(bytes)
+        } else if consumes {
+            Demand::Output(if schedules { 2 * bytes } else { bytes })
+        } else if schedules {
+            Demand::Deferred(bytes)
+        } else {
+            Demand::Data(bytes)
+        }
     }
 
     /// The approximate size of the transaction's log entry, in bytes.

@@ -22,15 +22,17 @@
 //! everything that depends on the log's time expire early.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention. Retention is disabled on nodes with an embedded state machine, whose snapshots
-//! determine the trims.
+//! own retention, but see `expiry`. Retention is disabled on nodes with an embedded state machine,
+//! whose snapshots determine the trims.
 
 use std::collections::VecDeque;
 
 use graven_frame::{Frame, Kind};
+use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{Membership, NodeId, Tick, quorum};
 use graven_wal::{FreeSpace, Waypoint};
 
+use super::expiry::encode_expiry;
 use super::table::encode_trim;
 use crate::archive::table::{ArchiveFile, FileList, Lane};
 use crate::config::Retention;
@@ -245,28 +247,33 @@ impl RetentionMarks {
         if !due || !self.decides(ctx) || ctx.core.transferring().is_some() {
             return None;
         }
-        let first = tables.trims.visible().first_offset;
+        let trimmed = tables.trims.visible().first_offset;
+        let first = trimmed.max(tables.expiry.visible().before);
         (self.has_news, self.looked) = (false, Some(now.tick));
         self.forget_before(first);
         // Only one trim at a time, including trims requested by clients.
-        if tables.trims.latest().first_offset > first {
+        if tables.trims.latest().first_offset > trimmed || tables.expiry.latest().before > first {
             return None;
         }
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
         let time_ms = trim_time(ctx, reports, now);
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
-        let wanted = self.too_much(archive).max(aged.map(|(before, _)| before))?;
-        self.wanted = wanted;
+        let wanted = self.too_much(archive).max(aged.map(|(before, _)| before)).unwrap_or(0).max(first);
+        self.wanted = self.wanted.max(wanted);
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
-        let before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
-        if before <= first {
-            return None;
-        }
+        let body = match before.min(tables.streams.first_kept().unwrap_or(u64::MAX)) {
+            unkept if unkept > trimmed => encode_trim(unkept),
+            _ if before > first && ctx.feature_level() >= SPACE_LEVEL => {
+                encode_expiry(Some(tables.streams.first_kept_for_admin(before)).filter(|before| *before > first)?)
+            }
+            _ => return None,
+        };
+
         if aged.is_some_and(|(_, cut)| cut) {
             self.paused_until = Some(now.tick.after(self.pause_us()));
         }
-        Some(ControlEntry::new(Kind::Trim, encode_trim(before)))
+        Some(ControlEntry::new(Kind::Trim, body))
     }
 
     /// The approximate size of the log from `offset` on, if retention wants to trim the record at

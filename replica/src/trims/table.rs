@@ -9,6 +9,7 @@
 
 use graven_frame::{Frame, Kind};
 
+use super::expiry::is_expiry;
 use crate::codec::Fields;
 use crate::staged::entry::changes_transactional_ids;
 use crate::streams::entry::changes_streams;
@@ -34,7 +35,10 @@ impl Table for Trims {
 
     fn concerns(frame: &Frame) -> bool {
         let is_other = |body: &[u8]| {
-            changes_streams(body) || changes_transactional_ids(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
+            is_expiry(body)
+                || changes_streams(body)
+                || changes_transactional_ids(body)
+                || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
         };
         frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }

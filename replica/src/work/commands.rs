@@ -11,6 +11,7 @@ use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, 
 
 use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
+use super::slowest::check_consumer;
 use super::slowest::inherited_cursors;
 use super::table::{
     Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
@@ -137,7 +138,7 @@ impl StreamCursorQueue {
             return commands;
         }
         for command in inherited_cursors(streams, latest, known_id).take(INHERITED_MAX) {
-            let by = Submitter { name: "".into(), owner: command.owner };
+            let by = Submitter::for_owner("".into(), command.owner);
             if judge.grow(&by, None, CURSOR_BYTES).is_ok() {
                 commands.push(command);
             }
@@ -278,7 +279,7 @@ impl StreamCursors {
     /// table.
     #[must_use]
     pub fn is_full(&self, queue: &WorkQueue) -> bool {
-        let by = Submitter { name: "".into(), owner: queue.owner };
+        let by = Submitter::for_owner("".into(), queue.owner);
         queue.unfinished.len() >= UNFINISHED_MAX
             || !queue.unfinished.is_empty() && Room::new(self).take(&by, queue.owner, DELIVERY_BYTES).is_err()
     }
@@ -308,6 +309,10 @@ impl Judge<'_> {
         if creates && named.is_some() {
             check_name(&command.key.1)?;
         }
+        if is_by_consumer(&command.change) {
+            check_consumer(self.tables, by, command.key.0, &command.key.1)?;
+        }
+
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
                 // Avoid the code `conflict`, which would make the worker retry.

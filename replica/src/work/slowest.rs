@@ -11,10 +11,14 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
+use crate::effect::Rejection;
+use crate::shares::Submitter;
 use crate::streams::table::{Stream, Streams};
+use crate::tables::Tables;
 
 /// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
 pub(crate) struct Slowest<'a> {
@@ -72,6 +76,30 @@ impl<'a> Slowest<'a> {
             && queues().any(|name| self.has_cursor(letters, name))
             && queues().any(|name| !self.has_cursor(letters, name))
     }
+}
+
+/// Checks that `by` may create or advance the cursor `name`. Where reading deletes records, a
+/// caller that may only read needs a cursor of its own, which must not be the stream's first.
+pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name: &str) -> Result<(), Rejection> {
+    if by.may_consume || !tables.streams.latest(stream).is_some_and(|row| row.is_kept_until_read()) {
+        return Ok(());
+    }
+
+    let cursors = tables.stream_cursors.latest();
+    let is_allowed = match cursors.get(&(stream, name.to_owned())) {
+        Some(cursor) => cursor.owner == by.owner,
+        None => cursors.of_stream(stream, "").next().is_some(),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+
+    let message = format!(
+        "moving the cursor {name:?} would delete records, because the stream keeps them until they are read; {} needs \
+        the role append, or credentials with --read and --cursor",
+        by.name
+    );
+    Err(Rejection::refused(ErrorCode::Forbidden, message))
 }
 
 /// The name of the topic that `stream` is a partition of; the stream's own name if it is not a

@@ -1,14 +1,15 @@
 """Disk space: dead records that make the archive run, full disks and their remedies, and shares."""
 
 import time
+from collections.abc import Callable
 
 from checks import check_stream
 from cluster import DISK_BYTES, EMPTY_BYTES, NODES, SEGMENT_BYTES
 from features import appends, streams
-from model import ADMIN, SHOP, TOPICS, Caller, Retention, Stream, Topic
-from ports import Port
+from model import ADMIN, SHOP, TOPICS, Caller, Cursor, Retention, Stream, Topic
+from ports import Port, Reply
 from rules import Rule, Violation, patiently, require
-from world import World, event
+from world import Expect, World, event
 
 # A node needs about twice its live records plus ten segments. The rest is for headers and dead letters.
 IDLE_BYTES = 10 * SEGMENT_BYTES + (2 << 20)
@@ -72,6 +73,8 @@ def run_out_of_space(world: World) -> None:
     # Shares do not limit what the bucket holds.
     if world.random.random() < 0.25 and not world.cluster.bucket:
         exceed_share(world)
+    elif world.random.random() < 0.5:
+        world.random.choice((drain_queue, outlast_retention, outlast_keys))(world)
     else:
         recover(world, fill(world))
     world.cluster.remove_fillers()
@@ -81,6 +84,64 @@ def run_out_of_space(world: World) -> None:
     world.is_tight = world.ports.prefers_leader = False
     world.await_service()
     appends.append_plain(world, ADMIN)
+
+
+def await_room(world: World, send: Callable[[], bool]) -> None:
+    """Repeats a write until the cluster has made room for it by itself."""
+    for _ in patiently(Rule.SPACE, "writes to resume without a remedy"):
+        if send():
+            return
+
+
+def outlast_retention(world: World) -> None:
+    """Writes twice the disks' room into a stream that keeps little."""
+    stream = create_bulk(world, ADMIN, "forever")
+    assert stream
+    streams.set_retention(world, Port.CLI, ADMIN, stream.topic, Retention("forever", 200_000))
+
+    world.is_tight = world.ports.prefers_leader = True
+    for _ in range(0, WRITTEN_BYTES_MAX, 300_000):
+        await_room(world, lambda: append_bulk(world, ADMIN, stream, 300_000))
+
+
+def outlast_keys(world: World) -> None:
+    """Writes twice the disks' room into one key, which the model does not know."""
+    world.is_tight = world.ports.prefers_leader = True
+    value = world.random.randbytes(200_000)
+    for _ in range(0, WRITTEN_BYTES_MAX, len(value)):
+        await_room(world, lambda: world.http(ADMIN, "PUT /v1/keys/bulk", value).is_done)
+        world.measure_log()
+
+    def delete() -> bool:
+        reply = world.http(ADMIN, "DELETE /v1/keys/bulk")
+        return reply.is_done or reply.code == "not_found"
+
+    await_room(world, delete)
+    # Old values are freed only under pressure, or on request.
+    await_room(world, lambda: world.cli(ADMIN, "archive", "now").is_done)
+
+
+def drain_queue(world: World) -> None:
+    """Fills the disks with a queue. Its consumer must be able to go on, which must free the space."""
+    queue = create_bulk(world, ADMIN, "until-read")
+    assert queue
+    world.is_tight = world.ports.prefers_leader = True
+    for _ in range(0, WRITTEN_BYTES_MAX, 300_000):
+        if not append_bulk(world, ADMIN, queue, 300_000):
+            break
+
+    world.counts["full disks"] += 1
+    for _ in range(world.random.randint(0, 20)):
+        world.perform()
+
+    def advance() -> Reply:
+        return world.http(ADMIN, f"PUT /v1/cursors/drain?stream={queue.name}", b"%d" % queue.end)
+
+    queue.cursors["drain"] = Cursor(queue.end)
+    queue.removable = queue.end
+    world.write(advance, lambda: False, Expect(is_idempotent=True, is_remedy=True))
+    for _ in range(5):
+        await_room(world, lambda: append_bulk(world, ADMIN, queue, 300_000))
 
 
 def fill(world: World) -> Stream:
@@ -142,15 +203,20 @@ def recover(world: World, large: Stream) -> None:
         check_stream(world, Port.HTTP, stream)
 
 
+def room_of_leader(world: World) -> int:
+    nodes = world.get("/v1/status").json()["nodes"]
+    return next((node["disk_room_bytes"] for node in nodes if node["role"] == "leader"), DISK_BYTES)
+
+
 def exceed_share(world: World) -> None:
     """A restricted application keeps ever more records, in new streams and forks. Its share must stop it."""
     world.is_tight = world.ports.prefers_leader = True
     fork_chance, stream = world.random.choice((0, 0.3, 1)), create_bulk(world, SHOP, "forever")
     while stream:
-        free = world.cluster.free_bytes(world.ports.leader())
+        free = room_of_leader(world)
         if free < DISK_BYTES / 8:
             time.sleep(SHARE_DELAY_S)
-        free = max(free, world.cluster.free_bytes(world.ports.leader()))
+        free = max(free, room_of_leader(world))
         if not append_bulk(world, SHOP, stream, 400_000):
             return
         if free < DISK_BYTES / 24:

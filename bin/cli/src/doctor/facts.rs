@@ -35,6 +35,8 @@ pub(super) struct ClusterFacts {
     pub(super) uncompacted: (u64, Vec<String>),
     /// The usage of the shared tables; empty if the node did not report it.
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
+    /// What takes the leader's disk space; empty if the leader did not report it.
+    pub(super) space: graven_protocol::space::SpaceUse,
     /// The stream cursors with the largest lag.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
     /// The consumer groups with the largest lag; `None` if the node did not describe its consumer

@@ -13,6 +13,7 @@ use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
+use graven_protocol::space::{DescribeSpace, SpaceUse};
 use graven_protocol::stream_retention::DescribeFront;
 use graven_protocol::tables::DescribeTables;
 use graven_protocol::topic_info::DescribeGroups;
@@ -52,6 +53,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 front: None,
                 uncompacted: Default::default(),
                 tables: Vec::new(),
+                space: SpaceUse::default(),
                 cursors: Vec::new(),
                 groups: None,
                 client: credentials,
@@ -80,6 +82,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         front: None,
         uncompacted: Default::default(),
         tables: Vec::new(),
+        space: SpaceUse::default(),
         cursors: Vec::new(),
         groups: None,
         client: credentials,
@@ -91,6 +94,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
         facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
+        facts.space = client.run(&DescribeSpace).await.unwrap_or_default();
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);

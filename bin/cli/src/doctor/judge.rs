@@ -8,6 +8,9 @@
 //! | `certificate_refused` | error | the cluster and this client refuse each other's certificate |
 //! | `damaged`, `recovering` | error, warning | a log lacks entries |
 //! | `diverged`, `vote_in_doubt` | error | a node must not start again |
+//! | `no_room` | error | the leader refuses new records |
+//! | `disk_tight` | warning | a node has less room than obligations |
+//! | `compaction_lag` | note | a topic makes the archive run early |
 //! | `disk_full` | error | only the log's reserve is left |
 //! | `disowned` | error | the peers refuse a process that uses a member's identity |
 //! | `data_directory`, `newer_format`, `unreadable` | error | the node cannot start |
@@ -39,6 +42,7 @@
 mod cluster;
 mod network;
 mod node;
+mod space;
 mod tables;
 
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
@@ -85,6 +89,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
         tables::judge(&cluster.tables, &mut found);
+        space::judge(cluster, &mut found);
     }
     if let Some(files) = &facts.files {
         node::judge_files(files, facts.now_ms, &mut found);
@@ -101,7 +106,7 @@ pub(super) fn exit_code(findings: &[Finding]) -> u8 {
         (6, &["damaged", "diverged", "vote_in_doubt"]),
         (3, &["no_leader", "cannot_commit", "unreachable", "disk_stalled"]),
         (5, &["certificate", "certificate_refused", "disowned"]),
-        (4, &["disk_full", "disk_space"]),
+        (4, &["disk_full", "disk_space", "no_room"]),
     ];
     let errors: Vec<&Finding> = findings.iter().filter(|finding| finding.level == Level::Error).collect();
     let of_kind = |codes: &[&str]| errors.iter().any(|finding| codes.contains(&finding.code));
@@ -221,8 +226,7 @@ impl Found {
             return;
         }
         let (free, node) = (place.free_bytes, Some(name));
-        let advice =
-            "enlarge the file system, remove other files from it (never from the data directory), or `graven trim`";
+        let advice = "enlarge the file system, remove other files from it (never from the data directory), or see `graven space`";
         let left = format!("{} of {} are free", human_size(free), human_size(place.total_bytes));
         if free < place.reserve_bytes {
             let what = format!("{left}, the log's next segments need {}", human_size(place.reserve_bytes));

@@ -143,3 +143,15 @@ fn a_missing_snapshot_is_a_loss() {
     restore(&minio, &dir, &[]).expect(6);
     assert_eq!(json(restore(&minio, &dir, &["--allow-loss"]))["losses"][0]["snapshot"], "orders");
 }
+
+#[test]
+fn verify_reports_a_bucket_without_a_base() {
+    let Some(minio) = Minio::start() else { return };
+    let bare = start(&minio, "bucket.every=1h");
+    let bucket = minio.bucket();
+    bare.run(&["bucket", "verify"], b"").expect(0);
+
+    delete(&bucket, &keys(&bucket, "/base/"));
+    let said = bare.run(&["bucket", "verify"], b"").expect(6);
+    assert!((said.text() + &said.stderr).contains("base"), "{said:?}");
+}

@@ -21,8 +21,8 @@ use super::POLL_EVERY;
 use crate::ask::{ask, look};
 use crate::context::NodeContext;
 use crate::context::staged_state::StagedState;
-use crate::disk_calls::{free_bytes, with_permit};
-use crate::input::Input;
+use crate::disk_calls::with_permit;
+
 use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::service::Admitted;
@@ -142,22 +142,14 @@ pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedSt
     }
 }
 
-/// Publishes the state of unfinished transactions, and reports the free disk space to the replica.
-/// Returns the transactions to copy next.
+/// Publishes the state of unfinished transactions. Returns the transactions to copy next.
 async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
     let survey = |replica: &Replica| {
         let copies = Vec::from_iter(replica.copies().take(COPIES_MAX));
-        (replica.transactional_ids().summary(now_ms()), replica.leads(), copies)
+        (replica.transactional_ids().summary(now_ms()), copies)
     };
-    let (open, leads, copies) = look(context, survey).await?;
+    let (open, copies) = look(context, survey).await?;
     context.staged.set_open(open);
-    if leads
-        && open.staged_bytes > 0
-        && let Some(free) = free_bytes(&context.config.data_dir)
-    {
-        // A failure means that the node is stopping.
-        let _ = context.inputs.send(Input::FreeBytes(free)).await;
-    }
     Ok(copies)
 }
 

@@ -25,7 +25,7 @@ use super::appends::UnitReply;
 use super::{Admitted, AppendResults, Appending};
 use crate::ask::{ask, look};
 use crate::budget::Charge;
-use crate::disk_calls::free_bytes;
+
 use crate::handle::NodeHandle;
 use crate::input::Input;
 use crate::range::now_ms;
@@ -83,7 +83,7 @@ impl Admitted {
         if claim.is_restricted {
             self.node.disk_shares.check(context, &self.caller).await?;
         }
-        let (mut requests, mut free) = (Vec::new(), free_bytes(&context.config.data_dir));
+        let mut requests = Vec::new();
         while !groups.is_empty() {
             let mut bytes = 0;
             let is_beyond = |group: &Group| {
@@ -91,12 +91,10 @@ impl Admitted {
                 bytes > STAGE_BYTES_MAX
             };
             let count = groups.iter().position(is_beyond).map_or(groups.len(), |count| count.max(1));
-            let (groups, claim, free) = (Vec::from_iter(groups.drain(..count)), claim.clone(), free.take());
+            let groups = Vec::from_iter(groups.drain(..count));
+            let claim = claim.clone();
             let counts = groups.iter().map(|group| group.header().count).collect();
             let (request, answer) = ReplicaRequest::new(move |replica, now, request| {
-                if let Some(free) = free {
-                    replica.note_free_bytes(free);
-                }
                 replica.stage(now, request, claim, Action::Stage(groups));
             });
             // If sending fails, the request is dropped, and its receiver reports the error.

@@ -52,8 +52,9 @@ const RECOUNTS_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     pass: Option<Pass>,
-    /// When the last compaction pass began, and the earliest start of the next pass.
+    /// When the last compaction pass began and ended, and the usual start of the next pass.
     began_ms: u64,
+    ended_ms: u64,
     next_ms: u64,
     /// The last `graven archive now` request for which a complete compaction pass has run.
     served: Option<Demand>,
@@ -135,7 +136,8 @@ impl Compaction {
         let (survey, timing, policies) = inputs;
         let demand = timing.demand.filter(|demand| demand.until <= packer.planner.from());
         let demand = demand.filter(|demand| self.served != Some(*demand));
-        if self.pass.is_none() && (demand.is_some() || self.is_behind || timing.time_ms >= self.next_ms) {
+        let next_ms = if packer.planner.is_pressed { self.ended_ms + PAUSE_MS } else { self.next_ms };
+        if self.pass.is_none() && (demand.is_some() || self.is_behind || timing.time_ms >= next_ms) {
             self.pass = Some(self.begin(packer.planner.list, inputs, demand));
         }
         let mut built = None;
@@ -146,6 +148,7 @@ impl Compaction {
         }
         if let Some(pass) = self.pass.take_if(|pass| pass.members.is_empty()) {
             self.next_ms = timing.time_ms + PAUSE_MS + PAUSE_MS_PER_FILE * pass.files_counted;
+            self.ended_ms = timing.time_ms;
             self.is_behind = pass.is_partial;
             self.served = pass.demand.filter(|_| !pass.is_partial).or(self.served);
         }
@@ -205,7 +208,7 @@ impl Pass {
                 break;
             }
             let Some(file) = self.next_file(list, main_lane_end) else {
-                self.end_phase();
+                self.end_phase(survey.pressure.room);
                 continue;
             };
             let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
@@ -248,11 +251,12 @@ impl Pass {
         lanes.into_iter().find_map(next).filter(|_| !is_cut_short)
     }
 
-    fn end_phase(&mut self) {
+    fn end_phase(&mut self, room: u64) {
         self.position = (Lane::Main, 0);
         self.phase = match self.phase {
             Phase::Counting => {
-                let is_thorough = self.is_thorough;
+                let dirty_bytes: u64 = self.members.values().map(|member| member.dirty_bytes).sum();
+                let is_thorough = self.is_thorough || dirty_bytes >= room / 2;
                 self.members.retain(|_, it| {
                     let has_work = it.dirty_bytes > 0 || it.has_expired_tombstones;
                     has_work && (is_thorough || it.is_overdue || it.dirty_bytes >= it.clean_bytes)

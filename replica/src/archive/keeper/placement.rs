@@ -145,7 +145,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         if self.placement.is_some_and(|it| it.local_bytes == u64::MAX) {
             spare += task.timing.log_bytes.saturating_sub(self.records.log().stats().bytes).min(list.bytes());
         }
-        let has_room = self.disk.free_bytes().map_err(Unfetched::Disk)? > file.bytes + spare;
+        let has_room = self.disk.free_bytes().map_err(Unfetched::Disk)?.min(task.room) > file.bytes + spare;
         let Some(key) = list.object_of(file).filter(|_| has_room) else { return Ok(false) };
         let (remote, mut fault) = (self.records.remote(), None);
         let read = |range, crc| remote.read(&key, range, crc, file.bytes).map_err(|it| fault = Some(it)).ok();

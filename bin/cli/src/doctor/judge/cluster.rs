@@ -291,7 +291,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         }
         Some(NodeState::DiskFull) => {
             let what = "only the reserve of its disk is left: it accepts no records";
-            let advice = "enlarge the file system, remove other files from it, or trim the log with `graven trim --before OFFSET`, which frees space on this node too; it then continues by itself";
+            let advice = "enlarge the file system, remove other files from it, or free what `graven space` lists; it then continues by itself";
             found.add(Level::Error, "disk_full", name, what, advice);
         }
         Some(NodeState::Ok) | None => {}

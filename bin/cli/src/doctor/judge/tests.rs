@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, MemberRole, NodeHealth, NodeRole, NodeState, NodeStatus};
+use graven_protocol::space::SpaceUse;
 use graven_protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
 
 use super::super::facts::{Barred, CertificateIs, ClusterFacts, Damaged, FileFacts, LogIs, NodeFacts};
@@ -79,6 +80,7 @@ fn well() -> ClusterFacts {
         front: None,
         uncompacted: Default::default(),
         tables: Vec::new(),
+        space: SpaceUse::default(),
         cursors: Vec::new(),
         groups: None,
         refused: None,

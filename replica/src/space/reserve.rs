@@ -1,25 +1,24 @@
-//! Limits (budgets) on the number of stream commands that are logged while the disk is full.
+//! The budget for commands that are logged while the disks are full.
 //!
 //! Such commands use the segment that is reserved for votes and trims, so each leader logs only a
-//! limited number. Each kind of command has a budget of its own, so that routine commands cannot
-//! use up the budget that an operator needs to free space.
+//! limited number. Each [`Purpose`] has its part of the budget, so that routine commands cannot use
+//! up what an operator needs to free space.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use graven_protocol::{ErrorCode, Failure};
 
-use super::table::{Stream, StreamCommand, Streams};
-use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::shares::{Capacity, Submitter};
+use crate::streams::table::{Stream, Streams};
+use crate::streams::trim::{PlannedTrim, STREAMS_AT_ONCE};
 
-/// On a full disk, each command budget allows one command for every this many bytes in a log
-/// segment. A command takes about 200 bytes.
+/// Each purpose gets one command for every this many bytes in a log segment.
 const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;
 const COMMANDS_MIN: usize = 32;
 const COMMANDS_MAX: usize = 1024;
-/// A command for a topic is charged as one extra command per this many partitions.
-const PARTITIONS_PER_COMMAND: usize = 8;
+/// The usual size of a command in the log. A larger command counts several times.
+const COMMAND_BYTES: usize = 200;
 /// Maximum number of retention trims on a full disk that free less than a segment.
 const SMALL_TRIMS_MAX: usize = 64;
 /// On a full disk, large retention trims are limited to one for every this many bytes in a log
@@ -29,56 +28,60 @@ const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 const EXPIRED_AT_ONCE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Budget {
+pub(crate) enum Purpose {
     AdminDrops,
     AdminChanges,
+    /// Changes of streams by other callers, and aborts of transactions.
     Others,
 }
 
 /// Counts of the commands that this leader has logged since the disk became full.
 #[derive(Debug, Default)]
-pub(super) struct FullDiskBudgets {
-    /// For each budget, the number of commands that each client has used.
-    commands: HashMap<Budget, HashMap<Arc<str>, usize>>,
+pub(crate) struct ReserveBudget {
+    /// For each purpose, the number of commands that each caller has used.
+    commands: HashMap<Purpose, HashMap<Arc<str>, usize>>,
     small_trims: usize,
     large_trims: usize,
 }
 
-impl FullDiskBudgets {
-    /// Charges a client's command to the budget for that kind of command. `partitions` is the
-    /// number of streams that the command affects.
+impl ReserveBudget {
+    /// Restores the whole budget, because the disks are no longer full.
+    pub(crate) fn refill(&mut self) {
+        self.commands.clear();
+        self.small_trims = 0;
+        self.large_trims = 0;
+    }
+
+    /// Charges a caller's command, which has `extra_bytes` more than usual.
     ///
     /// # Errors
-    /// `disk_full`, if its budget or the caller's share of it is used up.
-    pub(super) fn spend(
+    /// `disk_full`, if the purpose's part of the budget or the caller's share of it is used up.
+    pub(crate) fn spend(
         &mut self,
         by: &Submitter,
-        (command, partitions): (&StreamCommand, u32),
+        purpose: Purpose,
+        extra_bytes: usize,
         segment_bytes: u64,
     ) -> Result<(), Failure> {
-        let budget = match command {
-            _ if by.owner.is_some() => Budget::Others,
-            StreamCommand::Drop(_) => Budget::AdminDrops,
-            _ => Budget::AdminChanges,
-        };
         let limit = count(segment_bytes / SEGMENT_BYTES_PER_COMMAND).clamp(COMMANDS_MIN, COMMANDS_MAX);
-        let callers = self.commands.entry(budget).or_default();
-        let (used, own) = (callers.values().sum::<usize>() + 1, callers.get(&by.name).map_or(1, |own| own + 1));
+        let callers = self.commands.entry(purpose).or_default();
+        let used = callers.values().sum::<usize>() + 1;
+        let own = callers.get(&by.name).map_or(1, |own| own + 1);
+
         if used > limit || (Capacity { limit, of: "commands" }).check(&by.name, used, own).is_err() {
             let message = format!(
-                "there is no disk space for more changes of streams by {}; free space with `graven trim`, or enlarge \
-                the disks",
+                "there is no disk space for more changes by {}; enlarge the disks, or delete records with `graven trim`",
                 by.name
             );
             return Err(Failure::refused(ErrorCode::DiskFull, message).with("limit", limit as u64));
         }
-        callers.insert(Arc::clone(&by.name), own + partitions as usize / PARTITIONS_PER_COMMAND);
+        callers.insert(Arc::clone(&by.name), own + extra_bytes / COMMAND_BYTES);
         Ok(())
     }
 
     /// Keeps only the planned trims that justify using the reserved disk space. The others are
     /// planned again later, so small trims accumulate until they free a segment.
-    pub(super) fn select(&mut self, trims: &mut Vec<PlannedTrim>, streams: &Streams, segment_bytes: u64) {
+    pub(crate) fn select(&mut self, trims: &mut Vec<PlannedTrim>, streams: &Streams, segment_bytes: u64) {
         let freed = |trim: &PlannedTrim| {
             streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
         };
@@ -123,15 +126,13 @@ mod tests {
 
     #[test]
     fn routine_commands_leave_room_for_other_callers_and_for_drops() {
-        let mut budgets = FullDiskBudgets::default();
-        let (trim, drop) = (StreamCommand::Trim { id: 1, before: 1 }, StreamCommand::Drop(1));
-        let mut accepted = |name: &str, is_admin, command| {
-            let by = Submitter::new(name.into(), is_admin);
-            (0..1000).take_while(|_| budgets.spend(&by, (command, 1), 256 << 10).is_ok()).count()
+        let mut budget = ReserveBudget::default();
+let mut accepted = |name: &str, is_admin, purpose| {let by = Submitter::new(name.into(), is_admin);
+            (0..1000).take_while(|_| budget.spend(&by, purpose, 0, 256 << 10).is_ok()).count()
         };
-        let others = ["a", "b", "c", "d", "e", "f"].map(|name| accepted(name, false, &trim));
+        let others = ["a", "b", "c", "d", "e", "f"].map(|name| accepted(name, false, Purpose::Others));
         assert_eq!(others, [96, 8, 8, 8, 8, 0]);
-        assert_eq!([accepted("local", true, &trim), accepted("admin", true, &trim)], [96, 8]);
-        assert_eq!(accepted("admin", true, &drop), 96);
+        assert_eq!([accepted("local", true, Purpose::AdminChanges), accepted("admin", true, Purpose::AdminChanges)], [96, 8]);
+        assert_eq!(accepted("admin", true, Purpose::AdminDrops), 96);
     }
 }

@@ -1,0 +1,104 @@
+//! `graven space`: each node's account of disk space, and what holds the space.
+
+use std::time::Duration;
+
+use clap::Args;
+use graven_net::client::{Client, NodeStatus};
+use graven_net::tls::UnixTime;
+use graven_protocol::NodeValue;
+use graven_protocol::space::{
+    DescribeSpace, Hold, OWED_BYTES, RESTORE_EARLIEST_MS, ROOM_BYTES, SIZE_BYTES, SPACE_PROBLEM,
+};
+use serde::Serialize;
+use serde_json::json;
+
+use super::error::{CliResult, ErrorCode, Failure};
+use super::out::human_size;
+use super::{Global, context, out};
+
+/// Show what takes the disk space, and what would free it
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: graven space\n\n`owed` is free space that a node sets aside for work that it has accepted, and `room` is what is left for new records. The holds are estimates for the leader's disk, and may overlap."
+)]
+pub(crate) struct Space {}
+
+impl Space {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        context::with_client(global, async |client| {
+            let holds = client.run(&DescribeSpace).await?.holds;
+            let nodes = Vec::from_iter(client.status().await.nodes.iter().map(NodeSpace::of));
+            out::print_result(global, &json!({"nodes": nodes, "holds": holds}), || tables(&nodes, &holds))
+        })
+    }
+}
+
+/// A node's account. The sizes are unknown if the node does not answer, or is older.
+#[derive(Debug, Serialize)]
+pub(crate) struct NodeSpace {
+    name: String,
+    size_bytes: Option<u64>,
+    free_bytes: Option<u64>,
+    pub(crate) owed_bytes: Option<u64>,
+    pub(crate) room_bytes: Option<u64>,
+}
+
+impl NodeSpace {
+    pub(crate) fn of(node: &NodeStatus) -> NodeSpace {
+        let free_bytes = node.disk_free_bytes;
+        let room_bytes = number(node, ROOM_BYTES).min(free_bytes);
+
+        // A node also sets aside what it has used of its current segment, to allocate the next one.
+        let set_aside = free_bytes.zip(room_bytes).map(|(free, room)| free - room);
+        let owed_bytes = if room_bytes == Some(0) { number(node, OWED_BYTES).max(set_aside) } else { set_aside };
+        NodeSpace { name: node.name.clone(), size_bytes: number(node, SIZE_BYTES), free_bytes, owed_bytes, room_bytes }
+    }
+}
+
+fn tables(nodes: &[NodeSpace], holds: &[Hold]) -> String {
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), human_size);
+    let node_row = |node: &NodeSpace| {
+        [node.name.clone(), size(node.size_bytes), size(node.free_bytes), size(node.owed_bytes), size(node.room_bytes)]
+    };
+    let hold_row = |hold: &Hold| [hold.kind.clone(), hold.name.clone(), human_size(hold.bytes), hold.remedy.clone()];
+
+    let nodes = out::table(&["node", "size", "free", "owed", "room"], 1.., nodes.iter().map(node_row));
+    let holds = out::table(&["hold", "name", "size", "remedy"], 2..3, holds.iter().map(hold_row));
+    format!("{nodes}\n{holds}")
+}
+
+/// A hold with its name and remedy, as a part of a sentence.
+pub(crate) fn describe(hold: &Hold) -> String {
+    format!("the largest hold ({} {:?}, {}): {}", hold.kind, hold.name, human_size(hold.bytes), hold.remedy)
+}
+
+/// Adds the name of the largest hold to a node's refusal, if the caller may know it.
+pub(crate) async fn name_hold(client: &Client, failure: Failure) -> Failure {
+    let Failure::Error(mut error) = failure else { return failure };
+    if error.code == ErrorCode::DiskFull
+        && let Some(start) = error.message.find("the largest hold (")
+        && let Some(end) = error.message[start..].find("; see `graven space`")
+        && let Ok(Ok(space)) = tokio::time::timeout(NAME_TIMEOUT, client.run(&DescribeSpace)).await
+        && let Some(hold) = space.holds.first()
+    {
+        error.message.replace_range(start..start + end, &describe(hold));
+    }
+    Failure::Error(error)
+}
+
+/// Why a leader refuses new records.
+pub(crate) fn problem(node: &NodeStatus) -> Option<String> {
+    if let Some(NodeValue::Text(text)) = node.more.get(SPACE_PROBLEM)? { Some(text.clone()) } else { None }
+}
+
+/// The line of `graven status` about `restore --until`; `None` while nothing is archived.
+pub(crate) fn describe_reach(leader: &NodeStatus) -> Option<String> {
+    let earliest = UnixTime(number(leader, RESTORE_EARLIEST_MS)?.div_ceil(1000).cast_signed());
+    Some(format!("restore --until reaches back to {earliest} in a new backup"))
+}
+
+fn number(node: &NodeStatus, field: &str) -> Option<u64> {
+    if let Some(NodeValue::Number(number)) = node.more.get(field)? { Some(*number) } else { None }
+}
+
+const NAME_TIMEOUT: Duration = Duration::from_secs(1);

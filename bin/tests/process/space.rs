@@ -1,0 +1,168 @@
+//! The account of disk space under real nodes: what goes on while appends are refused, and what
+//! operators are told. `tests/space` fills disks with each kind of dead bytes.
+
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
+use crate::common::{Done, client_command, finish, wait_for};
+
+/// One node with about 15 MiB of room. `None` if the test cannot mount a disk.
+fn small_node(settings: &[&str]) -> Option<Bare> {
+    let mut bare = Bare::made(1, &[&[SMALL_SEGMENTS], settings].concat());
+    if let Err(why) = bare.mount(&[44]) {
+        skipped(&why);
+        return None;
+    }
+    bare.start_all();
+    Some(bare)
+}
+
+fn roomy_node(settings: &[&str]) -> Bare {
+    let mut bare = Bare::made(1, &[&["wal.segment_bytes=256K"], settings].concat());
+    bare.start_all();
+    bare
+}
+
+/// A client file with other credentials than the admin's.
+struct Caller(PathBuf);
+
+impl Caller {
+    fn new(bare: &Bare, name: &str, rights: &[&str]) -> Caller {
+        let dir = bare.dir.display().to_string();
+        bare.run(&[&["certs", "client", name, "--dir", &dir], rights].concat(), b"").expect(0);
+        Caller(bare.dir.join(format!("client-{name}/client.toml")))
+    }
+
+    fn run(&self, args: &[&str], input: &[u8]) -> Done {
+        finish(&mut client_command(&self.0, args), input)
+    }
+}
+
+/// Bytes that the archive cannot compress.
+fn noise(bytes: usize) -> Vec<u8> {
+    let mut noise = vec![0; bytes];
+    rand::fill(&mut noise[..]);
+    noise
+}
+
+fn json(done: &Done) -> Value {
+    serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{done:?}"))
+}
+
+#[test]
+fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
+    let Some(bare) = small_node(&["archive.after=never"]) else { return };
+    let other = Caller::new(&bare, "other", &["--role", "append", "--only", "other"]);
+    other.run(&["stream", "create", "other"], b"").expect(0);
+    bare.run(&["stream", "create", "jobs", "--keep", "until-read"], b"").expect(0);
+    bare.run(&["cursor", "advance", "billing", "0", "--stream", "jobs"], b"").expect(0);
+
+    let append = ["append", "--stream", "jobs", "--chunk", "50000", "--batch", "1"];
+    let said = bare.run(&append, &noise(30 << 20)).expect(4).stderr;
+    assert!(said.contains("billing of jobs") && said.contains("let its consumer catch up"), "{said}");
+    let said = other.run(&["append", "--stream", "other", "--whole"], &noise(900_000)).expect(4).stderr;
+    assert!(said.contains("let its consumer catch up") && !said.contains("jobs"), "{said}");
+
+    let space = json(&bare.run(&["space", "--json"], b"").expect(0));
+    assert!(space["holds"][0]["kind"] == "cursor" && space["holds"][0]["bytes"].as_u64() > Some(10 << 20), "{space}");
+    assert!(space["nodes"][0]["room_bytes"].as_u64() < space["nodes"][0]["owed_bytes"].as_u64(), "{space}");
+    let doctor = || bare.run(&["doctor", "--json"], b"").text();
+    wait_for("the finding", || (bare.run(&append, &noise(1 << 20)).code() == 4 && doctor().contains("no_room")).then_some(()));
+    assert!(doctor().contains("billing of jobs") && bare.says(1, "state") == "ok");
+
+    bare.run(&["lock", "billing", "--", "true"], b"").expect(0);
+    bare.run(&["read", "--stream", "jobs", "--cursor", "billing"], b"").expect(0);
+    wait_for("appends to resume", || (bare.run(&append, &noise(1 << 20)).code() == 0).then_some(()));
+    wait_for("the finding to go", || (!doctor().contains("no_room")).then_some(()));
+}
+
+#[test]
+fn a_trim_of_the_log_lowers_a_share() {
+    let Some(bare) = small_node(&["archive.after=never"]) else { return };
+    let app = Caller::new(&bare, "app", &["--role", "append", "--only", "app"]);
+    app.run(&["append", "--stream", "app", "--batch", "100"], &lines(0, 20_000)).expect(0);
+    bare.run(&["trim", "--before", "19900"], b"").expect(0);
+
+    let late = Caller::new(&bare, "late", &["--role", "append", "--only", "late"]);
+    let append = ["append", "--stream", "late", "--batch", "100"];
+    late.run(&append, &lines(0, 10_000)).expect(0);
+    wait_for("shares to apply", || {
+        if bare.says(1, "disk_room_bytes").as_u64() > Some(2 << 20) {
+            bare.run(&["append", "--batch", "100"], &lines(0, 4000)).expect(0);
+        }
+        late.run(&append, b"more\n").stderr.contains("used up its share").then_some(())
+    });
+    app.run(&["append", "--stream", "app"], b"more\n").expect(0);
+}
+
+#[test]
+fn retention_passes_a_record_that_an_application_keeps_forever() {
+    let mut bare = roomy_node(&["retention.bytes=1M"]);
+    let app = Caller::new(&bare, "app", &["--role", "append", "--only", "app"]);
+    app.run(&["stream", "create", "app", "--keep", "forever"], b"").expect(0);
+    app.run(&["append", "--stream", "app"], b"kept\n").expect(0);
+
+    for target in [&["--stream", "events"][..], &[]] {
+        bare.run(&[&["append", "--chunk", "10000", "--batch", "5"], target].concat(), &noise(5_000_000)).expect(0);
+    }
+    bare.run(&["append", "--stream", "events"], b"new\n").expect(0);
+    let size = |field| bare.says(1, field).as_u64().expect("a size");
+    wait_for("the space", || (size("bytes") + size("archive_bytes") < 3 << 20).then_some(()));
+
+    bare.kill(1);
+    bare.start_all();
+    assert_eq!(bare.run(&["read", "--stream", "app", "--linearizable"], b"").expect(0).text(), "kept\n");
+    assert_eq!(bare.run(&["read", "--stream", "events"], b"").expect(0).text(), "new\n");
+    assert_eq!(bare.run(&["read", "--from", "600", "--json"], b"").expect(4).error()["code"], "trimmed");
+    assert_eq!(bare.run(&["read", "--from", "922", "--format", "none"], b"").expect(0).text().trim(), "80");
+}
+
+#[test]
+fn a_reader_cannot_make_a_stream_delete_records() {
+    let bare = roomy_node(&[]);
+    let reader = Caller::new(&bare, "reader", &["--role", "read"]);
+    let consumer = Caller::new(&bare, "consumer", &["--role", "read", "--read", "jobs", "--cursor", "billing"]);
+    bare.run(&["stream", "create", "jobs", "--keep", "until-read"], b"").expect(0);
+    bare.run(&["append", "--stream", "jobs"], b"one\ntwo\n").expect(0);
+    let advance = |by: &Caller, name, offset| by.run(&["cursor", "advance", name, offset, "--stream", "jobs"], b"");
+
+    advance(&reader, "own", "1").expect(5);
+    advance(&consumer, "billing", "1").expect(0);
+    advance(&reader, "billing", "2").expect(5);
+    advance(&reader, "own", "1").expect(0);
+    advance(&reader, "own", "2").expect(0);
+}
+
+#[test]
+fn snapshots_of_applications_leave_a_quarter_of_the_disk() {
+    let mut bare = Bare::made(1, &[SMALL_SEGMENTS]);
+    if let Err(why) = bare.mount(&[144]) {
+        return skipped(&why);
+    }
+    bare.start_all();
+
+    let app = Caller::new(&bare, "app", &["--role", "append"]);
+    let state = vec![7; 47 << 20];
+    app.run(&["snapshot", "put", "a", "--offset", "0"], &state).expect(0);
+    app.run(&["snapshot", "put", "b", "--offset", "0"], &state).expect(4);
+    bare.run(&["snapshot", "put", "b", "--offset", "0"], &state).expect(0);
+}
+
+#[test]
+fn a_backup_is_updated_past_the_archive_and_status_tells_how_far_back_it_reaches() {
+    let bare = roomy_node(&[]);
+    let backup = bare.dir.join("backup").display().to_string();
+    bare.run(&["append"], b"first\n").expect(0);
+    bare.run(&["backup", &backup], b"").expect(0);
+    bare.run(&["append", "--batch", "100"], &lines(0, 5000)).expect(0);
+    assert_eq!(bare.says(1, "restore_earliest_ms"), Value::Null);
+
+    let last = json(&bare.run(&["read", "--from", "-1", "--format", "json"], b"").expect(0));
+    bare.run(&["archive", "now"], b"").expect(0);
+    wait_for("the old log to go", || (!bare.path(1, "data/0000000000000001.seg").exists()).then_some(()));
+    let expected = last["timestamp"].as_u64().map(|ms| ms + 1);
+    wait_for("the reach", || (bare.says(1, "restore_earliest_ms").as_u64() == expected).then_some(()));
+    bare.run(&["backup", "--update", &backup], b"").expect(0);
+}

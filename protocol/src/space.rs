@@ -1,0 +1,57 @@
+//! Disk space: what holds it, and what would free it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::Role;
+use crate::operation::{Operation, Semantics};
+
+/// The lowest feature level at which followers report their room, and at which the leader refuses
+/// new data before a disk is full.
+pub const SPACE_LEVEL: u32 = 13;
+
+/// The status field with the size of a node's file system.
+pub const SIZE_BYTES: &str = "disk_size_bytes";
+/// The status field with the free bytes that a node sets aside for accepted work.
+pub const OWED_BYTES: &str = "disk_owed_bytes";
+/// The status field with the bytes that a node has left for new data.
+pub const ROOM_BYTES: &str = "disk_room_bytes";
+/// The status field that says why a leader refuses new data.
+pub const SPACE_PROBLEM: &str = "space_problem";
+/// The status field with the earliest moment to which a new backup can be restored. It is absent
+/// until records are archived.
+pub const RESTORE_EARLIEST_MS: &str = "restore_earliest_ms";
+
+/// Lists what takes the leader's disk space.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeSpace;
+
+impl Operation for DescribeSpace {
+    const NAME: &'static str = "space.describe";
+    const ROLE: Role = Role::Read;
+    // Unlike a `Read`, this goes to the leader.
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = SpaceUse;
+}
+
+/// The reply to [`DescribeSpace`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceUse {
+    /// The largest holds, largest first.
+    pub holds: Vec<Hold>,
+    /// Some of the topics whose `max.compaction.lag.ms` is below `archive.after`.
+    pub hurried_topics: Vec<String>,
+}
+
+/// Something that keeps data on the disk. Several holds may keep the same bytes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// One word, such as `stream`, `cursor`, `snapshot` or `transaction`.
+    pub kind: String,
+    /// Which stream, cursor, snapshot or transaction it is.
+    pub name: String,
+    /// An estimate of the disk space that the hold keeps.
+    pub bytes: u64,
+    /// What would release the hold, the most harmless remedy first. It contains no names, so that
+    /// every caller may see it.
+    pub remedy: String,
+}

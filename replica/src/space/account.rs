@@ -1,0 +1,251 @@
+//! The account of disk space, which decides whether a request is admitted.
+//!
+//! Each node has a *limit*: the total of [`Written`] at which only the node's own obligations would
+//! still fit on its disk. Followers report theirs. *Room* is a limit, less the bytes written, less
+//! the copies that are owed. So the leader charges each entry to all nodes when it proposes the
+//! entry, and no report has to arrive in time to stop it.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use graven_protocol::ErrorCode;
+use graven_raft::Tick;
+use graven_wal::FreeSpace;
+
+use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed, with_padding};
+use super::written::Written;
+use crate::effect::Rejection;
+use crate::shares::Submitter;
+use crate::tables::Tables;
+
+/// What a request wants disk space for, with its size in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Demand {
+    /// Callers' new data, which needs room.
+    Data(usize),
+    /// New data that will be written a second time: staged batches and scheduled records.
+    Deferred(usize),
+    /// Data that a consumer must write to get on, such as a dead letter. It may use half of the
+    /// working space.
+    Output(usize),
+    /// The decision to commit a staged transaction. All copies that are owed must still fit.
+    Commit,
+    /// A change of cursors, groups or locks. It needs no room, but is rationed by caller.
+    Bookkeeping(usize),
+    /// Work that is already owed, or that frees space. It is always admitted.
+    Owed,
+}
+
+impl Demand {
+    /// The demand of a typical command, if it gets an entry of its own.
+    pub(crate) const COMMAND: Demand = Demand::Bookkeeping(256);
+}
+
+/// A node's own account, for operators.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Balance {
+    /// The free bytes that are set aside for accepted work.
+    pub owed_bytes: u64,
+    /// The bytes that are left for new data; 0 on a tight node.
+    pub room_bytes: u64,
+    /// The free space plus the node's log, checkpoints and archive.
+    pub capacity_bytes: u64,
+    /// Whether this node leads, and refuses new data.
+    pub is_refusing: bool,
+}
+
+/// How urgently the leader should free space.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pressure {
+    /// The room of the running node that has the least.
+    pub(crate) room: u64,
+    /// Whether a majority can store another archive file, even if that frees nothing.
+    pub(crate) affords_step: bool,
+    /// See [`Account::is_short`].
+    pub(crate) is_short: bool,
+}
+
+/// The limits that the leader has derived from the last reports.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    /// The highest limit that this node and a majority reach.
+    pub(super) majority: i64,
+    /// The lowest limit of a running node.
+    pub(super) least: i64,
+    /// The limit that a majority without this node clearly exceeds.
+    pub(super) elsewhere: i64,
+    /// The limit that may soon be in force: under another leader, or after the first reports.
+    pub(super) expected: i64,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { majority: UNLIMITED, least: UNLIMITED, elsewhere: -UNLIMITED, expected: -UNLIMITED }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Account {
+    pub(super) written: Written,
+    pub(super) disk: Measurement,
+    /// The size of the archive's files on this disk.
+    pub(crate) archive_bytes: u64,
+    /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
+    pub(crate) capacity: Option<u64>,
+    pub(super) obligations: Obligations,
+    pub(super) copies: i64,
+    pub(super) own_limit: Option<i64>,
+    pub(super) limits: Limits,
+    /// Whether the feature level allows refusing new data before a disk is full.
+    pub(super) is_enforced: bool,
+    /// The size of the largest request that was refused recently, and when that was noticed.
+    pub(super) wanted: Option<(i64, Tick)>,
+    /// The size of the largest refused request that is not in `wanted` yet.
+    pub(super) refused: Cell<i64>,
+    /// [`Account::spent`] at the last time when there was room.
+    pub(super) spent_with_room: i64,
+    /// Since when this node has had no room.
+    pub(super) tight_since: Option<Tick>,
+    /// Whether this node has been tight for so long that it keeps no old log for others' sake.
+    pub(crate) is_starved: bool,
+    pub(super) led_since: Option<Tick>,
+    /// When this leader first and last tried to hand over to a node with room.
+    pub(super) handing_over: Option<(Tick, Tick)>,
+    /// The bookkeeping of each caller in the second `rations_second`.
+    rations: HashMap<Arc<str>, i64>,
+    rations_second: u64,
+}
+
+impl Account {
+    /// Charges a new entry, which `tables` already include.
+    pub(crate) fn note_entry(&mut self, index: u64, frame_len: usize, tables: &Tables) {
+        let had_room = self.room() > 0;
+        self.written.add(index, signed(FreeSpace::record_bytes(frame_len)));
+        self.copies = copies(tables, self.disk.segment);
+
+        if had_room {
+            self.spent_with_room = self.spent();
+        }
+    }
+
+    /// Decides whether the leader may log a request.
+    #[inline]
+    pub(crate) fn admit(&self, demand: Demand) -> Result<(), Rejection> {
+        let Obligations { margin, working, .. } = self.obligations;
+        // The last request may exceed the room a little. Otherwise the room would never be used up,
+        // and smaller requests would go on overtaking a refused one.
+        let for_data = |bytes: i64| (bytes - margin / 4).max(1);
+
+        let needed = match demand {
+            Demand::Data(bytes) => for_data(bytes as i64),
+            Demand::Deferred(bytes) => for_data(bytes as i64 + with_padding(bytes as i64, self.disk.segment)),
+            Demand::Output(bytes) => bytes as i64 - working / 2,
+            Demand::Commit => -working - self.obligations.checkpoint,
+            Demand::Bookkeeping(_) | Demand::Owed => return Ok(()),
+        };
+        if needed <= self.room() { Ok(()) } else { self.refuse(demand, needed) }
+    }
+
+    #[cold]
+    fn refuse(&self, demand: Demand, needed: i64) -> Result<(), Rejection> {
+        // A leader cannot hand over to followers that do not report their room. Until they do, it
+        // protects only the copies.
+        if !self.is_enforced && self.copies == 0 && !matches!(demand, Demand::Deferred(_)) {
+            return Ok(());
+        }
+
+        self.refused.set(self.refused.get().max(needed));
+        let may_fit_soon = needed.max(1) <= self.limits.expected - self.spent();
+        Err(if may_fit_soon { Rejection::Transferring } else { Rejection::DiskFull })
+    }
+
+    /// Charges bookkeeping to the caller's ration, if the margin runs short.
+    pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
+        let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
+        if !self.is_short() {
+            return Ok(());
+        }
+
+        let second = now.0 / 1_000_000;
+        if std::mem::replace(&mut self.rations_second, second) != second {
+            self.rations.clear();
+        }
+
+        let used = self.rations.entry(Arc::clone(&by.name)).or_default();
+        if *used > self.obligations.margin / RATION_PARTS {
+            let message = "the disks are nearly full, so each caller may make only a few changes a second; try again";
+            return Err(Rejection::refused(ErrorCode::Unavailable, message));
+        }
+        *used += bytes as i64;
+        Ok(())
+    }
+
+    /// Whether entries have used half of the margin since the room ran out. The room alone does not
+    /// tell, because archiving lowers it for a while too.
+    pub(crate) fn is_short(&self) -> bool {
+        let half = self.obligations.margin / 2;
+        self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
+    }
+
+    /// Gives the release of a hold an eighth of the margin to take effect.
+    pub(crate) fn note_release(&mut self) {
+        self.spent_with_room = self.spent() - self.obligations.margin / 8 * 3;
+    }
+
+    pub(crate) fn pressure(&self) -> Pressure {
+        let Obligations { file, margin, working, .. } = self.obligations;
+        Pressure {
+            room: unsigned(self.limits.least - self.spent() - self.wanted()),
+            affords_step: self.room() + working >= file + margin / 4,
+            is_short: self.is_short(),
+        }
+    }
+
+    /// The room for files that this node can do without.
+    pub(crate) fn room_for_files(&self) -> u64 {
+        unsigned(self.own_room())
+    }
+
+    /// Whether this node has less room than log, so that it should free the log early.
+    pub(crate) fn is_pressed(&self) -> bool {
+        self.own_room() < self.disk.log
+    }
+
+    /// What this node reports to its leader: its room after its last entry, without the copies.
+    pub(crate) fn spare(&self) -> Option<i64> {
+        Some(self.own_limit? - self.written.total())
+    }
+
+    /// The limit of a follower that had `spare` bytes after the entry `index`.
+    pub(crate) fn limit_of(&self, index: u64, spare: i64) -> i64 {
+        self.written.at(index) + spare.clamp(-UNLIMITED, UNLIMITED)
+    }
+
+    pub(super) fn spent(&self) -> i64 {
+        self.written.total() + self.copies
+    }
+
+    /// The room of this node and a majority.
+    pub(super) fn room(&self) -> i64 {
+        self.limits.majority - self.spent()
+    }
+
+    pub(super) fn own_room(&self) -> i64 {
+        self.own_limit.unwrap_or(UNLIMITED) - self.spent()
+    }
+
+    /// The room that recent requests need; at least one byte.
+    pub(super) fn wanted(&self) -> i64 {
+        self.wanted.map_or(1, |(bytes, _)| bytes)
+    }
+}
+
+pub(super) fn unsigned(bytes: i64) -> u64 {
+    bytes.max(0).cast_unsigned()
+}
+
+/// When the margin runs short, a caller may use this part of it in a second.
+const RATION_PARTS: i64 = 16;

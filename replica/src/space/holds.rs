@@ -1,0 +1,162 @@
+//! Lists what keeps data on this node's disk, and what would release it.
+//!
+//! Sizes are estimated from the tables and the checkpoints, without reading the log. The size of a
+//! range of the log is accurate to about a segment.
+
+use std::cmp::Reverse;
+
+use graven_protocol::space::Hold;
+
+use super::account::unsigned;
+use crate::disk::found::Kept;
+use crate::replica::Replica;
+use crate::scheduled::target_of;
+use crate::snapshots::files::needed_by_snapshot;
+use crate::streams::table::Stream;
+
+impl Replica {
+    /// The largest holds, largest first. Takes time in proportion to the number of streams.
+    #[must_use]
+    pub fn holds(&self) -> Vec<Hold> {
+        let mut holds = self.holds_of_the_log();
+        holds.extend(self.holds_of_records());
+        holds.push(hold("checkpoints", "keys, streams and cursors", self.checkpoints.bytes_on_disk(), CHECKPOINTS));
+        holds.push(hold("readers", "deleted segments", self.ctx.space.disk.unlinked, READERS));
+
+        holds.retain(|hold| hold.bytes > 0);
+        holds.sort_by_key(|hold| Reverse(hold.bytes));
+        holds.truncate(HOLDS_MAX);
+        holds
+    }
+
+    /// The holds that keep everything after some point of the log, whether it is live or not.
+    fn holds_of_the_log(&self) -> Vec<Hold> {
+        let mut holds = Vec::new();
+
+        let ids = self.transactional_ids();
+        if let (Some((id, _)), Some(index)) = (ids.holder(), ids.first_needed()) {
+            holds.push(hold("transaction", id, self.log_after(|kept| kept.index < index), TRANSACTION));
+        }
+
+        let oldest = needed_by_snapshot(&self.tables);
+        for (name, named) in self.names().iter() {
+            let files: u64 = [named.current, named.offered].iter().flatten().map(|snapshot| snapshot.bytes).sum();
+            let log = oldest.as_ref().filter(|(oldest, _)| oldest == name).map_or(0, |(_, from)| self.data_from(*from));
+            holds.push(hold("snapshot", name, files + log, SNAPSHOT));
+        }
+
+        if let Some(uploads) = self.checkpoints.hold {
+            let is_late = self.checkpoints.kept.iter().any(|kept| kept.index > uploads.after);
+            let log = if is_late { self.log_after(|kept| kept.index <= uploads.after) } else { 0 };
+            let files = self.archive().files.iter().filter(|file| self.archive().home_of(file).is_none());
+            holds.push(hold("bucket", "not uploaded yet", log + files.map(|file| file.bytes).sum::<u64>(), BUCKET));
+        }
+
+        for (node, index) in self.pins.iter() {
+            let Some(member) = self.members().and_then(|members| members.by_id(node.0)) else { continue };
+            holds.push(hold("follower", &member.name, self.log_after(|kept| kept.index <= index), FOLLOWER));
+        }
+        holds
+    }
+
+    /// The largest streams, and the rest of the log and the archive.
+    fn holds_of_records(&self) -> Vec<Hold> {
+        let log_first = self.tables.trims.visible().first_offset;
+        let mut streams =
+            Vec::from_iter(self.streams().all().map(|stream| (untrimmed_bytes(stream, log_first), stream)));
+        let in_streams: u64 = streams.iter().map(|(bytes, _)| bytes).sum();
+        if streams.len() > HOLDS_MAX {
+            streams.select_nth_unstable_by_key(HOLDS_MAX, |(bytes, _)| Reverse(*bytes));
+            streams.truncate(HOLDS_MAX);
+        }
+
+        // Assume that all records are compressed and moved to the bucket alike.
+        let log = unsigned(self.ctx.space.disk.log);
+        let unarchived = self.log_after(|kept| kept.next_offset <= self.archive().front);
+        let raw = (unarchived + self.archive().raw_bytes()).max(in_streams).max(1);
+        let on_disk = |bytes: u64| {
+            let stored = u128::from(bytes) * u128::from(log + self.ctx.space.archive_bytes) / u128::from(raw);
+            (stored as u64).min(bytes)
+        };
+
+        let mut holds = Vec::from_iter(streams.into_iter().map(|(bytes, stream)| self.hold_of(stream, on_disk(bytes))));
+        let remedy = if self.ctx.config.state_machine { STATE_MACHINE } else { LOG };
+        holds.push(hold("log", "records outside of streams, and dead bytes", on_disk(raw - in_streams), remedy));
+        holds
+    }
+
+    fn hold_of(&self, stream: &Stream, bytes: u64) -> Hold {
+        let name = &stream.info.name;
+        let slowest = self.stream_cursors().of_stream(stream.info.id, "").min_by_key(|(_, cursor)| cursor.offset());
+
+        if let Some(target) = target_of(name).and_then(|id| self.streams().get(id)) {
+            hold("scheduled", &target.info.name, bytes, SCHEDULED)
+        } else if stream.info.is_dropped {
+            hold("forks", name, bytes, FORKS)
+        } else if let Some((cursor, _)) = slowest.filter(|_| stream.is_kept_until_read()) {
+            hold("cursor", &format!("{cursor} of {name}"), bytes, CURSOR)
+        } else if stream.is_kept_until_read() {
+            hold("stream", name, bytes, UNREAD)
+        } else if stream.is_compacted() {
+            hold("stream", name, bytes, COMPACTED)
+        } else {
+            hold("stream", name, bytes, STREAM)
+        }
+    }
+
+    /// The size of the log after the last checkpoint that `is_before` a hold.
+    fn log_after(&self, is_before: impl Fn(&Kept) -> bool) -> u64 {
+        let kept = &self.checkpoints.kept;
+        let log = unsigned(self.ctx.space.disk.log);
+        let later = kept.iter().filter(|kept| !is_before(kept)).count();
+        if later == kept.len() {
+            return log;
+        }
+
+        let newest = self.checkpoints.grown.min(log);
+        newest + (log - newest) / kept.len() as u64 * later as u64
+    }
+
+    /// The size of the log and the archive from `offset` on.
+    fn data_from(&self, offset: u64) -> u64 {
+        let files = self.archive().files.iter().filter(|file| file.next_offset > offset);
+        let archived = files.map(|file| file.bytes).sum::<u64>().min(self.ctx.space.archive_bytes);
+        archived + self.log_after(|kept| kept.next_offset <= offset)
+    }
+}
+
+/// The size of a stream's records from the log offset `log_first` on. A stream does not count what
+/// a trim of the log removes, so assume that its records are spread evenly.
+fn untrimmed_bytes(stream: &Stream, log_first: u64) -> u64 {
+    let begins = stream.mark().place.saturating_sub(1);
+    if begins >= log_first {
+        return stream.kept_bytes();
+    }
+
+    let left = u128::from(stream.newest().saturating_sub(log_first));
+    (u128::from(stream.kept_bytes()) * left / u128::from(stream.newest().saturating_sub(begins).max(1))) as u64
+}
+
+fn hold(kind: &str, name: &str, bytes: u64, remedy: &str) -> Hold {
+    Hold { kind: kind.to_owned(), name: name.to_owned(), bytes, remedy: remedy.to_owned() }
+}
+
+const HOLDS_MAX: usize = 20;
+
+const BUCKET: &str = "wait for the uploads, or mend what `graven bucket status` reports";
+const CHECKPOINTS: &str = "`graven archive now` frees all but the newest; deleting unused keys shrinks that one";
+const COMPACTED: &str =
+    "`graven archive now` compacts it, except for min.compaction.lag.ms; else enlarge the disks, or write tombstones";
+const CURSOR: &str = "let its consumer catch up; if nobody needs the records, `graven cursor drop` releases them";
+const FOLLOWER: &str = "wait until the node has caught up";
+const FORKS: &str = "enlarge the disks, or delete the forks of this dropped stream with `graven stream drop`";
+const LOG: &str = "`graven archive now` frees the dead bytes; else enlarge the disks, or delete old records with \
+    [retention] or `graven trim`";
+const READERS: &str = "wait: readers that have stalled are disconnected within a minute";
+const SCHEDULED: &str = "wait until the records are due, or enlarge the disks; `graven stream drop` deletes them";
+const SNAPSHOT: &str = "store a newer snapshot under its name, or delete it with `graven snapshot drop`";
+const STATE_MACHINE: &str = "let the program take snapshots more often, or enlarge the disks";
+const STREAM: &str =
+    "enlarge the disks, or delete old records with `graven stream set`, `stream trim` or `stream drop`";
+const TRANSACTION: &str = "let its Kafka producer commit or abort, or wait for its timeout";
+const UNREAD: &str = "start a consumer with a cursor, or delete old records with `graven stream trim`";

@@ -1,0 +1,21 @@
+//! Disk space. Callers are stopped early, so that the cluster has room for its own work.
+//!
+//! | state | when | the leader accepts |
+//! |---|---|---|
+//! | roomy | the free bytes exceed the obligations | everything |
+//! | tight | they do not | everything that finishes work or frees space: see [`Demand`] |
+//! | full | no segment can be allocated | a few commands that free space: see `reserve` |
+//!
+//! `account` decides what is admitted, `obligations` says what must stay free, and `holds` lists
+//! what keeps old data. The state *full* is tracked by [`graven_raft::ClusterSpace`]. Reasons:
+//! `docs/decisions/space.md`.
+
+pub(crate) mod account;
+mod holds;
+pub(crate) mod obligations;
+pub(crate) mod reserve;
+mod watch;
+mod written;
+
+pub use account::{Balance, Demand};
+pub use obligations::Measurement;

@@ -1,0 +1,105 @@
+//! Obligations: the bytes that a node must still write for what the cluster has accepted.
+//!
+//! Sizes are signed, because room is a difference of them.
+
+use graven_frame::RECORD_HEADER_BYTES;
+use graven_wal::{AppendError, Disk, Wal};
+
+use crate::archive::table::FILE_BYTES_MAX;
+use crate::staged::copy::PART_BYTES;
+use crate::tables::Tables;
+
+/// A node's disk, as the thread that writes the log finds it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Measurement {
+    /// See [`Wal::measure_free_bytes`].
+    pub(super) free: i64,
+    pub(super) log: i64,
+    pub(super) segment: i64,
+    /// The size of deleted segments that readers still map.
+    pub(super) unlinked: u64,
+}
+
+impl Measurement {
+    /// Measures the disk of `wal`; `None` if the file system does not report its free space.
+    ///
+    /// # Errors
+    /// A spare segment could not be deleted, which closes the log.
+    pub fn of<D: Disk>(wal: &mut Wal<D>) -> Result<Option<Measurement>, AppendError> {
+        let Some(free) = wal.measure_free_bytes()? else { return Ok(None) };
+        let stats = wal.reader().stats();
+        Ok(Some(Measurement {
+            free: signed(free),
+            log: signed(stats.bytes),
+            segment: signed(wal.segment_bytes()),
+            unlinked: stats.held_bytes,
+        }))
+    }
+
+    /// Whether so little is free that freed space should be noticed soon.
+    #[must_use]
+    pub fn is_low(&self) -> bool {
+        self.free < 8 * self.segment + 2 * MARGIN_MAX
+    }
+}
+
+/// The obligations that depend on a node's own disk and settings.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Obligations {
+    /// The size of the next checkpoint.
+    pub(super) checkpoint: i64,
+    /// The size of one archive file.
+    pub(super) file: i64,
+    /// The space for bookkeeping.
+    pub(super) margin: i64,
+    /// The margin, plus the space that archiving needs before it frees the first segment.
+    pub(super) working: i64,
+}
+
+impl Obligations {
+    /// `capacity` is the node's free space plus its data, and `spacing` the size of the log between
+    /// two checkpoints.
+    pub(super) fn new(capacity: i64, segment: i64, checkpoint: i64, spacing: i64) -> Obligations {
+        let file = segment.min(signed(FILE_BYTES_MAX));
+        let margin = (capacity / MARGIN_PARTS).clamp(MARGIN_MIN.min(4 * segment), MARGIN_MAX);
+
+        // Archived records stay in the log too, back to the segment with the last checkpoint before
+        // them.
+        let archiving = file + spacing + segment;
+
+        // A disk of only a few segments still takes some records.
+        let working = (margin + archiving).min(capacity / 2);
+        Obligations { checkpoint, file, margin: margin.min(working), working }
+    }
+}
+
+/// The obligations that all nodes share: staged batches are copied when their transaction commits,
+/// and scheduled records when they are due.
+pub(super) fn copies(tables: &Tables, segment: i64) -> i64 {
+    let schedules = &tables.streams.summary.schedules;
+    let scheduled = schedules.bytes + (schedules.records * RECORD_HEADER_BYTES) as u64;
+    with_padding(signed(tables.transactional_ids.latest().staged_bytes() + scheduled), segment)
+}
+
+/// Adds the unused ends of segments to the size of a copy. An entry cannot span segments, which
+/// wastes most if the parts of the copy are about as large as a segment.
+pub(super) fn with_padding(bytes: i64, segment: i64) -> i64 {
+    if bytes == 0 {
+        return 0;
+    }
+
+    let part = signed(PART_BYTES);
+    bytes + bytes.saturating_mul(part.min(segment)) / part.max(segment)
+}
+
+/// Converts a size, and limits it so that sums of sizes cannot overflow.
+pub(super) fn signed(bytes: u64) -> i64 {
+    bytes.min(UNLIMITED.cast_unsigned()).cast_signed()
+}
+
+pub(super) const UNLIMITED: i64 = 1 << 58;
+
+const MARGIN_PARTS: i64 = 32;
+/// Enough for some thousand acknowledgements.
+const MARGIN_MIN: i64 = 1 << 20;
+const MARGIN_MAX: i64 = 256 << 20;

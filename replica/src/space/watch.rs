@@ -1,0 +1,162 @@
+//! Keeps the account current from measurements and reports, and moves the leadership away from a
+//! tight node.
+
+use graven_protocol::space::SPACE_LEVEL;
+use graven_raft::{NodeId, Tick, quorum};
+
+use super::account::{Balance, Limits, unsigned};
+use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed};
+use crate::effect::{Now, Rejection};
+use crate::replica::Replica;
+
+impl Replica {
+    /// Takes in a measurement that was made after the last disk job that is reported as done.
+    pub fn disk_measured(&mut self, now: Now, disk: Measurement) {
+        let data = signed(self.ctx.space.archive_bytes + self.checkpoints.bytes_on_disk());
+        let capacity = disk.free + disk.log + data;
+        self.ctx.space.capacity = Some(unsigned(capacity));
+
+        let checkpoint = signed(self.checkpoints.next_bytes(&self.tables));
+        let spacing = signed(self.checkpoints.spacing(&self.ctx, &self.tables));
+        let obligations = Obligations::new(capacity, disk.segment, checkpoint, spacing);
+        let spare = disk.free - signed(self.ctx.disk.queued_bytes()) - obligations.working - checkpoint;
+
+        let account = &mut self.ctx.space;
+        let is_news = account.spare().is_none_or(|expected| (spare - expected).abs() > spare.abs() / NEWS_PARTS);
+        account.disk = disk;
+        account.obligations = obligations;
+        account.copies = copies(&self.tables, disk.segment);
+        account.own_limit = Some(account.written.total() + spare);
+
+        if is_news {
+            self.reports.note_news();
+        }
+        self.watch_space(now.tick);
+        self.settle(now);
+    }
+
+    /// Reports the free bytes of the log's file system.
+    #[deprecated(note = "use `disk_measured`")]
+    pub fn note_free_bytes(&mut self, bytes: u64) {
+        let account = &mut self.ctx.space;
+        account.limits.majority = account.written.total() + signed(bytes);
+    }
+
+    /// This node's account of disk space; `None` before the first measurement.
+    #[must_use]
+    pub fn balance(&self) -> Option<Balance> {
+        let account = &self.ctx.space;
+        let lacks_room = account.limits.majority.max(account.limits.expected) - account.spent() < account.wanted();
+        let is_full = self.ctx.no_room() == Some(Rejection::DiskFull);
+
+        Some(Balance {
+            owed_bytes: unsigned(account.obligations.working + account.obligations.checkpoint + account.copies),
+            room_bytes: unsigned(account.own_room()),
+            capacity_bytes: account.capacity?,
+            is_refusing: self.ctx.leads() && (is_full || (account.is_enforced && lacks_room)),
+        })
+    }
+
+    /// Whether `follower` has reported too little room to keep the leadership.
+    #[must_use]
+    pub fn lacks_room(&self, follower: NodeId, now: Tick) -> bool {
+        let account = &self.ctx.space;
+        self.reported_limit(follower, now).is_some_and(|limit| limit - account.spent() < account.obligations.margin)
+    }
+
+    pub(crate) fn watch_space(&mut self, now: Tick) {
+        let leads = self.ctx.leads();
+        let is_enforced = self.ctx.feature_level() >= SPACE_LEVEL;
+        let account = &mut self.ctx.space;
+        let Some(own_limit) = account.own_limit else { return };
+
+        account.is_enforced = is_enforced;
+        account.led_since = leads.then(|| account.led_since.unwrap_or(now));
+        account.wanted.take_if(|(_, at)| now.since(*at) > WANTED_US);
+        let refused = account.refused.take();
+        if refused >= account.wanted() {
+            account.wanted = Some((refused, now));
+        }
+
+        let is_tight = account.own_room() < account.wanted();
+        account.tight_since = is_tight.then(|| account.tight_since.unwrap_or(now));
+        account.is_starved = account.tight_since.is_some_and(|since| now.since(since) > STARVED_US);
+
+        self.ctx.space.limits = self.limits(own_limit, now);
+        self.maybe_hand_over(now);
+    }
+
+    fn reported_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
+        self.reports.heard().get(&node).filter(|heard| now.since(heard.at.tick) < SILENT_US)?.limit
+    }
+
+    fn limits(&self, own_limit: i64, now: Tick) -> Limits {
+        let account = &self.ctx.space;
+        let reached = |own: i64, silent: i64| {
+            let limit =
+                |node| if node == self.ctx.id() { own } else { self.reported_limit(node, now).unwrap_or(silent) };
+            quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
+        };
+
+        // A silent node cannot make up for a tight one. But silence alone is no lack of space.
+        let reported = self.reports.heard().keys().filter_map(|node| self.reported_limit(*node, now));
+        let least = reported.fold(own_limit, i64::min);
+        let majority = reached(own_limit, least).min(own_limit);
+
+        // Another leader must have clearly more room, or the leadership would wander among equal
+        // disks as they fill.
+        let advantage = account.obligations.file + account.obligations.margin;
+        let is_new = account.is_enforced && account.led_since.is_some_and(|since| now.since(since) < GREETING_US);
+        let has_given_up = account.handing_over.is_some_and(|(since, _)| now.since(since) > HAND_OVER_US);
+        let elsewhere = reached(-UNLIMITED, -UNLIMITED) - advantage;
+        let expected = if is_new && self.reports.heard().len() < self.ctx.core.progress().count() {
+            UNLIMITED
+        } else if has_given_up {
+            -UNLIMITED
+        } else {
+            elsewhere
+        };
+        Limits { majority, least, elsewhere, expected }
+    }
+
+    fn maybe_hand_over(&mut self, now: Tick) {
+        let account = &self.ctx.space;
+        let Limits { elsewhere, .. } = account.limits;
+        if !self.ctx.leads() || account.tight_since.is_none() || elsewhere - account.spent() < account.wanted() {
+            self.ctx.space.handing_over = None;
+            return;
+        }
+
+        let core = &self.ctx.core;
+        let has_room = |node| core.membership().is_voter(node) && self.reported_limit(node, now) > Some(elsewhere);
+        let candidates = core.progress().filter(|follower| has_room(follower.node));
+        let Some(successor) = candidates.max_by_key(|follower| follower.matched).map(|follower| follower.node) else {
+            return;
+        };
+
+        // An attempt blocks all proposals, including those that free space, so attempts pause.
+        let pause_us = 4 * core.peer_timeout_us(successor);
+        let since = match account.handing_over {
+            Some((_, last)) if now.since(last) < pause_us => return,
+            Some((since, _)) => since,
+            None => now,
+        };
+        self.ctx.space.handing_over = Some((since, now));
+
+        // This fails only while another transfer is in progress.
+        let _ = self.ctx.core.transfer(now, successor);
+    }
+}
+
+/// A follower reports early if its room differs by this part from what the leader expects.
+const NEWS_PARTS: i64 = 16;
+/// A follower counts as silent after three lost reports.
+const SILENT_US: u64 = 3_500_000;
+/// How long a new leader waits for its followers' first reports before it refuses for lack of room.
+const GREETING_US: u64 = 1_000_000;
+/// How long the cluster goes on making room for a refused request.
+const WANTED_US: u64 = 10_000_000;
+/// How long callers wait for a hand-over. It is shorter than their default timeout.
+const HAND_OVER_US: u64 = 8_000_000;
+/// Longer than the default pause between uploads, so that a burst leaves no gap in the bucket.
+const STARVED_US: u64 = 15_000_000;

@@ -1,0 +1,57 @@
+//! Counts the bytes of the log's entries, so that a measurement of free space can be brought up to
+//! date: the entries after it have used up that much.
+
+use std::collections::VecDeque;
+
+/// The disk space of all entries that this process has added to its log.
+#[derive(Debug, Default)]
+pub(super) struct Written {
+    last: Sample,
+    /// Recent values of `last`, in ascending order.
+    samples: VecDeque<Sample>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Sample {
+    index: u64,
+    total: i64,
+}
+
+impl Written {
+    pub(super) fn total(&self) -> i64 {
+        self.last.total
+    }
+
+    /// Counts the entry `index`, which may supersede earlier entries.
+    pub(super) fn add(&mut self, index: u64, bytes: i64) {
+        if index != self.last.index + 1 {
+            self.samples.clear();
+            self.last.index = index - 1;
+        }
+
+        if self.samples.back().is_none_or(|sample| self.last.total - sample.total >= SAMPLE_EVERY_BYTES) {
+            if self.samples.len() == SAMPLES_MAX {
+                self.samples.pop_front();
+            }
+            self.samples.push_back(self.last);
+        }
+        self.last = Sample { index, total: self.last.total + bytes };
+    }
+
+    /// The total at about the entry `index`. At most [`BACKLOG_BYTES_MAX`] of later entries count,
+    /// because a node that is further behind may never get all of them.
+    pub(super) fn at(&self, index: u64) -> i64 {
+        if index >= self.last.index {
+            return self.last.total;
+        }
+
+        let position = self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1);
+        let sample = self.samples.get(position).unwrap_or(&self.last);
+        sample.total.max(self.last.total - BACKLOG_BYTES_MAX)
+    }
+}
+
+/// Twice the largest entry.
+const BACKLOG_BYTES_MAX: i64 = 32 << 20;
+const SAMPLE_EVERY_BYTES: i64 = 16 << 10;
+const SAMPLES_MAX: usize = (BACKLOG_BYTES_MAX / SAMPLE_EVERY_BYTES) as usize;

@@ -1,0 +1,78 @@
+//! Expiry: the log's retention beyond the records that applications keep in their streams.
+//!
+//! A trim removes a prefix of the log, so it stops at the first record that a stream keeps by a
+//! retention of its own. If no admin has created that stream, retention goes on by *expiring* the
+//! log instead:
+//!
+//! - readers of the whole log find the expired offsets trimmed;
+//! - streams without a retention of their own are [trimmed](crate::streams::trim) up to there;
+//! - records outside of streams are dead, so that the archive frees their space.
+//!
+//! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and
+//! the first offset that has not expired (`u64`).
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::stream_retention::StreamRetention;
+
+use crate::codec::Fields;
+use crate::replica::Replica;
+use crate::streams::table::Stream;
+use crate::tables::table::Table;
+
+/// The offset before which the log has expired.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Expiry {
+    pub(crate) before: u64,
+}
+
+impl Table for Expiry {
+    type Command = u64;
+    const KIND: Kind = Kind::Trim;
+    const SECTION: Option<u32> = Some(14);
+
+    #[inline]
+    fn concerns(frame: &Frame) -> bool {
+        frame.header().kind == Kind::Trim && is_expiry(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<u64> {
+        frame.body().concat().strip_prefix(&HEAD)?.try_into().map(u64::from_le_bytes).ok()
+    }
+
+    fn apply(&mut self, before: &u64) {
+        self.before = self.before.max(*before);
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        (self.before > 0).then(|| self.before.to_le_bytes().to_vec())
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Expiry> {
+        Some(Expiry { before: from.u64().filter(|before| *before > 0)? })
+    }
+}
+
+impl Replica {
+    /// The offset before which the log's retention has expired all records, except those that
+    /// streams keep. Readers of the whole log begin no earlier.
+    #[must_use]
+    pub fn expired_before(&self) -> u64 {
+        self.tables.expiry.visible().before
+    }
+}
+
+pub(crate) fn is_expiry(body: &[u8]) -> bool {
+    body.starts_with(&HEAD)
+}
+
+pub(super) fn encode_expiry(before: u64) -> Vec<u8> {
+    [HEAD, before.to_le_bytes()].concat()
+}
+
+/// Whether `stream` follows the log's retention, and may have records before the offset `before`.
+pub(crate) fn has_expired(stream: &Stream, before: u64) -> bool {
+    let has_records = !stream.info.is_dropped && stream.mark().offset < stream.info.next_offset;
+    has_records && stream.retention() == StreamRetention::default() && stream.mark().place <= before
+}
+
+const HEAD: [u8; 8] = [1, 0, 0, 0, 1, 0, 0, 0];
