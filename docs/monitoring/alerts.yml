@@ -59,6 +59,26 @@ groups:
             Run `graven doctor`, which says which nodes do not reach each other: "Network partition" in docs/operations.md.
             Stop the node if it was removed from the cluster.
 
+      - alert: GravenDiskLittleRoom
+        expr: (graven_disk_room_bytes > 0) < graven_disk_owed_bytes
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has little room"
+          description: >-
+            {{ $value | humanize1024 }}B are left for new records on {{ $labels.instance }}.
+            Run `graven space`, which says what would free space: docs/space.md.
+
+      - alert: GravenDiskTight
+        expr: graven_disk_room_bytes == 0 unless graven_disk_full == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has no room"
+          description: >-
+            {{ $labels.instance }} has no room for new records. If a majority has none, appends are refused.
+            Run `graven space`, which says what would free space: docs/space.md.
+
       - alert: GravenDiskFull
         expr: graven_disk_full == 1
         labels:
@@ -67,7 +87,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full"
           description: >-
             Only the reserve of the log is left on the disk of {{ $labels.instance }}: the node accepts no records.
-            Delete old records with `graven trim`, or enlarge the file system, and never remove a .seg file: "Full disk" in docs/operations.md.
+            Enlarge the file system or run `graven space`, and never remove a .seg file: "Full disk" in docs/operations.md.
 
       # Below 5 %, or below half and full within a day at the pace of the last six hours.
       - alert: GravenDiskNearlyFull
@@ -85,7 +105,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full"
           description: >-
             {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}: less than 5 %, or it is full within a day at the present pace.
-            Delete old records with `graven trim`, set [retention] (docs/retention.md), or enlarge the file system.
+            Enlarge the file system, or run `graven space`, which says what would free space: docs/space.md.
 
       # raft.disk_stall_ms is 1 s by default. The first line finds a write that waits at a scrape, the second one a sync that hung between
       # two: its value is the upper bound of a bucket, and the next one below is 1.05 s.

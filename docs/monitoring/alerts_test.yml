@@ -97,6 +97,20 @@ tests:
         exp_samples: [{ labels: '{alertname="GravenNodeCutOff",instance="n2"}', value: 1 }]
       - { expr: *firing, eval_time: 7m, exp_samples: [] }
 
+  - name: a warning comes before the room runs out
+    interval: 1m
+    input_series:
+      - { series: 'graven_disk_owed_bytes{job="graven",instance="n1"}', values: "4e8x40" }
+      - { series: 'graven_disk_room_bytes{job="graven",instance="n1"}', values: "9e8x10 3e8x10 0x10" }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="GravenDiskLittleRoom",instance="n1"}', value: 1 }]
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="GravenDiskTight",instance="n1"}', value: 1 }]
+
   - name: a full disk is no longer nearly full
     interval: 1m
     input_series:
