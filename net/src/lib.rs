@@ -42,6 +42,9 @@ pub mod fuzzing;
 mod handshake_threads;
 mod lock;
 #[cfg(feature = "peer")]
+#[doc(hidden)]
+pub mod open_files;
+#[cfg(feature = "peer")]
 pub mod peer;
 #[doc = include_str!("../PROTOCOL.md")]
 pub mod protocol;

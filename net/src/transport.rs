@@ -95,7 +95,8 @@ impl Profile {
     /// flight.
     #[must_use]
     pub fn peer_append(window_bytes: u64) -> Self {
-        Self { window_bytes, ack_delay: Some(BULK_ACK_DELAY), ..Self::peer_control() }
+        let streams = Streams { bidirectional: FORWARDED_STREAMS_MAX, ..PEER_STREAMS };
+        Self { window_bytes, ack_delay: Some(BULK_ACK_DELAY), streams, ..Self::peer_control() }
     }
 
     /// Settings for either side of a client's connection to a node, with `window_bytes` in flight.
@@ -375,6 +376,10 @@ const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// traffic that a follower forwards to the leader: one stream for a client's appends, and one for
 /// each request.
 const PEER_STREAMS: Streams = Streams { bidirectional: 64, unidirectional: 4 };
+/// Maximum number of streams that a follower forwards at once. It covers the default limit of
+/// native connections, and as many callers that wait for a lock over HTTP. The connection's window
+/// bounds the bytes of all streams together.
+pub const FORWARDED_STREAMS_MAX: u32 = 4096;
 const CLIENT_IDLE: Duration = Duration::from_secs(5);
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 /// A receiver acknowledges after this many packets, and at once after a gap. QUIC's default, an

@@ -48,6 +48,13 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
+    pub(crate) fn note_slow_disk(&mut self, now: Tick) {
+        self.write(
+            now,
+            "this node hands the leadership over, because its disk is much slower than the others".to_owned(),
+        );
+    }
+
     /// Writes messages about the trims, access-token changes and deletions in the log entries up to
     /// `index`. Call this method before `Tables::pass`, because `pass` discards the pending
     /// commands that this method reads.

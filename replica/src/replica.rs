@@ -22,6 +22,7 @@ use crate::disk::found::{Restored, StatesKept};
 use crate::disk::jobs::{DiskReport, Saved};
 use crate::disk::queue::{After, DiskQueue};
 use crate::disk::recovery_mode::Recovery;
+use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
 use crate::idle_time::IdleTime;
@@ -81,6 +82,7 @@ pub struct Replica {
     pub(crate) membership_change: MembershipChange,
     pub(crate) feature_levels: FeatureLevels,
     pub(crate) transfers: LeaderTransfers,
+    slow_leader: SlowLeader,
 }
 
 impl Replica {
@@ -158,6 +160,7 @@ impl Replica {
             membership_change: MembershipChange::default(),
             feature_levels: FeatureLevels::default(),
             transfers: LeaderTransfers::default(),
+            slow_leader: SlowLeader::default(),
             ctx: Context {
                 core,
                 members,
@@ -222,7 +225,11 @@ impl Replica {
             _ => None,
         };
         self.stage_timer.received(from, &message, now.tick);
+        let is_acknowledgement = matches!(message, Message::AppendReply { .. });
         self.ctx.core.receive(now.tick, from, message);
+        if is_acknowledgement {
+            self.slow_leader.on_acknowledgement(&self.ctx.core, now.tick);
+        }
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
             self.reports.receive(&self.ctx, now, from, report);
             self.watch_space(now.tick);
@@ -253,6 +260,10 @@ impl Replica {
     /// Handles the completion of all disk jobs up to the reported one, and updates the free disk
     /// space.
     pub fn disk_done(&mut self, now: Now, report: DiskReport) {
+        if self.ctx.disk.completes_write(report.sequence) {
+            self.maybe_leave_slow_disk(now);
+        }
+
         let ctx = &mut self.ctx;
         ctx.disk.is_full = report.room.is_full() || report.waits;
         while let Some(job) = self.ctx.disk.next_done(report.sequence) {
@@ -286,6 +297,13 @@ impl Replica {
         ctx.core.set_disk_full(now.tick, ctx.disk.is_full);
         ctx.disk.set_room(report.room);
         self.settle(now);
+    }
+
+    fn maybe_leave_slow_disk(&mut self, now: Now) {
+        let Some(successor) = self.slow_leader.on_write(&self.ctx.core, now.tick) else { return };
+        if !self.lacks_room(successor, now.tick) && self.ctx.core.transfer(now.tick, successor).is_ok() {
+            self.journal.note_slow_disk(now.tick);
+        }
     }
 
     /// Reports that the state machine has applied all entries up to `index`.

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | full on a minority, with or without the leader | all appends complete |
 //! | full on a majority for a while | all appends complete once space is free, without a restart |
+//! | slow on a minority with the leader | a node with a fast disk leads within [`SLOW_MOVES_US`] |
+//! | slow on all nodes | the leader stays |
 //! | stalled on the leader for some seconds | another node leads within [`MOVES_US`] |
 //! | stalled on a majority for a while | all appends complete afterwards |
 //! | stalled for more than half a minute | the process ends; the next one catches up |
@@ -18,6 +20,10 @@ pub(crate) const FULL_DISKS: u64 = 150;
 pub(crate) const HUNG_DISKS: u64 = 150;
 /// Deadline for the election of another leader, after a leader's disk counts as stalled.
 pub(crate) const MOVES_US: u64 = 2_000_000;
+/// Share of healed runs that continue with slow disks, in thousandths.
+pub(crate) const SLOW_DISKS: u64 = 30;
+/// Deadline for a hand-over, after the leader's disk has become slow.
+const SLOW_MOVES_US: u64 = 12_000_000;
 /// Appends of each writer, of some hundred bytes each: enough to fill the two segments of 64 KiB
 /// that a full disk may have prepared.
 const FILLING: u64 = 150;
@@ -85,6 +91,33 @@ impl Cluster {
             self.free_disks();
             self.writers_finish_within(liveness::HEALED_US, "all disks have room again")?;
         }
+        self.healed_at = Some(self.now_us);
+        self.settle()
+    }
+
+    /// Continues the run with slow syncs, on a minority with the leader or on all nodes.
+    pub(crate) fn live_with_slow_disks(&mut self) -> Checked {
+        let nodes = self.nodes.len() as u64;
+        let are_all_slow = self.rng.chance(400);
+        let slow = self.some_nodes(if are_all_slow { nodes } else { (nodes - 1) / 2 }, true);
+        let sync_us = self.rng.between(100_000, if are_all_slow { 150_000 } else { 400_000 });
+        slow.iter().for_each(|node| self.node_mut(*node).slow_sync_us = sync_us);
+
+        let before = self.leads();
+        let disturbances = self.stats.crashes + self.leader_requests;
+        let until = self.now_us + SLOW_MOVES_US;
+        while self.now_us < until && self.leader().is_none_or(|leader| slow.contains(&leader)) {
+            self.fill_writers(2);
+            self.run_for(sync_us)?;
+        }
+
+        let is_right = if are_all_slow { self.leads() == before } else { self.now_us < until };
+        if !is_right && self.stats.crashes + self.leader_requests == disturbances {
+            let detail = format!("with slow disks on {slow:?}, the leader was {before:?} and is {:?}", self.leads());
+            return Err(Violation { property: "pace", detail });
+        }
+
+        self.nodes.iter_mut().for_each(|node| node.slow_sync_us = 0);
         self.healed_at = Some(self.now_us);
         self.settle()
     }

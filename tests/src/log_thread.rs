@@ -27,7 +27,7 @@ impl Cluster {
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         let queued = std::mem::take(&mut process.queue);
         process.running.extend(queued);
-        self.schedule(now_us + takes, Event::DiskDone { node, life });
+        self.schedule(now_us + takes + self.node(node).slow_sync_us, Event::DiskDone { node, life });
         Ok(())
     }
 

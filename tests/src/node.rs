@@ -77,6 +77,8 @@ pub struct Node {
     pub paused_until: u64,
     /// End of the current stall of the disk.
     pub hangs_until: u64,
+    /// The time that each sync takes on top of the usual.
+    pub(crate) slow_sync_us: u64,
 }
 
 /// One process of a node.
@@ -177,6 +179,7 @@ impl Node {
             states: StatesKept::default(),
             paused_until: 0,
             hangs_until: 0,
+            slow_sync_us: 0,
         }
     }
 

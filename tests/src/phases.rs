@@ -10,7 +10,7 @@
 use crate::check::liveness::{self, Left};
 use crate::check::{Checked, Violation};
 use crate::cluster::Cluster;
-use crate::disks::{FULL_DISKS, HUNG_DISKS};
+use crate::disks::{FULL_DISKS, HUNG_DISKS, SLOW_DISKS};
 use crate::node::Node;
 use crate::rot::Damaged;
 
@@ -58,6 +58,10 @@ impl Cluster {
         }
         if settled && hung {
             self.live_with_hung_disks()?;
+        }
+        if settled && self.rng.chance(SLOW_DISKS) {
+            self.run_for(SETTLING_US)?;
+            self.live_with_slow_disks()?;
         }
         // There are no appends any more, so the restarted node must catch up without new entries.
         let node = self.rng.between(1, self.nodes.len() as u64 + 1);

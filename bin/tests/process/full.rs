@@ -25,7 +25,7 @@ fn cluster(sizes: &[u32]) -> Option<Bare> {
 
 fn cluster_with(sizes: &[u32], more_settings: &[&str]) -> Option<Bare> {
     // Otherwise the archive would make room by compressing the records.
-let mut settings = [&[SMALL_SEGMENTS, "archive.after=never"], more_settings].concat();
+    let mut settings = [&[SMALL_SEGMENTS, "archive.after=never"], more_settings].concat();
     if sizes.len() > 1 {
         // These tests depend on which node leads, so a busy machine must not cause elections.
         settings.push("raft.election_ms=3000");
@@ -55,7 +55,9 @@ fn is_full(bare: &Bare, node: u16) -> bool {
     bare.says(node, "state") == "disk_full"
 }
 
-fn is_tight(bare: &Bare, node: u16) -> bool { bare.says(node, "disk_room_bytes") == 0 }
+fn is_tight(bare: &Bare, node: u16) -> bool {
+    bare.says(node, "disk_room_bytes") == 0
+}
 
 /// Checks that the append was refused because of full disks. Returns the number of acknowledged
 /// records.
@@ -168,7 +170,7 @@ fn a_full_majority_refuses_appends_reads_on_and_resumes_without_a_restart() {
     refused_as_full(bare.run(&["append", "--json", "--timeout", "60s"], b"no room\n"));
     assert!(began.elapsed() < PATIENCE / 4, "refused after {:?}, not after a timeout", began.elapsed());
     wait_for("the nodes to be tight", || (is_tight(&bare, 2) && is_tight(&bare, 3)).then_some(()));
-assert!(!is_full(&bare, 2) && !is_full(&bare, 3) && !is_tight(&bare, 1));
+    assert!(!is_full(&bare, 2) && !is_full(&bare, 3) && !is_tight(&bare, 1));
     let read = bare.run(&["read", "--linearizable"], b"").expect(0).stdout;
     assert!(read == text[..acknowledged as usize * 200], "what was refused is not in the log, what was not is");
     bare.free(2);

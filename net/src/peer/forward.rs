@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use graven_raft::NodeId;
 use quinn::{Connection, RecvStream, SendStream};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::context::PeerContext;
 use super::events::PeerEvent;
+use crate::transport::FORWARDED_STREAMS_MAX;
 
 /// A stream between a follower and the leader that carries one stream of a client.
 pub struct ForwardedStream {
@@ -30,7 +32,11 @@ impl std::fmt::Debug for ForwardedStream {
 /// A handle for opening streams to other nodes, to forward client traffic. It holds a weak
 /// reference, so it does not keep the transport running.
 #[derive(Clone)]
-pub struct PeerStreams(Weak<PeerContext>);
+pub struct PeerStreams {
+    context: Weak<PeerContext>,
+    /// Limits the requests that wait at the leader, so that they leave streams for all others.
+    waiting: Arc<Semaphore>,
+}
 
 impl std::fmt::Debug for PeerStreams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -40,7 +46,15 @@ impl std::fmt::Debug for PeerStreams {
 
 impl PeerStreams {
     pub(super) fn new(context: &Arc<PeerContext>) -> PeerStreams {
-        PeerStreams(Arc::downgrade(context))
+        PeerStreams {
+            context: Arc::downgrade(context),
+            waiting: Arc::new(Semaphore::new(FORWARDED_STREAMS_MAX as usize / 2)),
+        }
+    }
+
+    /// Waits until a request that may wait long at the leader may have a stream.
+    pub(crate) async fn waiting_turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.waiting.acquire().await.ok()
     }
 
     /// Opens a stream on the connection that carries appends to `node`. That node receives it as
@@ -63,7 +77,7 @@ impl PeerStreams {
     }
 
     fn connection(&self, node: NodeId) -> Option<Connection> {
-        self.0.upgrade()?.peer(node).ok()?.append_connection()
+        self.context.upgrade()?.peer(node).ok()?.append_connection()
     }
 }
 

@@ -299,6 +299,9 @@ pub async fn request_at(
     caller: &Caller,
     request: &Request,
 ) -> Result<Response, Failure> {
+    // The leader answers a claim only when the lock is free, or after some seconds.
+    let _waiting = if matches!(request, Request::ClaimLock(_)) { streams.waiting_turn().await } else { None };
+
     let request = wire::encode::<MAX_REQUEST_BYTES>(request)
         .map_err(|cause| Failure::refused(ErrorCode::Usage, cause.to_string()))?;
     let ask = async |mut send: SendStream, mut recv: RecvStream| {

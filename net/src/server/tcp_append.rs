@@ -98,6 +98,10 @@ pub(super) async fn accept<S: Service>(
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
+        // The client stays with QUIC, which needs no descriptor.
+        if crate::open_files::is_reserved(&stream) {
+            continue;
+        }
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };

@@ -4,6 +4,7 @@
 //! checks and metrics are served. Otherwise monitoring would report a node with many callers as
 //! dead.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use graven_net::server::{Credential, Origin};
-use graven_net::task;
 use graven_net::tls::{Credentials, Verified, lapsed};
+use graven_net::{open_files, task};
 use graven_node::handle::is_refusal;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::Version;
@@ -25,6 +26,7 @@ use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
@@ -56,8 +58,9 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     if let Ok(address) = listener.local_addr() {
         info!(%address, plain = port.config.plain, "HTTP port open");
     }
-    let connections = Arc::new(Semaphore::new(port.config.connections));
-    let reserve = Arc::new(Semaphore::new(RESERVED_CONNECTIONS));
+    let limit = connections_max(&port);
+    let connections = Arc::new(Semaphore::new(limit));
+    let mut reserved = VecDeque::new();
     let acceptor = Acceptor::default();
     loop {
         let accepted = tokio::select! {
@@ -75,17 +78,39 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
                 continue;
             }
         };
-        let permit = Arc::clone(&connections).try_acquire_owned();
-        let is_beyond_limit = permit.is_err();
-        let Ok(permit) = permit.or_else(|_| Arc::clone(&reserve).try_acquire_owned()) else { continue };
+        let permit = Arc::clone(&connections).try_acquire_owned().ok().filter(|_| !open_files::is_reserved(&stream));
+        let is_beyond_limit = permit.is_none();
         let _ = stream.set_nodelay(true);
         let peer = Peer { is_beyond_limit, origin: Some(Origin::new(Credential::None, address)), ..Peer::default() };
-        task::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
+        let serving = task::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
+
+        if is_beyond_limit {
+            reserved.push_back(serving);
+            make_room(&mut reserved).await;
+        }
     }
+
     drop(listener);
     port.live.stop();
-    let all = u32::try_from(port.config.connections).unwrap_or(u32::MAX);
+    let all = u32::try_from(limit).unwrap_or(u32::MAX);
     let _ = timeout(SHUTDOWN_GRACE, connections.acquire_many(all)).await;
+}
+
+/// `http.connections`, or less if the other ports would otherwise have too few file descriptors.
+pub(crate) fn connections_max(port: &HttpPort) -> usize {
+    port.config.connections.min(open_files::callers_max() / 4 * 3)
+}
+
+/// Closes the oldest reserved connection if there are too many, so that idle ones cannot keep
+/// health checks out.
+async fn make_room(reserved: &mut VecDeque<task::JoinHandle<()>>) {
+    reserved.retain(|serving| !serving.is_finished());
+    if reserved.len() > RESERVED_CONNECTIONS
+        && let Some(mut oldest) = reserved.pop_front()
+        && timeout(EVICTION_GRACE, &mut oldest).await.is_err()
+    {
+        oldest.abort();
+    }
 }
 
 /// Accepts TLS connections with the node's current certificate.
@@ -100,7 +125,7 @@ impl Acceptor {
         port: Arc<HttpPort>,
         stream: TcpStream,
         mut peer: Peer,
-        _permit: OwnedSemaphorePermit,
+        _permit: Option<OwnedSemaphorePermit>,
         stop: watch::Receiver<bool>,
     ) {
         let stream = StallGuard::new(stream, Arc::clone(&peer.unfinished));
@@ -270,6 +295,8 @@ impl Drop for ActiveRequest {
 
 /// Extra connections accepted beyond `http.connections`, for health checks and metrics only.
 const RESERVED_CONNECTIONS: usize = 64;
+/// Paces evictions, so that each reserved connection lasts long enough for one answer.
+const EVICTION_GRACE: Duration = Duration::from_millis(2);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Time limit for a TLS handshake, and for the answer to an HTTP/2 ping.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -32,9 +32,9 @@ pub(crate) async fn livez(port: &HttpPort) -> Response<Body> {
     }
 }
 
-pub(crate) fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
+pub(crate) async fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
     let checks = match port.node.get() {
-        Some(node) => checks(node),
+        Some(node) => checks(node).await,
         None => vec![("started", Err("the node reads or repairs its log".to_owned()))],
     };
     let is_ready = checks.iter().all(|(_, result)| result.is_ok());
@@ -58,7 +58,7 @@ pub(crate) fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
 
 type Check = (&'static str, Result<(), String>);
 
-fn checks(node: &NodeHandle) -> Vec<Check> {
+async fn checks(node: &NodeHandle) -> Vec<Check> {
     let view = *node.view().borrow();
     let health = node.log_state();
     let log = if view.diverged {
@@ -92,7 +92,14 @@ fn checks(node: &NodeHandle) -> Vec<Check> {
     } else {
         Err(format!("it expired at {ends}; make a new one with `graven certs node`"))
     };
-    vec![("started", Ok(())), ("leader", leader), ("log", log), ("disk", disk), ("certificate", certificate)]
+
+    let mut checks =
+        vec![("started", Ok(())), ("leader", leader), ("log", log), ("disk", disk), ("certificate", certificate)];
+    // This check takes seconds if it fails, so it runs only if it decides the result.
+    if checks.iter().all(|(_, result)| result.is_ok()) {
+        checks.push(("reads", node.check_up_to_date().await.map_err(|failure| failure.message)));
+    }
+    checks
 }
 
 fn text(status: StatusCode, text: String) -> Response<Body> {

@@ -118,7 +118,7 @@ async fn route(
     match path {
         "/livez" | "/readyz" if !reads => return Err(HttpError::method("GET, HEAD")),
         "/livez" => return Ok(health::livez(port).await),
-        "/readyz" => return Ok(health::readyz(port, parts)),
+        "/readyz" => return Ok(health::readyz(port, parts).await),
         _ => {}
     }
     let is_data = path.starts_with("/v1/") && !matches!(path, "/v1/status" | "/v1/openapi.json");
@@ -134,9 +134,10 @@ async fn route(
         return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
     }
     if peer.is_beyond_limit {
-        let limit = port.config.connections;
+        let limit = super::connections::connections_max(port);
+        let cause = if limit < port.config.connections { "its limit of open files" } else { "http.connections" };
         return Err(HttpError::too_many(
-            format!("the node has reached its limit of {limit} HTTP connections (http.connections)"),
+            format!("the node has reached its limit of {limit} HTTP connections ({cause})"),
             1,
         ));
     }

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use bytes::{Buf as _, BytesMut};
 use futures_util::FutureExt as _;
 use graven_net::server::Origin;
-use graven_net::task;
 use graven_net::tls::Verified;
+use graven_net::{open_files, task};
 use graven_node::handle::{Charge, is_refusal};
 use graven_protocol::topics::KAFKA_LEVEL;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -63,6 +63,11 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             if !std::mem::replace(&mut is_level_told, true) {
                 info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
             }
+            continue;
+        }
+        if open_files::is_reserved(&stream) {
+            let message = "the node is near its limit of open files; raise LimitNOFILE or ulimit -n";
+            log_end(&port, address, &io::Error::new(io::ErrorKind::QuotaExceeded, message));
             continue;
         }
         let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {

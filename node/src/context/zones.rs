@@ -25,7 +25,7 @@ pub(crate) struct Zones {
 #[derive(Debug, Clone)]
 pub(crate) struct PeerZone {
     pub(crate) zone: String,
-    /// Whether the peer's own `raft.leader_zones` lets it keep the leadership.
+    /// Whether the peer's own `raft.leader_zones` and its disk let it keep the leadership.
     pub(crate) keeps_leadership: bool,
 }
 

@@ -38,6 +38,8 @@ pub const KAFKA_ADDRESS: &str = "kafka_address";
 
 /// The name of the status field with a follower's round trip to its leader.
 pub const ROUND_TRIP_MS: &str = "round_trip_ms";
+/// The name of the status field with the median duration of the last few writes to the log.
+pub(crate) const RECENT_WRITE_US: &str = "recent_write_us";
 /// The name of the status field with the reason why a leader cannot commit.
 pub const COMMIT_PROBLEM: &str = "commit_problem";
 
@@ -87,6 +89,11 @@ pub const FIELDS: &[StatusField] = &[
             let syncs = context.metrics.histogram(SYNC_DURATION).read();
             (syncs.count() > 0).then(|| NodeValue::Number(syncs.quantile_us(0.99)))
         },
+    },
+    StatusField {
+        name: RECENT_WRITE_US,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.write_times.recent_us())),
     },
     StatusField {
         name: "http_address",

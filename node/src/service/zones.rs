@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use super::cluster_status::ask_member;
 use super::execute::Execute;
 use super::members::transfer;
+use super::status_fields::RECENT_WRITE_US;
 use crate::context::NodeContext;
 use crate::context::zones::PeerZone;
 use crate::refused::Refused;
@@ -91,6 +92,11 @@ async fn ask_peer(context: &Arc<NodeContext>, id: u64) {
         Some(NodeValue::Text(zones)) => zones.split(' ').any(|preferred| preferred == zone),
         _ => true,
     };
+
+    // A leader with a much slower disk would hand the leadership back.
+    let slow_us = 2 * context.write_times.recent_us() + SLOWER_DISK_US;
+    let is_slow = matches!(fields.get(RECENT_WRITE_US), Some(NodeValue::Number(us)) if *us > slow_us);
+    let keeps_leadership = keeps_leadership && !is_slow;
     context.zones.peers().insert(id, PeerZone { zone: zone.clone(), keeps_leadership });
 }
 
@@ -143,4 +149,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a member must keep up before it gets the leadership, so that a node that restarts again
 /// and again does not get it.
 const KEPT_UP_FOR: Duration = Duration::from_secs(10);
+/// Differences between two disks below this are noise.
+const SLOWER_DISK_US: u64 = 20_000;
 const RETRY_AFTER: Duration = Duration::from_secs(60);

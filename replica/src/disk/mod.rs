@@ -7,3 +7,4 @@ pub(crate) mod queue;
 pub(crate) mod recovery_mode;
 pub mod replay;
 pub mod restore;
+pub(crate) mod slow_leader;

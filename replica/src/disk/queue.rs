@@ -142,6 +142,11 @@ impl DiskQueue {
         self.room.admits(frame_len)
     }
 
+    /// Whether the jobs up to `sequence` include one that writes entries.
+    pub(crate) fn completes_write(&self, sequence: u64) -> bool {
+        self.jobs.iter().any(|job| job.sequence <= sequence && job.first.is_some())
+    }
+
     pub(crate) fn is_writing(&self) -> bool {
         self.jobs.iter().any(|job| job.first.is_some())
     }

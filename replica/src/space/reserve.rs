@@ -127,12 +127,16 @@ mod tests {
     #[test]
     fn routine_commands_leave_room_for_other_callers_and_for_drops() {
         let mut budget = ReserveBudget::default();
-let mut accepted = |name: &str, is_admin, purpose| {let by = Submitter::new(name.into(), is_admin);
+        let mut accepted = |name: &str, is_admin, purpose| {
+            let by = Submitter::new(name.into(), is_admin);
             (0..1000).take_while(|_| budget.spend(&by, purpose, 0, 256 << 10).is_ok()).count()
         };
         let others = ["a", "b", "c", "d", "e", "f"].map(|name| accepted(name, false, Purpose::Others));
         assert_eq!(others, [96, 8, 8, 8, 8, 0]);
-        assert_eq!([accepted("local", true, Purpose::AdminChanges), accepted("admin", true, Purpose::AdminChanges)], [96, 8]);
+        assert_eq!(
+            [accepted("local", true, Purpose::AdminChanges), accepted("admin", true, Purpose::AdminChanges)],
+            [96, 8]
+        );
         assert_eq!(accepted("admin", true, Purpose::AdminDrops), 96);
     }
 }

@@ -391,10 +391,11 @@ impl Streams {
             let (Some(it), Some(planned)) = (self.streams.get(&id), trims.first_offset(id)) else { continue };
             let Some(records) = it.records.get(..stream.info.next_offset as usize) else { continue };
             let StreamRetention { keep, keep_bytes } = stream.retention();
-if keep == Keep::UntilRead {
-// This checker knows no cursors. The model test checks these trims.
-continue; }
-let goes = |(at, record): &(usize, &Record)| {
+            if keep == Keep::UntilRead {
+                // This checker knows no cursors. The model test checks these trims.
+                continue;
+            }
+            let goes = |(at, record): &(usize, &Record)| {
                 let later: usize =
                     records.iter().skip(it.inherited.max(at + 1)).map(|it| it.meta.len() + it.payload.len()).sum();
                 let age = Duration::from_millis(due.time_ms.unwrap_or(0).saturating_sub(record.timestamp_ms));

@@ -1,0 +1,70 @@
+//! Moves the leadership away from a disk that is much slower than those of a majority.
+//!
+//! A leader answers only after its own sync, and proposes one write at a time. So its disk sets the
+//! pace, even if the followers alone could commit much sooner. The leader compares each of its
+//! writes with the followers' acknowledgements of the same entries. Those include the round trip,
+//! so the leadership does not move to distant nodes for a small gain, nor between equal disks.
+
+use graven_raft::{Core, Index, NodeId, Role, Tick, quorum};
+
+#[derive(Debug, Default)]
+pub(crate) struct SlowLeader {
+    /// When a majority without this node had the write that is in flight here.
+    overtaken: Option<Tick>,
+    /// The recent writes, since the first slow one.
+    streak: Option<Streak>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Streak {
+    since: Tick,
+    slow: u32,
+    fast: u32,
+}
+
+impl SlowLeader {
+    /// Call this after the core has received an acknowledgement of entries.
+    pub(crate) fn on_acknowledgement(&mut self, core: &Core, now: Tick) {
+        let last = core.last_id().index;
+        if self.overtaken.is_some() || core.durable_index() >= last {
+            return;
+        }
+
+        if quorum::agreed(core.membership(), |node| has(core, node, last)) {
+            self.overtaken = Some(now);
+        }
+    }
+
+    /// Call this before the core learns that a write is durable. Returns the follower that should
+    /// take over, if any.
+    pub(crate) fn on_write(&mut self, core: &Core, now: Tick) -> Option<NodeId> {
+        let overtaken = self.overtaken.take();
+        if core.role() != Role::Leader {
+            self.streak = None;
+            return None;
+        }
+
+        let began = core.oldest_unsynced()?;
+        let is_slow = overtaken.is_some_and(|at| now.since(began) > 2 * at.since(began) + NOISE_US);
+        if !is_slow {
+            self.streak = self.streak.map(|streak| Streak { fast: streak.fast + 1, ..streak });
+            self.streak.take_if(|streak| streak.fast > streak.slow / 2);
+            return None;
+        }
+
+        let streak = self.streak.get_or_insert(Streak { since: began, slow: 0, fast: 0 });
+        streak.slow += 1;
+        self.streak.take_if(|streak| streak.slow >= WRITES_MIN && now.since(streak.since) >= LASTING_US)?;
+        core.best_follower()
+    }
+}
+
+fn has(core: &Core, node: NodeId, index: Index) -> bool {
+    core.progress().any(|follower| follower.node == node && follower.matched >= index && !follower.full)
+}
+
+/// A busy host delays a thread by less than this.
+const NOISE_US: u64 = 20_000;
+/// A hand-over interrupts the appends, so a disk must be slow for this long and this many writes.
+const LASTING_US: u64 = 5_000_000;
+const WRITES_MIN: u32 = 5;
