@@ -125,9 +125,9 @@ falls_behind() {
 disk() {
     fallocate -l $(($(df --output=avail -B1 . | tail -1) - (20 << 20))) ballast
     fires GravenDiskNearlyFull
-    head -c 30M /dev/zero | "$GRAVEN" append -q --chunk 10000 --timeout 5s >/dev/null 2>&1 || true
-    fires GravenDiskFull
-    rm ballast
+    fallocate -l $(($(df --output=avail -B1 . | tail -1) - (64 << 10))) rest
+    fires GravenDiskTight
+    rm ballast rest
 }
 
 disk_hangs() {

@@ -264,8 +264,7 @@ fn a_large_last_append_does_not_block_the_log() {
     wait_for("the spare segments", || bare.path(1, "data/0000000000000013.seg").exists().then_some(()));
     bare.fill_more(1, "rest");
     let large = [vec![b'x'; 6 << 20], vec![b'\n']].concat();
-    // After this write, the node knows that nothing is free.
-    bare.run(&["append"], b"second\n").expect(0);
+    wait_for("the node to notice", || is_tight(&bare, 1).then_some(()));
     refused_as_full(bare.run(&["append", "--json"], &large));
     bare.run(&["trim", "--before", "1"], b"").expect(0);
     std::fs::remove_file(bare.path(1, "rest")).expect("is removed");

@@ -37,9 +37,17 @@ impl SpaceState {
 
         let explain = || {
             let largest = replica.holds().into_iter().next().map_or_else(String::new, |hold| {
-                format!("; the largest hold ({}, {} MiB): {}", hold.kind, hold.bytes.div_ceil(1 << 20), hold.remedy)
+                format!(
+                    ", or release the largest hold ({}, {} MiB): {}",
+                    hold.kind,
+                    hold.bytes.div_ceil(1 << 20),
+                    hold.remedy
+                )
             });
-            (format!("the cluster has no disk space for new records{largest}; see `graven space`"), Instant::now())
+            let names = replica.members_without_room();
+            let nodes = if names.is_empty() { "a majority of the nodes".to_owned() } else { names.join(", ") };
+            let advice = format!("remove other programs' files there{largest}; see `graven space`");
+            (format!("there is no disk space for new records on {nodes}; {advice}"), Instant::now())
         };
         cached.get_or_insert_with(explain).0.clone()
     }

@@ -7,6 +7,7 @@ use graven_raft::{NodeId, Tick, quorum};
 use super::account::{Balance, Limits, unsigned};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed};
 use crate::effect::{Now, Rejection};
+use crate::membership::Members;
 use crate::replica::Replica;
 
 impl Replica {
@@ -62,6 +63,19 @@ impl Replica {
     pub fn lacks_room(&self, follower: NodeId, now: Tick) -> bool {
         let account = &self.ctx.space;
         self.reported_limit(follower, now).is_some_and(|limit| limit - account.spent() < account.obligations.margin)
+    }
+
+    /// The names of the members that this leader knows to have little or no room.
+    #[must_use]
+    pub fn members_without_room(&self) -> Vec<&str> {
+        let account = &self.ctx.space;
+        let limit = |id| if id == self.id() { account.own_limit } else { self.reports.heard().get(&id)?.limit };
+        let needed = account.wanted().max(account.refused.get());
+
+        let members = self.members().into_iter().flat_map(Members::present);
+        let tight =
+            members.filter(|member| limit(NodeId(member.id)).is_some_and(|limit| limit - account.spent() < needed));
+        tight.map(|member| member.name.as_str()).collect()
     }
 
     pub(crate) fn watch_space(&mut self, now: Tick) {
