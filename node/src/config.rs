@@ -29,7 +29,8 @@ pub(crate) use self::bucket::is_region;
 pub use self::bucket::{BucketSection, CredentialSource};
 pub use self::http::HttpSection;
 use self::http::RawHttp;
-pub use self::kafka::KafkaSection;
+use self::kafka::RawKafka;
+pub use self::kafka::{KafkaRules, KafkaSection};
 
 /// A validated configuration with all paths resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -247,7 +248,8 @@ impl NodeConfig {
         let dir = file.parent().unwrap_or(Path::new("."));
         let client =
             advertised(raw.advertise.client, raw.listen.client).map_err(|why| fail("advertise.client", why))?;
-        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client);
+        let rules = raw.kafka.checked().map_err(|(key, why)| fail(key, why))?;
+        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client, rules);
         let config = NodeConfig {
             file: file.to_owned(),
             name: raw.name,
@@ -476,6 +478,8 @@ struct RawConfig {
     log: RawLog,
     #[serde(default)]
     http: RawHttp,
+    #[serde(default)]
+    kafka: RawKafka,
 }
 
 #[derive(Deserialize)]

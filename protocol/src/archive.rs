@@ -6,6 +6,7 @@ use super::operation::{Operation, Semantics};
 use super::stream_retention::{Keep, StreamRetention};
 use super::topics::{CreateTopic, Settings};
 use crate::access::Role;
+use crate::{ErrorCode, Failure};
 
 /// The lowest feature level at which the archive's files are compressed, live records are archived
 /// regularly, and streams are compacted.
@@ -138,3 +139,73 @@ impl Operation for ListUncompacted {
     const SEMANTICS: Semantics = Semantics::Read;
     type Reply = (u64, Vec<String>);
 }
+
+/// The lowest feature level at which streams record how far they are compacted.
+pub const COMPACTED_LEVEL: u32 = 13;
+
+/// Reports how far a stream, a topic or the streams with a prefix are compacted. The reply is
+/// `None` if none of them has ever asked for compaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DescribeCompacted {
+    /// The stream with this name. The reply has offsets of the stream.
+    Stream(String),
+    /// The topic with this name. The reply has offsets of the log.
+    Topic(String),
+    /// The streams with this prefix that the caller may read. The reply has offsets of the log.
+    Prefix(String),
+}
+
+impl Operation for DescribeCompacted {
+    const NAME: &'static str = "compaction.progress";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<Compacted>;
+}
+
+/// How far compaction has got. Both offsets only grow.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compacted {
+    /// The records before this offset may have replaced older ones. A replay that ends earlier may
+    /// lack a key.
+    pub end: u64,
+    /// The offset after the highest tombstone that was removed. A reader that continues before it
+    /// may keep a deleted key.
+    pub tombstones_end: u64,
+}
+
+impl Compacted {
+    /// The higher of each offset.
+    #[must_use]
+    pub fn max(self, other: Compacted) -> Compacted {
+        Compacted { end: self.end.max(other.end), tombstones_end: self.tombstones_end.max(other.tombstones_end) }
+    }
+
+    /// Decides how a replay goes on that has reached `end`, which has moved `moves` times before.
+    /// Returns its new end, or `None` if it has a true table.
+    ///
+    /// # Errors
+    /// `conflict`, if the replay cannot catch up with compaction.
+    pub fn next_end(self, end: u64, moves: u32) -> Result<Option<u64>, Failure> {
+        if self.tombstones_end > end {
+            Err(self.missed_tombstone())
+        } else if self.end <= end {
+            Ok(None)
+        } else if moves < MOVES_MAX {
+            Ok(Some(self.end))
+        } else {
+            let message = "compaction has overtaken the read again and again, so keys may be missing; read faster, or \
+                raise min.compaction.lag.ms";
+            Err(Failure::refused(ErrorCode::Conflict, message).with("compacted_end", self.end))
+        }
+    }
+
+    /// The error of a read that has not seen a tombstone before it was removed.
+    #[must_use]
+    pub fn missed_tombstone(self) -> Failure {
+        let message = "compaction has removed a tombstone before the read reached it, so a deletion may be missing; \
+            read again from the start, or raise delete.retention.ms";
+        Failure::refused(ErrorCode::Conflict, message).with("tombstones_end", self.tombstones_end)
+    }
+}
+
+const MOVES_MAX: u32 = 3;

@@ -11,6 +11,9 @@ use crate::access::Role;
 
 /// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
 pub const KAFKA_LEVEL: u32 = 8;
+/// The setting with which the leader marks a topic that got more partitions while it had records.
+/// Callers neither see nor change it.
+pub const HAS_GROWN: &str = "graven.grown";
 /// Maximum number of partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 1024;
 /// Maximum size of a topic's settings, names and values together.

@@ -123,10 +123,14 @@ impl Replica {
                 queue.finish(&mut leader, None);
                 continue;
             }
-            let Draft { body, uses_reserve, replies, deferred, judged } = draft;
+            let Draft { body, sequel, uses_reserve, replies, deferred, judged } = draft;
             let len = body.as_ref().map_or(0, Vec::len);
             let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
             let proposed = body.map(|body| self.propose(now, ControlEntry::new(kind, body))).transpose();
+            if let Some(sequel) = sequel.filter(|_| proposed.is_ok()) {
+                let followed = self.propose(now, ControlEntry::new(kind, sequel));
+                debug_assert!(followed.is_ok(), "the core has accepted one entry and refuses the next");
+            }
             match &proposed {
                 Ok(_) => {
                     let index = self.ctx.log.last().index;

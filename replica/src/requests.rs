@@ -328,7 +328,11 @@ impl Replica {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);
         self.ctx.space.archive_bytes = report.local_bytes;
-        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
+
+        let removals = holders::removals(&self.ctx, &self.tables, &report);
+        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report)
+            && removals.is_none_or(|removals| self.propose(now, removals).is_ok())
+        {
             // If the proposal fails, the next leader will plan the same change to the archive
             // again.
             let _ = self.propose(now, entry);

@@ -34,7 +34,9 @@ class Cluster:
         self.count = max(self.disk_bytes // 50 // RECORD_BYTES, 1)
         self.longest_refusal_s = 0.0
         self.random = random.Random(options.seed)
-        self.lines = [base64.b64encode(self.random.randbytes(RECORD_BYTES // 4 * 3)) for _ in range(max(self.count, 40))]
+        self.lines = [
+            base64.b64encode(self.random.randbytes(RECORD_BYTES // 4 * 3)) for _ in range(max(self.count, 40))
+        ]
 
     def run(self, *arguments: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         command = [self.program, "--client", self.home / "cluster/client.toml", "--timeout=60s", *arguments]
@@ -165,7 +167,13 @@ def started(options: argparse.Namespace, load: Load) -> Iterator[Cluster]:
             stack.callback(subprocess.run, ["umount", disk], check=True)
             shutil.move(cluster.home / f"cluster/n{number}", disk)
 
-            command = ["setpriv", "--pdeathsig=KILL", cluster.program, "start", f"--config={disk}/n{number}/graven.toml"]
+            command = [
+                "setpriv",
+                "--pdeathsig=KILL",
+                cluster.program,
+                "start",
+                f"--config={disk}/n{number}/graven.toml",
+            ]
             node = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
             stack.callback(node.kill)
 

@@ -20,6 +20,7 @@ use graven_net::task::JoinHandle;
 use graven_node::range::{From, Until, now_ms, parse_from, parse_until};
 use graven_node::render::RecordId;
 use graven_node::render::sets::Selection;
+use graven_protocol::archive::Compacted;
 use tokio::sync::oneshot;
 
 use self::printer::Printer;
@@ -304,11 +305,28 @@ async fn follow(
         options.start = Start::Last(count);
     }
     let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
-    let mut subscription = source.subscribe(options, offsets, global).await?;
+    let compacted = source.compacted().await?;
+    let mut subscription = source.subscribe(options.clone(), offsets.clone(), global).await?;
     printer.next = subscription.from();
-    if !args.follow {
-        return stream(&mut subscription, printer, plan.until, Some(global.timeout), watch, global).await;
+    if args.from != From::Start
+        && let Some(compacted) = compacted.filter(|compacted| printer.next < compacted.tombstones_end)
+    {
+        note(
+            global,
+            format_args!(
+                "tombstones before offset {} are compacted away, so deletions may be missing",
+                compacted.tombstones_end
+            ),
+        );
     }
+
+    if !args.follow {
+        stream(&mut subscription, printer, plan.until, Some(global.timeout), watch, global).await?;
+        let has_open_end = args.until.is_none() && args.count.is_none();
+        let Some(at_start) = compacted.filter(|_| has_open_end) else { return Ok(()) };
+        return Replay { source: &source, options, offsets, at_start }.finish(printer, watch, global).await;
+    }
+
     let followed = stream(&mut subscription, printer, plan.until, None, watch, global);
     tokio::select! {
         followed = followed => return followed,
@@ -318,6 +336,41 @@ async fn follow(
     // reading up to the current end of the log.
     let end = Source::find(client, args, global).await?.offsets.end;
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
+}
+
+/// A read of compacted streams that has reached the end that they had at its start.
+struct Replay<'a> {
+    source: &'a Source<'a>,
+    options: SubscribeOptions,
+    /// The start offset of each partition.
+    offsets: Vec<u64>,
+    at_start: Compacted,
+}
+
+impl Replay<'_> {
+    /// Reads on while compaction has overtaken the read, until the records make a true table.
+    async fn finish(mut self, printer: &mut Printer, watch: Option<&ClosedWatch>, global: &Global) -> CliResult {
+        let mut end = self.source.offsets.end;
+        for moves in 0.. {
+            let compacted = self.source.compacted().await?.unwrap_or_default();
+
+            // A node notices a removed tombstone only while the subscription lasts.
+            let seen = printer.resumed_at.unwrap_or(end).max(self.at_start.tombstones_end);
+            if compacted.tombstones_end > seen {
+                return Err(compacted.missed_tombstone().into());
+            }
+            let Some(next_end) = compacted.next_end(end, moves)? else { break };
+
+            self.options.start = Start::Offset(end);
+            self.options.until = Some(next_end);
+            printer.next = end;
+            end = next_end;
+
+            let mut subscription = self.source.subscribe(self.options.clone(), self.offsets.clone(), global).await?;
+            stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Resolves when the clock passes `time`. Never resolves for `None`.
@@ -441,6 +494,7 @@ async fn stream(
                 printer.out.flush()?;
                 let item = wait(subscription.next(), patience, watch).await?;
                 for line in subscription.take_notices() {
+                    printer.resumed_at.get_or_insert(printer.next);
                     if !matches!(item, Some(Ok(Item::Records(_)))) {
                         stall.check(printer.next, patience, &line)?;
                     }

@@ -44,6 +44,7 @@ mod positions;
 mod query;
 mod read;
 mod read_source;
+mod replay;
 mod request_headers;
 mod routes;
 mod schedule;

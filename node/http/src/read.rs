@@ -27,6 +27,7 @@ use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
 use super::read_source::{Found, Source, source_id};
+use super::replay::{Replay, Streams};
 use super::stream_reads::COMPACTED;
 use super::topics::{partition_warning, with_warning};
 
@@ -98,6 +99,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         None => limits.until = (!range.is_live).then_some(next),
     }
     let source_id = set.as_ref().and_then(|set| source_id(by, set));
+    let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.clone().map(Streams::Set));
     let (from, feed) = match (&stream, set) {
         (Some(stream), _) => stream_feed(by, &range, stream.id, limits.until).await?,
         (None, Some(set)) => set_feed(by, &range, set, (limits.until, next)).await?,
@@ -113,7 +115,21 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         // after a 204.
         return Ok(empty(StatusCode::NO_CONTENT));
     }
-    let may_have_gaps = matches!(&feed, ClientFeed::Stream(feed) if feed.may_have_gaps());
+
+    let is_plain_stream = matches!(&feed, ClientFeed::Stream(feed) if !feed.may_have_gaps());
+    let compacted = match &streams {
+        Some(streams) if !is_plain_stream => by.compacted(streams.question()).await?,
+        _ => None,
+    };
+    let may_have_gaps = compacted.is_some();
+    let has_open_end = range.until.is_none() && range.count.is_none();
+    let replay = streams.filter(|_| may_have_gaps && has_open_end).map(|streams| Replay {
+        by: by.clone(),
+        streams,
+        end: next,
+        moves: 0,
+    });
+
     // Report compaction only in the response header: clients treat a `trimmed` line as data loss,
     // and stop.
     limits.tells_gaps &= !may_have_gaps;
@@ -121,19 +137,23 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, Position::bare(from), limits, (Format::Lines(range.preview), selection)))
+        (LINES, body(node, feed, Position::bare(from), limits, (Format::Lines(range.preview), selection), replay))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
         // Use the shared event buffer only if the client asked for no preview, because the shared
         // events contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
-        (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection)))
+        (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection), None))
     };
     let mut response = typed(kind, body);
     response
         .headers_mut()
         .extend(may_have_gaps.then_some((COMPACTED, hyper::header::HeaderValue::from_static("true"))));
+    if let Some(compacted) = compacted.filter(|compacted| range.from != From::Start && from < compacted.tombstones_end)
+    {
+        response.headers_mut().insert("graven-tombstones-end", compacted.tombstones_end.into());
+    }
     if let Some(id) = source_id {
         response.headers_mut().insert("graven-source", id);
     }
@@ -376,6 +396,7 @@ struct RangeBody {
     sent: Instant,
     /// Whether the reader has received an event id, from which it can resume.
     has_id: bool,
+    replay: Option<Replay>,
 }
 
 fn body(
@@ -384,10 +405,12 @@ fn body(
     position: Position,
     limits: Limits,
     (format, selection): (Format, Selection),
+    replay: Option<Replay>,
 ) -> Body {
     let node = node.clone();
     let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
-    let records = RangeBody { node, feed, position, limits, format, selection, sent: Instant::now(), has_id: false };
+    let records =
+        RangeBody { node, feed, position, limits, format, selection, sent: Instant::now(), has_id: false, replay };
     let records = futures_util::stream::unfold(Some(records), |records| async move {
         let mut records = records?;
         let next = records.next().await?;
@@ -402,8 +425,15 @@ impl RangeBody {
         let mut out = Vec::new();
         while out.is_empty() {
             if self.limits.left == 0 {
-                return None;
+                let replay = self.replay.as_mut()?;
+                self.position.next = replay.end;
+                self.feed = match replay.extend().await {
+                    Ok(feed) => feed?,
+                    Err(failure) => return Some(Err(BodyError(failure.message))),
+                };
+                self.limits = Limits { until: Some(replay.end), left: u64::MAX, ..self.limits };
             }
+
             let item = self.feed.next(READ_BYTES).await;
             if let FeedItem::Progress { next_offset } | FeedItem::CaughtUp { next_offset } = item
                 && self.selection.is_set()
@@ -458,7 +488,7 @@ impl RangeBody {
                     }
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
-                FeedItem::Done => return None,
+                FeedItem::Done => self.limits.left = 0,
                 FeedItem::End(failure) if failure.code == ErrorCode::Closed => return None,
                 // Abort the response body with an error, so that the client does not mistake it for
                 // a complete response.

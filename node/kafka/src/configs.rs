@@ -5,13 +5,13 @@ use std::collections::{HashMap, HashSet};
 
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
-use graven_protocol::topics::{ChangeTopic, Settings};
+use graven_protocol::topics::{ChangeTopic, HAS_GROWN, Settings};
 use graven_replica::streams::table::Stream;
 
 use super::brokers::voters;
 use super::errors::{Code, Error};
 use super::session::Session;
-use super::setting_kinds::Kind;
+use super::setting_kinds::{DEFAULTS, Kind};
 use super::settings::{
     Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE, clock, items, retention_of,
 };
@@ -36,6 +36,7 @@ const SUBTRACT: i8 = 3;
 /// stream, because clients of other protocols may have changed them.
 fn settings_of(topic: &Stream) -> Settings {
     let (mut settings, retention) = (topic.settings().clone(), topic.retention());
+    settings.remove(HAS_GROWN);
     let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
     if !is_sized_only && retention_of(&settings).is_ok_and(|stored| stored == retention) {
         return settings;
@@ -61,6 +62,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     let message_bytes = node.config().limits.max_record_bytes.to_string();
     let common =
         [("compression.type", "uncompressed".to_owned()), ("min.insync.replicas", (voters / 2 + 1).to_string())];
+    let rules = &node.config().kafka.rules;
     let own = if kind == TOPIC {
         vec![
             (POLICY, "delete".to_owned()),
@@ -71,16 +73,20 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
         ]
     } else {
         vec![
-            ("auto.create.topics.enable", "true".to_owned()),
+            ("auto.create.topics.enable", rules.auto_create_topics.to_string()),
+            ("group.initial.rebalance.delay.ms", rules.group_initial_delay.as_millis().to_string()),
+            ("group.max.session.timeout.ms", rules.group_max_session.as_millis().to_string()),
+            ("group.min.session.timeout.ms", rules.group_min_session.as_millis().to_string()),
             ("default.replication.factor", voters.to_string()),
             ("delete.topic.enable", "true".to_owned()),
             ("log.cleanup.policy", "delete".to_owned()),
             ("log.retention.ms", retention_ms),
             ("message.max.bytes", message_bytes),
-            ("num.partitions", "1".to_owned()),
+            ("num.partitions", rules.partitions.to_string()),
         ]
     };
-    own.into_iter().chain(common).collect()
+    let fixed = DEFAULTS.iter().filter(|_| kind == TOPIC).map(|(name, value)| (*name, (*value).to_owned()));
+    own.into_iter().chain(common).chain(fixed).collect()
 }
 
 /// The name, value and source of each setting of a topic that is created with the settings `own`.

@@ -67,6 +67,14 @@ impl Coordinator {
         .await
     }
 
+    /// Whether the group of the Kafka Streams application that owns `topic` awaits its assignment.
+    /// The names of an application's own topics begin with that of its group, and a dash.
+    pub(crate) fn is_assigning_for(&self, topic: &str) -> bool {
+        let led = self.lock();
+        let candidates = topic.match_indices('-').filter_map(|(end, _)| led.groups.get(&topic[..end]));
+        candidates.flat_map(Teams::groups).any(Group::awaits_assignment)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Led> {
         self.led.lock().unwrap_or_else(PoisonError::into_inner)
     }

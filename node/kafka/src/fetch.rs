@@ -129,10 +129,11 @@ impl Readers {
         let (_replica, wait_ms, min_bytes, max_bytes) =
             (from.i32()?, from.i32()?, size(from.i32()?), size(from.i32()?));
         let is_read_committed = from.bool()?;
-        let (session_id, _epoch) = from.since(7, |from| Ok((from.i32()?, from.i32()?)))?.unwrap_or_default();
+        let (_session_id, epoch) = from.since(7, |from| Ok((from.i32()?, from.i32()?)))?.unwrap_or_default();
         let mut topics = from.array(Topic::read)?;
         let rack = from.since(11, read_rack)?.filter(|rack| !rack.is_empty());
-        if session_id != 0 {
+        // The epochs 0 and -1 ask for a full fetch, whatever session they name.
+        if !matches!(epoch, 0 | -1) {
             to.i32(0).i16(Code::FetchSessionIdNotFound as i16).i32(0).len(0);
             return Ok(());
         }

@@ -47,6 +47,9 @@ type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 /// A consumer group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Group {
+    /// `kafka.group_initial_delay`, which the coordinator sets before each join.
+    #[serde(skip)]
+    pub(crate) first_delay_ms: Option<u64>,
     /// The group's owner: the caller name of the first member, and whether that caller has
     /// restricted rights.
     pub(crate) owner: (String, bool),
@@ -532,17 +535,19 @@ impl Group {
         self.rebalance(now);
     }
 
+    pub(crate) fn awaits_assignment(&self) -> bool {
+        matches!(self.state, State::Syncing { .. })
+    }
+
     fn rebalance(&mut self, now: u64) {
+        let delay_ms = self.first_delay_ms.unwrap_or(FIRST_DELAY_MS);
         self.protocol.clear();
         self.state = match self.state {
             State::Joining { not_before: 0, .. } => return,
-            State::Joining { deadline, .. } => {
-                State::Joining { not_before: deadline.min(now + FIRST_DELAY_MS), deadline }
+            State::Joining { deadline, .. } => State::Joining { not_before: deadline.min(now + delay_ms), deadline },
+            State::Empty => {
+                State::Joining { not_before: now + delay_ms, deadline: self.deadline(now).max(now + delay_ms) }
             }
-            State::Empty => State::Joining {
-                not_before: now + FIRST_DELAY_MS,
-                deadline: self.deadline(now).max(now + FIRST_DELAY_MS),
-            },
             State::Syncing { .. } | State::Storing { .. } | State::Stable => {
                 State::Joining { not_before: 0, deadline: self.deadline(now) }
             }

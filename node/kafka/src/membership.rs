@@ -1,7 +1,6 @@
 //! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`; their rules are in [`crate::groups`].
 
 use std::collections::HashMap;
-use std::ops::RangeInclusive;
 
 use super::commits::partitions_of;
 use super::errors::Code;
@@ -10,8 +9,6 @@ use super::teams::{TEAMS_LEVEL, is_visible};
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::{Answer, Claim, Joined, Member, Room, subscription};
 
-/// The allowed range of session timeouts, in milliseconds. Kafka has the same range.
-const SESSION_MS: RangeInclusive<i32> = 6000..=1_800_000;
 /// The longest time that a rebalance waits for a member to rejoin: one day.
 const REBALANCE_MS_MAX: i32 = 86_400_000;
 /// Maximum number of protocols that a member offers. Real clients offer up to four protocols.
@@ -108,7 +105,11 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     let room = session.room(name);
     let answers = session.with_group(name, |group, now| {
         allowed?;
-        if !SESSION_MS.contains(&session_ms) {
+        let rules = &session.port.node.config().kafka.rules;
+        group.first_delay_ms = Some(rules.group_initial_delay.as_millis() as u64);
+
+        let allowed_ms = rules.group_min_session.as_millis()..=rules.group_max_session.as_millis();
+        if !u128::try_from(session_ms).is_ok_and(|ms| allowed_ms.contains(&ms)) {
             return Err(Code::InvalidSessionTimeout);
         }
         if member.protocols.len() > PROTOCOLS_MAX {

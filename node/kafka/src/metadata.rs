@@ -106,10 +106,11 @@ async fn find(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create
     if !is_topic_name(name) {
         return Err(Code::InvalidTopic);
     }
-    let may_create = may_create && !is_internal_name(name);
+    let rules = &session.port.node.config().kafka.rules;
+    let may_create = may_create && rules.auto_create_topics && !is_internal_name(name);
     let found = match lookup.find(name, 0, Access::Read).await {
         Err(Error { code: Code::UnknownTopicOrPartition, .. }) if may_create && session.service.may_write().is_ok() => {
-            match topics::create_one(session, name, 1, Settings::new()).await {
+            match topics::create_one(session, name, rules.partitions, Settings::new()).await {
                 Ok(_) | Err(Error { code: Code::TopicAlreadyExists, .. }) => {
                     session.lookup().find(name, 0, Access::Read).await
                 }

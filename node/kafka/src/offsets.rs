@@ -47,7 +47,11 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
             let find = async {
                 let partition = lookup.find_current(name, number, Access::Read).await?;
                 if timestamp == LATEST && reads_uncommitted {
-                    awaited.insert(partition.stream.info.id, name.ends_with(CHANGELOG_SUFFIX));
+                    // Kafka Streams also asks while it assigns tasks. Its own open transaction ends
+                    // only after that rebalance, and no state is restored from this answer.
+                    let restores_state =
+                        name.ends_with(CHANGELOG_SUFFIX) && !session.port.coordinator.is_assigning_for(name);
+                    awaited.insert(partition.stream.info.id, restores_state);
                     return Ok(Found::End(partition.stream.info.id));
                 }
                 offset_at(session, &partition, timestamp, deadline).await.map(Found::At)

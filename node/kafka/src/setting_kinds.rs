@@ -2,6 +2,38 @@
 
 use super::settings::items;
 
+/// The defaults of the settings that do not depend on the cluster. They are Kafka's, except that
+/// timestamps may be any time ahead.
+pub(crate) const DEFAULTS: &[(&str, &str)] = &[
+    ("compression.gzip.level", "-1"),
+    ("compression.lz4.level", "9"),
+    ("compression.zstd.level", "3"),
+    ("delete.retention.ms", "86400000"),
+    ("file.delete.delay.ms", "60000"),
+    ("flush.messages", UNLIMITED),
+    ("flush.ms", UNLIMITED),
+    ("follower.replication.throttled.replicas", ""),
+    ("index.interval.bytes", "4096"),
+    ("leader.replication.throttled.replicas", ""),
+    ("local.retention.bytes", "-2"),
+    ("local.retention.ms", "-2"),
+    ("max.compaction.lag.ms", UNLIMITED),
+    ("message.timestamp.after.max.ms", UNLIMITED),
+    ("message.timestamp.before.max.ms", UNLIMITED),
+    ("min.cleanable.dirty.ratio", "0.5"),
+    ("min.compaction.lag.ms", "0"),
+    ("preallocate", "false"),
+    ("remote.log.copy.disable", "false"),
+    ("remote.log.delete.on.disable", "false"),
+    ("remote.storage.enable", "false"),
+    ("segment.bytes", "1073741824"),
+    ("segment.index.bytes", "10485760"),
+    ("segment.jitter.ms", "0"),
+    ("segment.ms", "604800000"),
+    ("unclean.leader.election.enable", "false"),
+];
+const UNLIMITED: &str = "9223372036854775807";
+
 /// The type of a setting, with its valid values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {

@@ -20,7 +20,12 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         let (name, partitions, replicas) = (from.string()?, from.i32()?, from.i16()?);
         let assigned = from.array(|from| Ok((from.i32()?, from.values(Reader::i32)?)))?.len();
         let settings = from.array(|from| Ok((from.string()?, from.nullable_string()?)))?;
-        Ok((name, if partitions == -1 { assigned.max(1) as i32 } else { partitions }, replicas, settings))
+        let implied = if assigned > 0 {
+            assigned as i32
+        } else {
+            session.port.node.config().kafka.rules.partitions.cast_signed()
+        };
+        Ok((name, if partitions == -1 { implied } else { partitions }, replicas, settings))
     })?;
     let (_timeout, is_trial) = (from.i32()?, from.bool()?);
     let (mut results, mut lookup) = (Vec::new(), session.lookup());

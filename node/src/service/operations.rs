@@ -25,6 +25,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<archive::ArchiveNow>(),
     entry::<archive::ArchiveRange>(),
     entry::<archive::CreateCompacted>(),
+    entry::<archive::DescribeCompacted>(),
     entry::<archive::IsCompacted>(),
     entry::<archive::ListUncompacted>(),
     entry::<archive::SetCompacted>(),

@@ -126,10 +126,11 @@ impl SnapshotFetcher {
             tls: context.tls.clone(),
             disk: RealDisk::open(&context.config.data_dir),
             bytes_per_second: context.config.snapshot.transfer_rate,
-            // Leaves room for two log segments, plus the margin below which the log considers the
-            // disk full, and for the node's obligations.
-            keep_free_bytes: (2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES)
-                .max(context.space.balance().map_or(0, |balance| balance.owed_bytes)),
+            // A snapshot may use half of the margin, because storing one can free the log.
+            keep_free_bytes: match context.space.balance() {
+                Some(balance) => balance.owed_bytes.saturating_sub(balance.margin_bytes / 2),
+                None => 2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES,
+            },
             pause: PAUSE,
             log_activity: Arc::clone(&context.log_activity),
         }

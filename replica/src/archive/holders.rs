@@ -5,10 +5,11 @@
 //! list plus the count of its missing files. A node that also has all files of the pending step
 //! reports that step's fingerprint too. The numbers are sent along with the snapshot ids.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::Kind;
-use graven_protocol::archive::PACKED_LEVEL;
+use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
 use graven_raft::{NodeId, quorum};
 
 use super::steps::Timing;
@@ -20,7 +21,8 @@ use crate::membership::{Member, MemberRole, Members};
 use crate::replicate::follower_report::FollowerReports;
 use crate::snapshots::files::needed_by_snapshot;
 use crate::space::account::Pressure;
-use crate::streams::table::Stream;
+use crate::streams::removals::Removals;
+use crate::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::tables::Tables;
 
 /// The input of [`ArchiveKeeper::round`](super::ArchiveKeeper::round): committed state of a
@@ -77,6 +79,8 @@ pub struct ArchiveReport {
     pub(crate) front: u64,
     /// The size of the archive's files on this node's disk.
     pub(crate) local_bytes: u64,
+    /// What `step` removes from each compacted stream, by its id.
+    pub(crate) removals: BTreeMap<u64, Removals>,
     /// A new archive step for the leader to propose. The step's file is already durable on this
     /// node.
     pub step: Option<Step>,
@@ -146,6 +150,19 @@ fn slowest_cursors(tables: &Tables) -> IdMap<u64> {
     let compacted = tables.streams.all().filter(|stream| stream.is_compacted()).map(|stream| stream.info.id);
     let slowest = |id| tables.stream_cursors.latest().of_stream(id, "").map(|(_, cursor)| cursor.offset()).min();
     compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
+}
+
+/// The log entry that must precede the announcement of the step in `report`, if that step compacts.
+pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
+    let is_news = |(id, removals): &(&u64, &Removals)| {
+        let known = tables.streams.latest(**id).and_then(|row| row.removals()).unwrap_or_default();
+        removals.in_stream.end > known.in_stream.end || removals.tombstones_as_of > known.tombstones_as_of
+    };
+    let news = report.removals.iter().filter(is_news).map(|(id, removals)| StreamCommand::Removed(*id, *removals));
+    let commands = Vec::from_iter(news);
+
+    let is_needed = !commands.is_empty() && ctx.feature_level() >= COMPACTED_LEVEL;
+    is_needed.then(|| ControlEntry::new(Kind::Trim, encode_commands(&commands)))
 }
 
 /// The log entry that announces the archive step in `report`; `None` if this node may no longer

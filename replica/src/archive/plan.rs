@@ -133,8 +133,8 @@ impl<D: Disk> Planner<'_, D> {
     /// Finds the prefix of the log that is most worth archiving because its records are mostly
     /// dead. Returns the prefix's end offset, which is at most `until`.
     ///
-    /// Housekeeping is dead too, but counts only under pressure, because archiving limits how far back
-    /// a backup can be restored.
+    /// Housekeeping is dead too, but counts only under pressure, because archiving limits how far
+    /// back a backup can be restored.
     pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {

@@ -427,7 +427,7 @@ impl RecordReader {
     }
 
     /// The list of archive files that this reader currently uses.
-    pub(super) fn list(&self) -> Arc<FileList> {
+    pub fn list(&self) -> Arc<FileList> {
         Arc::clone(&self.shelf().list)
     }
 

@@ -90,6 +90,9 @@ pub(crate) struct Draft {
     /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
     /// to log.
     pub(crate) body: Option<Vec<u8>>,
+    /// The commands that `body` implies for another table. They get the next entry, for which the
+    /// answers wait too.
+    pub(crate) sequel: Option<Vec<u8>>,
     /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
     /// space of a full disk.
     pub(crate) uses_reserve: bool,

@@ -49,8 +49,8 @@ const ROOM_US: u64 = 1_000_000;
 /// the log must grow by at least this factor times the total size of the key table, the stream
 /// table and the list of archive files.
 const TABLES_SPACING: u64 = 16;
-/// The log between two checkpoints takes at most this part of a node's capacity, unless a checkpoint
-/// is larger.
+/// The log between two checkpoints takes at most this part of a node's capacity, unless a
+/// checkpoint is larger.
 const CAPACITY_PARTS: u64 = 32;
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
@@ -219,8 +219,8 @@ impl Checkpoints {
         self.other_bytes = self.last_bytes.saturating_sub(table_bytes(tables));
     }
 
-    /// The usual size of the log between two checkpoints. The log is freed in steps of this size, so
-    /// it must stay well below the disk's capacity, and below what retention keeps.
+    /// The usual size of the log between two checkpoints. The log is freed in steps of this size,
+    /// so it must stay well below the disk's capacity, and below what retention keeps.
     pub(crate) fn spacing(&self, ctx: &Context, tables: &Tables) -> u64 {
         let wide = TABLES_SPACING * table_bytes(tables);
         let Some(capacity) = ctx.space.capacity else { return wide.max(ctx.config.checkpoint_bytes) };

@@ -94,13 +94,14 @@ impl Queue for GroupQueue {
         let (latest, time_ms) = (leader.tables.stream_cursors.latest(), leader.time_ms);
         let (mut draft, mut batch) = (Draft::default(), GroupBatch { time_ms, commands: Vec::new() });
         let (mut room, mut changed, mut bytes) = (Room::new(latest), HashSet::new(), 0);
+        let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
         while bytes < ENTRY_BYTES
             && let Some((request, (by, mut command))) = self.waiting.pop()
         {
             let group = latest.groups().get(&command.name);
             let is_recent = group.is_some_and(|it| !it.members.is_empty() || it.used_ms + REFRESH_MS > time_ms);
             match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
-                Ok(None) if is_recent && !changed.contains(&command.name) => {
+                Ok(None) if is_recent && !changed.contains(&command.name) && !has_staged(&command.name) => {
                     draft.judged.push((request, Ok(Answer::of(()))))
                 }
                 Ok(growth) => match room.take(&by, group.map_or(by.owner, |it| it.owner), growth.unwrap_or(0)) {
@@ -122,6 +123,7 @@ impl Queue for GroupQueue {
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
+        draft.sequel = leader.tables.transactional_ids.latest().overtake(&batch);
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }

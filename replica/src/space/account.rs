@@ -49,6 +49,8 @@ impl Demand {
 pub struct Balance {
     /// The free bytes that are set aside for accepted work.
     pub owed_bytes: u64,
+    /// The part of `owed_bytes` that is the margin for bookkeeping.
+    pub margin_bytes: u64,
     /// The bytes that are left for new data; 0 on a tight node.
     pub room_bytes: u64,
     /// The free space plus the node's log, checkpoints and archive.

@@ -147,7 +147,7 @@ const BUCKET: &str = "wait for the uploads, or mend what `graven bucket status` 
 const CHECKPOINTS: &str = "`graven archive now` frees all but the newest; deleting unused keys shrinks that one";
 const COMPACTED: &str =
     "`graven archive now` compacts it, except for min.compaction.lag.ms; else enlarge the disks, or write tombstones";
-const CURSOR: &str = "let its consumer catch up; if nobody needs the records, `graven cursor drop` releases them";
+const CURSOR: &str = "let its consumer catch up; if nobody needs the records, `graven cursor set` skips them";
 const FOLLOWER: &str = "wait until the node has caught up";
 const FORKS: &str = "enlarge the disks, or delete the forks of this dropped stream with `graven stream drop`";
 const LOG: &str = "`graven archive now` frees the dead bytes; else enlarge the disks, or delete old records with \

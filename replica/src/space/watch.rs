@@ -52,6 +52,7 @@ impl Replica {
 
         Some(Balance {
             owed_bytes: unsigned(account.obligations.working + account.obligations.checkpoint + account.copies),
+            margin_bytes: unsigned(account.obligations.margin),
             room_bytes: unsigned(account.own_room()),
             capacity_bytes: account.capacity?,
             is_refusing: self.ctx.leads() && (is_full || (account.is_enforced && lacks_room)),

@@ -101,7 +101,8 @@ impl Replica {
             Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
         };
 
-        // Beyond the budget, a transaction is aborted at its deadline, when many aborts share an entry.
+        // Beyond the budget, a transaction is aborted at its deadline, when many aborts share an
+        // entry.
         let Claim { id, by, .. } = &queued.claim;
         let is_granted =
             aborts && self.ctx.reserve.spend(by, Purpose::Others, id.len(), self.ctx.config.checkpoint_bytes).is_ok();

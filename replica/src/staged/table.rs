@@ -12,6 +12,7 @@ use graven_protocol::wire;
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
 use super::row::{EXHAUSTED_EPOCH, Open, Row, State};
 use crate::codec::Fields;
+use crate::groups::table::{Committed, GroupBatch, GroupChange};
 use crate::membership::voids_sessions;
 use crate::shares::{Owner, Submitter, Usage};
 use crate::streams::entry::{changes_streams, dropped_by};
@@ -131,6 +132,40 @@ impl TransactionalIds {
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<u64> {
         self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
+    }
+
+    /// The entry that replaces staged offsets by those that `batch` commits, if there are any.
+    /// As in Kafka, the offset that was sent last wins, whenever the transaction ends.
+    pub(crate) fn overtake(&self, batch: &GroupBatch) -> Option<Vec<u8>> {
+        let mut changes = Vec::new();
+        // Only the last commit for each stream counts, which also bounds the entry's size.
+        let mut latest = BTreeMap::<&String, BTreeMap<u64, &Committed>>::new();
+        for command in batch.commands.iter().take_while(|_| !self.open.is_empty()) {
+            if let GroupChange::Commit(offsets) = &command.change {
+                latest
+                    .entry(&command.name)
+                    .or_default()
+                    .extend(offsets.iter().map(|(stream, committed)| (*stream, committed)));
+            }
+        }
+
+        for (group, committed) in latest {
+            for (id, _, open) in self.unfinished() {
+                let Some(staged) = open.offsets.get(group) else { continue };
+
+                // The transaction must not outgrow the size for which it was admitted.
+                let replace = |(stream, new): (&u64, &&Committed)| {
+                    let text =
+                        if new.text.len() <= staged.get(stream)?.text.len() { new.text.clone() } else { String::new() };
+                    Some((*stream, Committed { text, ..(*new).clone() }))
+                };
+                let offsets = Vec::from_iter(committed.iter().filter_map(replace));
+                if !offsets.is_empty() {
+                    changes.push((id.to_owned(), Change::Offsets { group: group.clone(), offsets }));
+                }
+            }
+        }
+        (!changes.is_empty()).then(|| Changes { time_ms: batch.time_ms, changes }.encode())
     }
 
     /// The unfinished transactions that must finish before the end offsets of `streams` are

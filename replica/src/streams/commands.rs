@@ -548,6 +548,7 @@ impl Judge<'_> {
             | StreamCommand::Read { .. }
             | StreamCommand::Schedule { .. }
             | StreamCommand::Compact(..)
+            | StreamCommand::Removed(..)
             | StreamCommand::Topic(..) => {
                 return Err(malformed());
             }
@@ -573,6 +574,7 @@ fn is_valid(command: &StreamCommand) -> bool {
         | StreamCommand::Read { .. }
         | StreamCommand::Schedule { .. }
         | StreamCommand::Compact(..)
+        | StreamCommand::Removed(..)
         | StreamCommand::Topic(..) => false,
     }
 }

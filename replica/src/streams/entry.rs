@@ -22,6 +22,7 @@
 //!     value of each.
 //! 12. Schedule: id (8), and the six numbers of a [`Schedule`] as varints.
 //! 13. Compact, from feature level 11 on: the name, and whether compaction is on (1).
+//! 14. Removed, from feature level 13 on: the id (8), and the five varints of [`Removals`].
 //!
 //! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
 //! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
@@ -34,6 +35,7 @@ use graven_protocol::streams::{Producer, StreamAttributes, StreamSource, is_stre
 use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 
 use super::front::{Mark, put_retention, read_retention};
+use super::removals::Removals;
 use crate::codec::Fields;
 use crate::scheduled::{Schedule, target_of};
 use crate::shares::Owner;
@@ -106,6 +108,8 @@ pub enum StreamCommand {
     /// Turn the compaction of the named stream on or off. Only the leader proposes this command,
     /// together with a `Topic` command.
     Compact(String, bool),
+    /// Records what compaction is about to remove from the stream with this id.
+    Removed(u64, Removals),
 }
 
 /// The partition count and settings of a topic. They are stored with the stream of partition 0.
@@ -153,6 +157,11 @@ impl StreamCommand {
                 out.push(11);
                 put_text(name, out);
                 return topic.encode(out);
+            }
+            StreamCommand::Removed(id, removals) => {
+                out.push(14);
+                out.extend(id.to_le_bytes());
+                return removals.encode(out);
             }
             StreamCommand::Compact(name, is_on) => {
                 out.push(13);
@@ -205,6 +214,7 @@ impl StreamCommand {
             11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
             12 => StreamCommand::Schedule { id: from.u64()?, schedule: Schedule::decode(from)? },
             13 => StreamCommand::Compact(read_text(from)?, read_flag(from)?),
+            14 => StreamCommand::Removed(from.u64()?, Removals::decode(from)?),
             _ => return None,
         })
     }

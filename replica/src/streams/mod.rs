@@ -9,6 +9,7 @@ pub(crate) mod front;
 pub mod merge;
 pub mod part;
 pub mod reader;
+pub mod removals;
 pub(crate) mod row;
 pub mod set;
 pub(crate) mod stored;

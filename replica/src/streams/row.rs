@@ -14,6 +14,7 @@ use graven_protocol::topics::Settings;
 
 use super::entry::{Topic, put_text, read_name, read_text};
 use super::front::{Front, Mark, Reading};
+use super::removals::Removals;
 use crate::codec::{Fields, put_varint};
 use crate::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
@@ -32,6 +33,8 @@ const PRODUCER_BYTES: usize = 12;
 const HAS_HIGHEST: u8 = 1;
 /// Checkpoint flag: compaction has been enabled for the stream at some time.
 const HAS_COMPACTION: u8 = 4;
+/// Checkpoint flag: compaction has removed records from the stream.
+const HAS_REMOVALS: u8 = 8;
 
 /// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +59,7 @@ struct Compaction {
     is_on: bool,
     /// The log position of the stream's newest append when compaction was first enabled.
     since: u64,
+    removals: Option<Removals>,
 }
 
 type Producers = BTreeMap<String, (u64, u64)>;
@@ -218,10 +222,23 @@ impl Stream {
         self.forks > 0 || self.info.source.is_some()
     }
 
+    /// What compaction has removed, if anything.
+    #[must_use]
+    pub fn removals(&self) -> Option<Removals> {
+        self.rare().compaction?.removals
+    }
+
+    pub(super) fn note_removals(&mut self, removals: Removals) {
+        if let Some(compaction) = self.rare.as_mut().and_then(|rare| rare.compaction.as_mut()) {
+            compaction.removals.get_or_insert_default().add(removals);
+        }
+    }
+
     pub(super) fn set_compacted(&mut self, is_on: bool) {
         if is_on != self.is_compacted() && !self.is_forked() {
             let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
-            self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since });
+            let removals = self.removals();
+            self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since, removals });
             // Give a compacted stream a `Mark`. The mark stops a trim of the log from removing
             // offsets that compaction has emptied.
             self.front.get_or_insert_default();
@@ -481,7 +498,9 @@ impl Stream {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
         let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
-        let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST) | compaction.map_or(0, |_| HAS_COMPACTION);
+        let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
+            | compaction.map_or(0, |_| HAS_COMPACTION)
+            | self.removals().map_or(0, |_| HAS_REMOVALS);
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
         put_text(order, out);
@@ -538,8 +557,11 @@ impl Stream {
         }
         out.extend((extensions > 0).then_some(extensions));
         out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
-        if let Some(Compaction { is_on, since }) = compaction {
+        if let Some(Compaction { is_on, since, removals }) = compaction {
             put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
+            if let Some(removals) = removals {
+                removals.encode(out);
+            }
         }
     }
 
@@ -590,11 +612,12 @@ impl Stream {
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
         let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
         let schedule = schedule.filter(|it| it.records > 0).map(Arc::new);
-        let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION) == 0;
+        let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS) == 0;
         let extensions = if is_extended { from.bytes(1)?.first().copied().filter(is_known)? } else { 0 };
         let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
         let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
-        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1 });
+        let removals = if extensions & HAS_REMOVALS > 0 { Some(compaction.and(Removals::decode(from))?) } else { None };
+        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1, removals });
         let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
             .filter(|it| *it != UNUSED);
         Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })

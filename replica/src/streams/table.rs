@@ -293,7 +293,11 @@ impl Streams {
     #[must_use]
     pub fn first_in_use(&self) -> Option<u64> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
-        let marks = with_gaps.filter(|row| row.mark().offset < row.info.next_offset).map(|row| row.mark().place);
+
+        // Readers of topics resume at offsets of the log, and a mark does not say where in the log
+        // the emptied offsets were.
+        let first_place = |row: &Arc<Stream>| if row.removals().is_some() { 0 } else { row.mark().place };
+        let marks = with_gaps.filter(|row| row.mark().offset < row.info.next_offset).map(first_place);
         marks.map(|place| place.saturating_sub(1)).chain(self.first_kept()).min()
     }
 
@@ -458,6 +462,9 @@ impl Streams {
                 if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
                     self.update(index, id, |row| row.set_topic(topic));
                 }
+            }
+            StreamCommand::Removed(id, removals) => {
+                self.update(index, *id, |row| row.note_removals(*removals));
             }
             StreamCommand::Compact(name, is_on) => {
                 if let Some(id) = self.latest_named(name).map(|row| row.info.id) {

@@ -10,7 +10,7 @@ use graven_protocol::ErrorCode;
 use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, is_stream_name};
 use graven_protocol::topics::{
-    ChangeTopic, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name, split_partition,
+    ChangeTopic, HAS_GROWN, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name, split_partition,
 };
 
 use crate::effect::Rejection;
@@ -55,7 +55,13 @@ pub(crate) fn change(streams: &Streams, first: &Stream, change: ChangeTopic) -> 
         retention: StreamRetention { keep: keep.unwrap_or(old.keep), keep_bytes: keep_bytes.unwrap_or(old.keep_bytes) },
         owner: first.owner,
     };
-    let settings = change.settings.unwrap_or_else(|| first.settings().clone());
+
+    let mut settings = change.settings.unwrap_or_else(|| first.settings().clone());
+    let has_records = || info.next_offset > 0 || others(streams, info.id).any(|other| other.info.next_offset > 0);
+    if first.settings().contains_key(HAS_GROWN) || (partitions > before && has_records()) {
+        settings.insert(HAS_GROWN.to_owned(), "true".to_owned());
+    }
+
     let mut commands = grow(streams, &model, before, Topic { partitions, settings })?;
     if change.changes != StreamChanges::default() {
         let set = StreamCommand::Set { id: info.id, changes: change.changes };

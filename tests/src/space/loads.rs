@@ -93,8 +93,8 @@ impl Cluster {
         accepted(reply)
     }
 
-    /// Fills the disks with a queue, runs `work`, and lets the consumer drain the queue. Returns the
-    /// number of records.
+    /// Fills the disks with a queue, runs `work`, and lets the consumer drain the queue. Returns
+    /// the number of records.
     fn while_filled(&mut self, work: impl FnOnce(&mut Cluster) -> Checked) -> Result<u64, Violation> {
         let id = self.stream_for(Load::Queue)?;
         let records = self.append_many(Load::Queue, Urgency::Optional, u64::MAX)?;

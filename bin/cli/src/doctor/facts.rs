@@ -37,6 +37,8 @@ pub(super) struct ClusterFacts {
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
     /// What takes the leader's disk space; empty if the leader did not report it.
     pub(super) space: graven_protocol::space::SpaceUse,
+    /// Whether a node has refused its health report because of this client's rights.
+    pub(super) lacks_rights: bool,
     /// The stream cursors with the largest lag.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
     /// The consumer groups with the largest lag; `None` if the node did not describe its consumer

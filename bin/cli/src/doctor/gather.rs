@@ -54,6 +54,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 uncompacted: Default::default(),
                 tables: Vec::new(),
                 space: SpaceUse::default(),
+                lacks_rights: false,
                 cursors: Vec::new(),
                 groups: None,
                 client: credentials,
@@ -83,6 +84,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         uncompacted: Default::default(),
         tables: Vec::new(),
         space: SpaceUse::default(),
+        lacks_rights: false,
         cursors: Vec::new(),
         groups: None,
         client: credentials,
@@ -108,8 +110,11 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         silent.spawn(refusal(client.clone(), node.name.clone()));
     }
     while let Some(answer) = asked.join_next().await {
-        let Ok(Some((name, node))) = answer else { continue };
-        facts.nodes.insert(name, node);
+        match answer {
+            Ok(Ok((name, node))) => drop(facts.nodes.insert(name, node)),
+            Ok(Err(ErrorCode::Forbidden)) => facts.lacks_rights = true,
+            _ => {}
+        }
     }
     while let Some(answer) = silent.join_next().await {
         facts.refusals.extend(answer.ok().flatten());
@@ -125,12 +130,12 @@ async fn refusal(client: Client, name: String) -> Option<(String, String)> {
     (failure.code == ErrorCode::Unauthenticated).then_some((name, failure.message))
 }
 
-async fn ask(client: Client, name: String) -> Option<(String, NodeFacts)> {
+async fn ask(client: Client, name: String) -> Result<(String, NodeFacts), ErrorCode> {
     // The first request may include the connection setup, so only the second request is timed.
-    client.node_health(&name).await.ok()?;
+    client.node_health(&name).await.map_err(|error| error.code())?;
     let asked_ms = now_ms();
-    let health = client.node_health(&name).await.ok()?;
-    Some((name, NodeFacts { health, asked_ms, answered_ms: now_ms() }))
+    let health = client.node_health(&name).await.map_err(|error| error.code())?;
+    Ok((name, NodeFacts { health, asked_ms, answered_ms: now_ms() }))
 }
 
 fn now_ms() -> u64 {

@@ -27,6 +27,8 @@ pub(super) struct Printer {
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
     /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
+    /// The offset at which the subscription first had to reconnect.
+    pub(super) resumed_at: Option<u64>,
     /// Records are skipped until the first record whose timestamp is at least this value.
     pub(super) from_time: u64,
     /// The output ends at the first record whose timestamp is at least this value.
@@ -47,6 +49,7 @@ impl Printer {
             left: args.count.unwrap_or(u64::MAX),
             next: 0,
             notes_gap: false,
+            resumed_at: None,
             from_time: 0,
             until_time: args.until_time().unwrap_or(u64::MAX),
         })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
+use graven_protocol::archive::{Compacted, DescribeCompacted};
 use graven_protocol::stream_retention::DescribeLocalStream;
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::partition_name;
@@ -14,6 +15,7 @@ use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::note;
 use crate::topic_cursors::note_other_partitions;
+use crate::topic_info::if_known;
 
 /// The log, stream or set of streams to read, as it was when the command began.
 pub(super) struct Source<'a> {
@@ -29,6 +31,7 @@ pub(super) struct Source<'a> {
     /// The only node to read from, if any. Set if `--node` is given, or if the cluster has no
     /// leader.
     node: Option<String>,
+    has_leader: bool,
 }
 
 impl<'a> Source<'a> {
@@ -66,13 +69,14 @@ impl<'a> Source<'a> {
         );
         // Read from the node that reported these offsets: without a leader, the other nodes may
         // never learn that those records are committed.
-        Ok(Source { client, args, stream, offsets, knows_first: !args.is_set(), node: Some(node) })
+        Ok(Source { client, args, stream, offsets, knows_first: !args.is_set(), node: Some(node), has_leader: false })
     }
 
     /// Looks up the range of existing offsets with a linearizable read, which needs a leader.
     pub(super) async fn confirmed(client: &'a Client, args: &'a Read) -> CliResult<Source<'a>> {
         let node = args.node.clone();
-        let mut source = Source { client, args, stream: None, offsets: 0..0, knows_first: false, node };
+        let mut source =
+            Source { client, args, stream: None, offsets: 0..0, knows_first: false, node, has_leader: true };
         if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
             let stream = client.stream(name);
             let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(name))?;
@@ -89,6 +93,20 @@ impl<'a> Source<'a> {
     pub(super) async fn note_partitions(&self, global: &Global) {
         let Some((stream, _)) = self.stream.as_ref().filter(|_| !self.knows_first) else { return };
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
+    }
+
+    /// How far the streams are compacted. `None` if they are not, if the nodes are too old to tell,
+    /// or if there is no leader, without which nothing is compacted.
+    pub(super) async fn compacted(&self) -> CliResult<Option<Compacted>> {
+        let Read { stream, topic, prefix, .. } = self.args;
+        let question = match (stream, topic, prefix) {
+            _ if !self.has_leader => return Ok(None),
+            (Some(name), ..) => DescribeCompacted::Stream(name.clone()),
+            (_, Some(name), _) => DescribeCompacted::Topic(name.clone()),
+            (.., Some(prefix)) => DescribeCompacted::Prefix(prefix.clone()),
+            _ => return Ok(None),
+        };
+        Ok(if_known(self.client.run(&question).await)?.flatten())
     }
 
     /// Opens the subscription. For a topic, `offsets` may give the start offset of each partition.

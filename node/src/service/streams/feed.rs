@@ -17,6 +17,7 @@ use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 
+use super::compacted::ArchiveWatch;
 use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
 use crate::context::NodeContext;
@@ -81,6 +82,7 @@ pub struct StreamFeed {
     /// compaction.
     is_at_gap: bool,
     tells_gaps: bool,
+    archive: ArchiveWatch,
 }
 
 /// A stream read that is in progress on the blocking pool.
@@ -117,10 +119,22 @@ pub(crate) async fn open(
         let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
+    let archive = ArchiveWatch::new(context);
     let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
     let (unsent, is_at_gap, tells_gaps) = (VecDeque::new(), false, true);
-    let feed =
-        StreamFeed { context, view, followed, cursor, until, told: None, reading: None, unsent, is_at_gap, tells_gaps };
+    let feed = StreamFeed {
+        context,
+        view,
+        followed,
+        cursor,
+        until,
+        told: None,
+        reading: None,
+        unsent,
+        is_at_gap,
+        tells_gaps,
+        archive,
+    };
     Ok(Opened { from, feed })
 }
 
@@ -274,6 +288,21 @@ impl StreamFeed {
         let _ = self.followed.stream.changed().await;
     }
 
+    /// Fails if a tombstone at or after the offset `next` was removed since the last call.
+    fn check_tombstones(&mut self, next: u64) -> Result<(), Failure> {
+        if !self.may_have_gaps() {
+            return Ok(());
+        }
+        let Some(as_of) = self.archive.take_change(&self.context) else { return Ok(()) };
+
+        match self.followed.stream.borrow().as_ref().and_then(|stream| stream.removals()) {
+            Some(removals) if removals.tombstones_as_of > as_of && removals.in_stream.tombstones_end > next => {
+                Err(removals.in_stream.missed_tombstone())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
         self.reading.get_or_insert_with(|| {
@@ -325,7 +354,12 @@ impl Feed for StreamFeed {
             }
             let end = stream.info.next_offset;
             if next < end {
-                return match tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await {
+                let read = tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await;
+                if let Err(failure) = self.check_tombstones(next) {
+                    return FeedItem::End(failure);
+                }
+
+                return match read {
                     Ok(Ok(StreamStep::Frames(frames))) => FeedItem::Frames(frames),
                     Ok(Ok(StreamStep::Compacted { frames, to })) => {
                         self.queue(frames, next, to);

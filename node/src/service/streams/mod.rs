@@ -1,5 +1,6 @@
 //! Requests about streams; the replicated table of streams is [`graven_replica::streams::table`].
 
+mod compacted;
 pub(crate) mod feed;
 pub(crate) mod reads;
 pub(crate) mod retention;

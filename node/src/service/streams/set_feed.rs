@@ -17,6 +17,7 @@ use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor}
 use graven_replica::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
+use super::compacted::ArchiveWatch;
 use super::reads::{Reading, StreamReads};
 use crate::ask::{look, read_index};
 use crate::budget::Charge;
@@ -64,6 +65,7 @@ pub struct SetFeed {
     /// reported a trim of the whole log.
     trimmed: Option<String>,
     charge: Option<Charge>,
+    archive: ArchiveWatch,
 }
 
 type Read = (SetCursor, Result<Vec<Frame>, Failure>);
@@ -196,6 +198,7 @@ pub(crate) fn open<'a>(
             is_told: false,
             trimmed: None,
             charge: None,
+            archive: ArchiveWatch::new(context),
         };
         feed.cursor.update(streams, horizon);
         feed.charge()?;
@@ -378,6 +381,24 @@ impl SetFeed {
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
     }
 
+    /// Fails if a tombstone that the subscriber has not got was removed since the last call.
+    async fn check_tombstones(&mut self) -> Result<(), Failure> {
+        let change = self.archive.take_change(&self.context);
+        let Some(as_of) = change.filter(|_| self.delivered < self.context.records.list().front.min(self.until)) else {
+            return Ok(());
+        };
+
+        for Joined { stream, floor, .. } in self.members.list(&self.context, Misses::Nothing).await? {
+            let Some(removals) = stream.removals().filter(|removals| removals.tombstones_as_of > as_of) else {
+                continue;
+            };
+            if removals.in_log.tombstones_end > self.delivered && removals.in_stream.tombstones_end > floor {
+                return Err(removals.in_log.missed_tombstone());
+            }
+        }
+        Ok(())
+    }
+
     async fn next_item(&mut self, max_bytes: usize) -> Result<FeedItem, Failure> {
         let deadline = Instant::now() + PROGRESS_EVERY;
         loop {
@@ -385,6 +406,7 @@ impl SetFeed {
                 return Ok(FeedItem::Progress { next_offset: self.delivered });
             };
             read?;
+            self.check_tombstones().await?;
             if let Some(item) = self.ready() {
                 return Ok(item);
             }

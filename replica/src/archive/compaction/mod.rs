@@ -19,6 +19,8 @@
 mod keys;
 mod policy;
 
+use std::collections::BTreeMap;
+
 use graven_protocol::record_fields::RecordFields;
 use graven_wal::Disk;
 
@@ -35,6 +37,7 @@ use super::reader::{RecordReadError, RecordReader};
 use super::steps::{Demand, Timing};
 use super::table::{ArchiveFile, FileId, FileList, Lane};
 use crate::id_map::IdMap;
+use crate::streams::removals::Removals;
 use crate::streams::trim::PlannedTrims;
 
 /// Limit on the bytes of indexes and blocks that one round of compaction reads.
@@ -111,6 +114,8 @@ struct Member {
     /// The stream offset up to which the keys of uncompacted appends have been read into the key
     /// map.
     horizon: u64,
+    /// The log offset that corresponds to `horizon`.
+    log_horizon: u64,
     /// Whether the pass has reached an append of this stream that is too new to compact, so that
     /// `horizon` no longer moves.
     is_mapped: bool,
@@ -226,9 +231,13 @@ impl Pass {
                     self.map(&pieces(records, (file, row), pace)?, policy, timing.keys_max);
                 } else if self.phase == Phase::Rewriting {
                     bytes += row.stored_bytes;
-                    let changes = |piece: &Piece| self.compact(piece, policy, timing.time_ms).as_ref() != Some(piece);
+                    let changes = |piece: &Piece| {
+                        self.compact(piece, policy, timing.time_ms, &mut Removals::default()).as_ref() != Some(piece)
+                    };
                     if pieces(records, (file, row), pace)?.iter().any(changes) {
-                        return self.rewrite(packer, file, (timing, policies), pace).map(Some);
+                        return self
+                            .rewrite(packer, file, (survey, timing, policies), pace, &mut round.report.removals)
+                            .map(Some);
                     }
                 }
             }
@@ -308,6 +317,7 @@ impl Pass {
                 }
             }
             member.horizon = member.horizon.max(piece.end());
+            member.log_horizon = member.log_horizon.max(piece.log_end());
         }
     }
 
@@ -315,12 +325,21 @@ impl Pass {
         &mut self,
         packer: &Packer<'_, D>,
         file: &ArchiveFile,
-        (timing, policies): (&Timing, &Policies<'_>),
+        (survey, timing, policies): Inputs<'_>,
         pace: &mut Paced<'_>,
+        removals: &mut BTreeMap<u64, Removals>,
     ) -> Result<Built, RecordReadError> {
         let mut edit = |piece: Piece| {
             let Some(policy) = policies.0.get(&piece.stream) else { return Some(piece) };
-            let left = self.compact(&piece, policy, timing.time_ms);
+            let mut removed = Removals::default();
+            let left = self.compact(&piece, policy, timing.time_ms, &mut removed);
+            if removed.in_stream.tombstones_end > 0 {
+                removed.tombstones_as_of = survey.as_of;
+            }
+            if removed != Removals::default() {
+                removals.entry(piece.stream).or_default().add(removed);
+            }
+
             if left.as_ref().is_none_or(|left| left.stored_bytes() < piece.stored_bytes()) {
                 packer.omit(piece.log_offset..piece.log_end());
             }
@@ -333,7 +352,7 @@ impl Pass {
 
     /// Compacts one append; `None` if no record remains. If tombstones remain in an append that is
     /// compacted for the first time, their retention period starts at `now_ms`.
-    fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64) -> Option<Piece> {
+    fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64, removed: &mut Removals) -> Option<Piece> {
         let is_in_pass = |member: &&Member| piece.cleaned_ms != DIRTY || piece.number < member.horizon;
         let Some(member) = self.members.get(&piece.stream).filter(is_in_pass).filter(|_| piece.log_end() <= self.limit)
         else {
@@ -354,6 +373,13 @@ impl Pass {
                 assert!(record.offset + 1 < archived_end, "no archived record follows offset {}", record.offset);
                 assert!(is_replaced || record.offset < policy.slowest, "a cursor has not read this tombstone");
                 has_lost = true;
+                if is_replaced {
+                    removed.in_stream.end = member.horizon;
+                    removed.in_log.end = member.log_horizon;
+                } else {
+                    removed.in_stream.tombstones_end = record.offset + 1;
+                    removed.in_log.tombstones_end = piece.log_end() - (piece.end() - record.offset - 1);
+                }
             } else {
                 has_tombstones |= is_tombstone;
                 kept.push(record);

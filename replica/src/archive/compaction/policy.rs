@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use graven_protocol::topics::split_partition;
+use graven_protocol::topics::{HAS_GROWN, split_partition};
 
 use crate::archive::holders::Survey;
 use crate::archive::plan::DAY_MS;
@@ -49,7 +49,13 @@ impl<'a> Policies<'a> {
                 stream,
                 min_lag_ms: setting("min.compaction.lag.ms").unwrap_or(0),
                 max_lag_ms: setting("max.compaction.lag.ms").filter(|ms| *ms < i64::MAX as u64),
-                tombstone_ms: setting("delete.retention.ms").unwrap_or(DAY_MS),
+                // After a topic has grown, old values of a key may be in another partition than its
+                // tombstone, where nothing removes them.
+                tombstone_ms: if topic.settings().contains_key(HAS_GROWN) {
+                    u64::MAX
+                } else {
+                    setting("delete.retention.ms").unwrap_or(DAY_MS)
+                },
                 slowest: survey.slowest.get(&stream.info.id).copied().unwrap_or(u64::MAX),
             };
             (stream.info.id, policy)

@@ -31,6 +31,16 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         judge_status(cluster, node, now_ms, found);
         match cluster.nodes.get(&node.name) {
             Some(facts) => judge_node(&node.name, facts, found),
+            None if node.reachable && cluster.lacks_rights => {
+                let what = "its disk, clock and peers were not checked, because this client may not see them";
+                found.add(
+                    Level::Warning,
+                    "no_health",
+                    Some(&node.name),
+                    what,
+                    "run doctor as an admin without a restriction",
+                );
+            }
             None if node.reachable => {
                 let what = "it does not report the state of its disk, clock and peers";
                 let advice = "upgrade it, or try again when it is less busy";

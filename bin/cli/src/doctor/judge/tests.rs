@@ -81,6 +81,7 @@ fn well() -> ClusterFacts {
         uncompacted: Default::default(),
         tables: Vec::new(),
         space: SpaceUse::default(),
+        lacks_rights: false,
         cursors: Vec::new(),
         groups: None,
         refused: None,
