@@ -1,5 +1,9 @@
 //! `graven archive now` and compaction, through the commands and HTTP.
 
+use std::collections::HashSet;
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
 use serde_json::{Value, json};
 
 use crate::backup::{TINY_SEGMENTS, restored};
@@ -103,4 +107,35 @@ fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
     // The archive is whole from the offset 1 on.
     dev.put_snapshot("earlier", "1", b"state");
     assert!(dev.run(&["status"]).expect(0).text().contains("archive up to offset 2003"));
+}
+
+#[test]
+fn a_replay_that_compaction_overtakes_has_every_key() {
+    // More bytes than the buffers between the node and the test hold.
+    const KEYS: usize = 1200;
+    let dev = Dev::start(1, &["wal.segment_bytes=4M"]);
+    let append = ["append", "--topic", "users", "--format", "json", "--timeout", "60s"];
+    let archive = ["archive", "now", "--timeout", "60s"];
+    let text = "x".repeat(50_000);
+    let records = Vec::from_iter((0..KEYS).map(|key| format!(r#"{{"key":"{key}","text":"{text}"}}"#)));
+    dev.run(&["stream", "create", "users", "--compact"]).expect(0);
+    dev.run_with(&append, records.join("\n").as_bytes()).expect(0);
+    dev.run(&archive).expect(0);
+
+    let readers = ["--stream", "--topic"].map(|option| {
+        let mut command = dev.command(&["read", option, "users", "--format", "json", "--timeout", "60s"]);
+        let mut child = command.stdout(Stdio::piped()).spawn().expect("starts");
+        let mut output = BufReader::new(child.stdout.take().expect("piped"));
+        output.fill_buf().expect("the read has begun");
+        (child, output)
+    });
+    dev.run_with(&append, &keyed(KEYS - 2..KEYS - 1, 1)).expect(0);
+    dev.run(&archive).expect(0);
+
+    for (mut child, output) in readers {
+        let records = output.lines().map(|line| serde_json::from_str::<Value>(&line.expect("text")).expect("JSON"));
+        let keys: HashSet<String> = records.filter_map(|record| Some(record["key"].as_str()?.to_owned())).collect();
+        assert!(child.wait().expect("ends").success());
+        assert_eq!(keys.len(), KEYS);
+    }
 }

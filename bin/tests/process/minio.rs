@@ -2,8 +2,11 @@
 //! names the program `weed`, that server runs instead.
 
 use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::thread;
 
 use graven_node::bucket::Bucket;
 use graven_node::config::{BucketSection, CredentialSource};
@@ -121,6 +124,22 @@ impl Minio {
         fs::rename(new, self.credentials()).expect("renamed");
     }
 
+    /// Starts a proxy for requests without a body, and returns its URL. The server refuses the
+    /// requests whose path contains `part`, because the proxy removes their signature.
+    pub(crate) fn endpoint_that_refuses(&self, part: &'static str) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}", listener.local_addr().expect("bound"));
+        let server = self.endpoint.replace("http://", "");
+
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let server = TcpStream::connect(&server).expect("the server runs");
+                thread::spawn(move || forward_unsigned(client, server, part));
+            }
+        });
+        url
+    }
+
     /// The server's process id, for signals.
     pub(crate) fn process_id(&self) -> i32 {
         self.child.id().cast_signed()
@@ -156,4 +175,25 @@ impl Drop for Minio {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+fn forward_unsigned(client: TcpStream, mut server: TcpStream, part: &str) -> io::Result<()> {
+    let mut answers = server.try_clone()?;
+    let mut caller = client.try_clone()?;
+    thread::spawn(move || {
+        io::copy(&mut answers, &mut caller)?;
+        caller.shutdown(Shutdown::Both)
+    });
+
+    let mut is_refused = false;
+    for line in BufReader::new(client).lines() {
+        let line = line?;
+        if line.ends_with("HTTP/1.1") {
+            is_refused = line.split('?').next().is_some_and(|path| path.contains(part));
+        }
+        if !(is_refused && line.to_lowercase().starts_with("authorization:")) {
+            write!(server, "{line}\r\n")?;
+        }
+    }
+    server.shutdown(Shutdown::Both)
 }

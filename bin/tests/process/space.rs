@@ -168,3 +168,10 @@ fn a_backup_is_updated_past_the_archive_and_status_tells_how_far_back_it_reaches
     wait_for("the reach", || (bare.says(1, "restore_earliest_ms").as_u64() == expected).then_some(()));
     bare.run(&["backup", "--update", &backup], b"").expect(0);
 }
+
+#[test]
+fn a_snapshot_fits_on_a_disk_with_little_room() {
+    let Some(bare) = small_node(&["archive.after=never"]) else { return };
+    bare.run(&["append", "--chunk", "50000", "--batch", "1"], &noise(10 << 20)).expect(0);
+    bare.run(&["snapshot", "put", "state", "--offset", "1"], b"state").expect(0);
+}

@@ -1,15 +1,16 @@
 //! Restores from buckets that lack objects, and the last upload of a node that stops.
 
 use std::fs;
+use std::path::Path;
 
 use graven_node::bucket::Bucket;
 use rustix::process::Signal;
 
-use super::{STATUS, json, restore, started, uploaded};
+use super::{STATUS, json, restore, restore_command, started, uploaded};
 use crate::backup::TINY_SEGMENTS;
 use crate::bare::{Bare, lines};
-use crate::common::{PATIENCE, signal, wait_for};
-use crate::minio::Minio;
+use crate::common::{PATIENCE, finish, signal, wait_for};
+use crate::minio::{Minio, URL};
 
 /// Starts one node, and waits for its first base.
 fn start(minio: &Minio, every: &str) -> Bare {
@@ -114,6 +115,9 @@ fn lost_archive_files_come_from_an_older_base_or_else_read_as_damaged() {
     let mut missing = restored["losses"].as_array().expect("a list").iter().map(|loss| &loss["streams"][0]);
     assert!(missing.any(|records| records["stream"] == "events" && records["first_offset"] == 0), "{restored}");
 
+    let second = temp.path().join("second");
+    restore(&minio, &second, &["--allow-loss"]).expect(0);
+
     let bare = started(&dir);
     assert_eq!(bare.run(&["read", "--stream", "recent"], b"").expect(0).text(), "new\n");
     wait_for("damage", || {
@@ -123,10 +127,18 @@ fn lost_archive_files_come_from_an_older_base_or_else_read_as_damaged() {
     // Without the stream, the new cluster has a complete backup again.
     bare.run(&["stream", "drop", "events"], b"").expect(0);
     uploaded(|| bare.run(&STATUS, b""));
+    drop(bare);
+
+    // So it has after a trim past the lost records, which keeps the later ones.
+    let bare = started(&second);
+    bare.run(&["append", "--stream", "events"], b"later\n").expect(0);
+    bare.run(&["stream", "trim", "events", "--before", "3100"], b"").expect(0);
+    uploaded(|| bare.run(&STATUS, b""));
+    assert_eq!(bare.run(&["read", "--stream", "events"], b"").expect(0).text(), "later\n");
 }
 
 #[test]
-fn a_missing_snapshot_is_a_loss() {
+fn a_refused_or_missing_snapshot_is_a_loss() {
     let Some(minio) = Minio::start() else { return };
     let dev = super::start(&minio, 1);
     dev.run_with(&["append"], b"one\n").expect(0);
@@ -136,9 +148,14 @@ fn a_missing_snapshot_is_a_loss() {
     wait_for("the snapshot's object", || keys(&bucket, "/snapshot/").pop());
     uploaded(|| dev.run(&STATUS));
     drop(dev);
-    delete(&bucket, &keys(&bucket, "/snapshot/"));
 
     let temp = tempfile::tempdir().expect("a temporary directory");
+    let endpoint = minio.endpoint_that_refuses("/snapshot/");
+    let mut refused = restore_command(Path::new(URL), &temp.path().join("refused"), 1);
+    refused.envs(minio.env()).env("AWS_ENDPOINT_URL", &endpoint).arg("--allow-loss");
+    assert_eq!(json(finish(&mut refused, b""))["losses"][0]["snapshot"], "orders");
+
+    delete(&bucket, &keys(&bucket, "/snapshot/"));
     let dir = temp.path().join("new");
     restore(&minio, &dir, &[]).expect(6);
     assert_eq!(json(restore(&minio, &dir, &["--allow-loss"]))["losses"][0]["snapshot"], "orders");
