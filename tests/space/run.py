@@ -164,7 +164,7 @@ def started(options: argparse.Namespace, load: Load) -> Iterator[Cluster]:
             disk.mkdir()
             size = cluster.disk_bytes + cluster.disk_bytes // 50 * number
             subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk], check=True)
-            stack.callback(subprocess.run, ["umount", disk], check=True)
+            stack.callback(subprocess.check_call, ["umount", str(disk)])
             shutil.move(cluster.home / f"cluster/n{number}", disk)
 
             command = [

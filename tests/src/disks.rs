@@ -20,8 +20,6 @@ pub(crate) const FULL_DISKS: u64 = 150;
 pub(crate) const HUNG_DISKS: u64 = 150;
 /// Deadline for the election of another leader, after a leader's disk counts as stalled.
 pub(crate) const MOVES_US: u64 = 2_000_000;
-/// Share of healed runs that continue with slow disks, in thousandths.
-pub(crate) const SLOW_DISKS: u64 = 30;
 /// Deadline for a hand-over, after the leader's disk has become slow.
 const SLOW_MOVES_US: u64 = 12_000_000;
 /// Appends of each writer, of some hundred bytes each: enough to fill the two segments of 64 KiB

@@ -10,7 +10,7 @@
 use crate::check::liveness::{self, Left};
 use crate::check::{Checked, Violation};
 use crate::cluster::Cluster;
-use crate::disks::{FULL_DISKS, HUNG_DISKS, SLOW_DISKS};
+use crate::disks::{FULL_DISKS, HUNG_DISKS};
 use crate::node::Node;
 use crate::rot::Damaged;
 
@@ -59,7 +59,7 @@ impl Cluster {
         if settled && hung {
             self.live_with_hung_disks()?;
         }
-        if settled && self.rng.chance(SLOW_DISKS) {
+        if settled && self.profile.has_slow_disks() {
             self.run_for(SETTLING_US)?;
             self.live_with_slow_disks()?;
         }

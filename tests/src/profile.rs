@@ -503,6 +503,8 @@ impl Profile {
         promises: &[Counter::TRANSFERS],
         ..Profile::CALM
     };
+    /// Like `states`, and then the disks of a minority with the leader, or all disks, become slow.
+    pub const SLOW_DISKS: Profile = Profile { name: "slow-disks", member_us: 0, promises: &[], ..Profile::STATES };
     /// Small disks of unequal size, which every feature fills and nobody frees by hand.
     pub const SPACE: Profile = Profile {
         name: "space",
@@ -544,6 +546,10 @@ impl Profile {
         self.name == Profile::DISTANT.name
     }
 
+    pub(crate) fn has_slow_disks(&self) -> bool {
+        self.name == Profile::SLOW_DISKS.name
+    }
+
     pub(crate) fn has_small_disks(&self) -> bool {
         self.name == Profile::SPACE.name
     }
@@ -560,6 +566,7 @@ impl Profile {
                 Profile::SCHEDULED,
                 Profile::SCHEDULED_RETENTION,
                 Profile::SPACE,
+                Profile::SLOW_DISKS,
             ])
             .find(|profile| profile.name == name)
     }

@@ -44,6 +44,11 @@ impl SlowLeader {
             return None;
         }
 
+        // The followers had this write before the previous one ended here, which has counted it.
+        if overtaken.is_none() && quorum::agreed(core.membership(), |node| has(core, node, core.last_id().index)) {
+            return None;
+        }
+
         let began = core.oldest_unsynced()?;
         let is_slow = overtaken.is_some_and(|at| now.since(began) > 2 * at.since(began) + NOISE_US);
         if !is_slow {

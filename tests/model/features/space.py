@@ -135,9 +135,9 @@ def drain_queue(world: World) -> None:
         world.perform()
 
     def advance() -> Reply:
-        return world.http(ADMIN, f"PUT /v1/cursors/drain?stream={queue.name}", b"%d" % queue.end)
+        return world.http(ADMIN, f"PUT /v1/cursors/audit?stream={queue.name}", b"%d" % queue.end)
 
-    queue.cursors["drain"] = Cursor(queue.end)
+    queue.cursors["audit"] = Cursor(queue.end)
     queue.removable = queue.end
     world.write(advance, lambda: False, Expect(is_idempotent=True, is_remedy=True))
     for _ in range(5):

@@ -96,6 +96,10 @@ impl<'a> Bytewise<'a> {
         Some(self.take(len)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
+    fn skip_varints(&mut self, count: usize) -> Option<()> {
+        (0..count).try_for_each(|_| self.take(1 + self.0.iter().position(|byte| *byte < 128)?).map(|_| ()))
+    }
+
     fn text(&mut self) -> Option<String> {
         let len = self.number(2)?;
         String::from_utf8(self.take(len as usize)?.to_vec()).ok()
@@ -167,9 +171,8 @@ impl Streams {
                 3 => self.drop(index, id),
                 7 => drop(from.take(22)?),
                 10 => drop(from.take(8)?),
-                12 => {
-                    (0..6).try_for_each(|_| from.take(1 + from.0.iter().position(|byte| *byte < 128)?).map(|_| ()))?
-                }
+                12 => from.skip_varints(6)?,
+                14 => from.skip_varints(5)?,
                 8 | 9 => {
                     let first = from.number(8)?;
                     from.take(if what == 9 { 32 } else { 0 })?;
