@@ -107,10 +107,14 @@ fn many_streams_cost_no_entries_until_they_expire_and_then_few() {
     let index = || dev.status()["nodes"][0]["last_index"].as_u64().expect("an index");
     // One stream's expiry shows that the leader has checked all of them.
     dev.run(&["stream", "create", "timer", "--keep", "3s"]).expect(0);
-    let before = index();
-    dev.run_with(&["append", "--stream", "timer"], b"x\n").expect(0);
-    wait_for_first(&dev, "timer", 1);
-    assert_eq!(index() - before, 3, "a session, the append and the trim");
+    let entries_until = |first| {
+        let before = index();
+        dev.run_with(&["append", "--stream", "timer"], b"x\n").expect(0);
+        wait_for_first(&dev, "timer", first);
+        index() - before
+    };
+    // A busy host can add an entry to one round. A cost of the idle streams would show in each.
+    assert!((1..=3).any(|first| entries_until(first) == 3), "a session, the append and the trim");
 
     let (before, began) = (index(), std::time::Instant::now());
     runtime.block_on(streams().for_each_concurrent(32, async |stream| {

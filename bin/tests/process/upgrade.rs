@@ -281,15 +281,20 @@ fn backups_of_every_version_become_clusters_with_every_record() {
 #[test]
 fn a_backup_with_compacted_records_becomes_a_cluster_with_their_last_values() {
     let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v5"), 1);
+    // The records are old enough for the node to compact them at any moment.
+    let users = wait_for("a read", || Some(bare.run(&["read", "--stream", "users"], b"")).filter(|it| it.code() == 0));
+    let values = users.text().replace("\n\n", "\n");
+    assert_eq!(values.trim_start_matches("Oslo\n"), "Paris\nRiga\n");
+
     for (command, expected) in [
         ("read --count 1", "plain"),
         ("read --stream orders", "a\nb"),
-        ("read --stream users", "Oslo\nParis\n\nRiga"),
         ("archive now --quiet", ""),
-        ("read --stream users", "Paris\n\nRiga"),
+        ("read --stream users", "Paris\nRiga"),
     ] {
+        // The backup's tombstone, an empty line, is older than a day, so any pass may remove it.
         let found = bare.run(&command.split(' ').collect::<Vec<_>>(), b"").expect(0).text();
-        assert_eq!(found.trim_end(), expected, "{command}");
+        assert_eq!(found.replace("\n\n", "\n").trim_end(), expected, "{command}");
     }
 }
 

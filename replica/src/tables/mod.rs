@@ -255,7 +255,7 @@ mod tests {
         // Bytes that each stream takes in a checkpoint but that do not count towards the stream
         // table's size limit: its owner, highest timestamp, compaction state, trim state and skip
         // list.
-        let uncounted = 4 + 9 + 17 + 7 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
+        let uncounted = 4 + 9 + 17 + 12 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SHARED_SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
@@ -269,6 +269,7 @@ mod tests {
             AUDIT_BYTES_MAX,
             ARCHIVE_BYTES_MAX,
             HISTORIES_MAX * 8,
+            size_of::<crate::trims::expiry::Expiry>(),
             // Also count the size of open transactions. The consumer offsets that they have staged
             // become cursors on commit, even if the cursor table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,

@@ -33,11 +33,14 @@ fn the_page_shows_an_alarm_when_a_node_is_killed() {
         return;
     }
     let dev = Dev::start(3, &["raft.election_ms=300"]);
-    let leader = dev.leader();
-    let page = dump_dom(&dev.url(1, "/"));
-    for text in [&format!("<dd id=\"leader\">{leader}</dd>"), "No alarms.", ">follower</td>"] {
-        assert!(page.contains(text), "{text} is missing: {page}");
-    }
+    // On a busy host, the leader can change while the browser starts.
+    let leader = wait_for("a page with the leader and no alarm", || {
+        let leader = dev.leader();
+        let page = dump_dom(&dev.url(1, "/"));
+        let texts = [&format!("<dd id=\"leader\">{leader}</dd>"), "No alarms.", ">follower</td>"];
+        texts.iter().all(|text| page.contains(text)).then_some(leader)
+    });
+
     let victim = if leader == "n3" { "n2" } else { "n3" };
     dev.kill(victim);
     wait_for("an alarm on the page", || {
