@@ -269,7 +269,7 @@ mod tests {
             AUDIT_BYTES_MAX,
             ARCHIVE_BYTES_MAX,
             HISTORIES_MAX * 8,
-            size_of::<crate::trims::expiry::Expiry>(),
+            size_of::<Expiry>(),
             // Also count the size of open transactions. The consumer offsets that they have staged
             // become cursors on commit, even if the cursor table is full.
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
