@@ -5,7 +5,7 @@ import { feed } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
 import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
 import { StoredRecord, toText } from "./records.js";
-import { checkOptions, duration, type Fetch, Nodes, position, type Query, segment } from "./requests.js";
+import { checkLastLine, checkOptions, duration, type Fetch, Nodes, position, type Query, segment } from "./requests.js";
 import { fetchTrusting } from "./tls.js";
 import { type Committed, type Schedule, Transaction } from "./transactions.js";
 import { Task, type WorkOptions } from "./work.js";
@@ -130,7 +130,8 @@ export class Client {
   /** Lists the keys that begin with `prefix`. */
   async keys(prefix = "", options?: Abortable): Promise<Listing> {
     const signal = signalOf(options);
-    const answer = await this.#nodes.send({ method: "GET", path: "/v1/keys", query: { prefix }, signal });
+    const request = { method: "GET", path: "/v1/keys", query: { prefix }, signal, check: checkLastLine };
+    const answer = await this.#nodes.send(request);
     return { entries: answer.lines<KeyLine>(["key"]).map(parseEntry), revision: revisionOf(answer.headers) };
   }
 

@@ -72,6 +72,12 @@ export class Answer {
   }
 }
 
+/** Throws a temporary error if a list of keys ends within a line, which `fetch` may not report. */
+export function checkLastLine({ headers, bytes }: Answer): void {
+  const isTorn = bytes.length > 0 && toText(bytes.subarray(-1)) !== "\n";
+  if (isTorn && headers.has("graven-revision")) throw new GravenError("unavailable", "the response was cut off");
+}
+
 /** The addresses of a cluster, and the settings for its connections. */
 export class Nodes {
   readonly urls: string[];
