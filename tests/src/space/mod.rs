@@ -24,6 +24,8 @@ use crate::workload::Request;
 const DISK_BYTES: u64 = 1 << 20;
 /// How often the daemon's background tasks run.
 const CHORES_EVERY_US: u64 = 40_000;
+/// How long the background tasks go on after the last turn.
+const LAST_CHORES_US: u64 = 3_000_000;
 /// How long a caller waits for an answer before it tries again.
 const ANSWER_US: u64 = 1_000_000;
 
@@ -61,6 +63,13 @@ impl Cluster {
         }
 
         self.heal();
+
+        // The last phase runs no background tasks, so they must free the last turn's records now.
+        let until = self.now_us + LAST_CHORES_US;
+        while self.now_us < until {
+            self.step_with_chores()?;
+        }
+        self.await_leader("room", |replica| replica.balance().filter(|balance| !balance.is_refusing))?;
         self.run_until_done()
     }
 
