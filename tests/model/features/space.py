@@ -195,7 +195,9 @@ def recover(world: World, large: Stream) -> None:
         appends.trim_log(world, ADMIN, last["offset"] + 1, next(world.serials))
     world.log(f"wait for the space of {large.name}, after: {remedy}")
     await_shrinking(world, 2, used - size // 4)
-    # Writes must succeed again.
+
+    # Writes must succeed again. Another program may have left a node less than its obligations.
+    world.cluster.remove_fillers()
     world.is_tight = False
     appends.append_plain(world, ADMIN)
     world.is_tight = True
