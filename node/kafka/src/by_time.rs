@@ -1,10 +1,13 @@
 //! Looks up offsets by record timestamp, for `ListOffsets`.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use graven_node::handle::{Partition, StreamReads};
-use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
+use graven_protocol::record_time::Clock;
+use graven_replica::streams::time_search::{OldRecords, TimeQuery, TimeSearch};
+use tracing::{info, warn};
 
 use super::errors::{Code, Error};
 use super::settings::clock;
@@ -14,6 +17,59 @@ const STEP_BYTES: usize = 4 << 20;
 /// Time limit for all scans of one request. Java clients time out after this long, and the scans of
 /// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
+/// A request surveys old records only within this first part of [`SCAN_TIME_MAX`].
+const SURVEY_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of cached surveys. Beyond that, all begin again.
+const SURVEYS_MAX: usize = 1 << 17;
+
+/// The surveys of records from before 0.1.3, by stream id.
+#[derive(Debug, Default)]
+pub(crate) struct Surveys(Mutex<HashMap<u64, OldRecords>>);
+
+impl Surveys {
+    /// Continues the survey of a partition for a request whose scans end at `deadline`. An
+    /// incomplete survey is only logged, so that large old partitions remain searchable.
+    pub(crate) async fn advance(&self, reads: &StreamReads, partition: &Partition, deadline: Instant) -> OldRecords {
+        let stream = &partition.stream;
+        let mut old = self.lock().get(&stream.info.id).copied().unwrap_or_default();
+        if clock(partition.topic.settings()) == Clock::Append || old.is_complete(stream) {
+            return old;
+        }
+
+        let mut can_read = true;
+        while can_read && !old.is_complete(stream) && Instant::now() + SCAN_TIME_MAX < deadline + SURVEY_TIME_MAX {
+            let stream = Arc::clone(stream);
+            let mut reading = reads.spawn(0, move |reads| {
+                // A stream without old records must stay searchable while the bucket hangs.
+                let may_wait = old.exist();
+                let step = || old.survey(&mut reads.entries(), &stream, STEP_BYTES).is_ok();
+                let has_read = if may_wait { reads.hurried(step) } else { reads.without_waiting(step) };
+                (old, has_read)
+            });
+            (old, can_read) = reading.result().await.unwrap_or((old, false));
+        }
+
+        let is_first = self.lock().insert(stream.info.id, old).is_none();
+        if !old.is_complete(stream) {
+            let message = "a search by time may have missed records from before 0.1.3 whose timestamps are later \
+                           than their append: each search checks more of the stream, so repeat it";
+            if old.exist() {
+                warn!(stream = stream.info.name, "{message}");
+            } else if is_first {
+                info!(stream = stream.info.name, "{message}");
+            }
+        }
+        old
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, OldRecords>> {
+        let mut surveys = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if surveys.len() >= SURVEYS_MAX {
+            surveys.clear();
+        }
+        surveys
+    }
+}
 
 /// The timestamp and the offset of the record that `query` asks for; both are -1 if there is no
 /// such record.
@@ -21,6 +77,7 @@ pub(crate) async fn find(
     reads: &StreamReads,
     partition: &Partition,
     query: TimeQuery,
+    old: OldRecords,
     deadline: Instant,
 ) -> Result<(i64, i64), Code> {
     let (clock, mut begun) = (clock(partition.topic.settings()), None);
@@ -36,7 +93,7 @@ pub(crate) async fn find(
             let (entries, unread) = (&mut reads.entries(), |error| reads.failure(&error));
             let mut search = match begun {
                 Some(search) => search,
-                None => TimeSearch::open(entries, &stream, clock, query).map_err(unread)?,
+                None => TimeSearch::open_with(entries, &stream, clock, query, old).map_err(unread)?,
             };
             search.step(entries, &stream, STEP_BYTES).map_err(unread).map(|has_ended| (search, has_ended))
         };

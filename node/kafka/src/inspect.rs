@@ -15,6 +15,7 @@ use graven_protocol::ClusterStatus;
 use graven_replica::streams::table::Stream;
 
 use super::brokers::{await_leader, voters};
+use super::by_time::Surveys;
 use super::errors::Code;
 use super::metadata::NO_OPERATIONS;
 use super::session::{METADATA_TOPIC, Session, is_topic_name};
@@ -24,6 +25,7 @@ use super::wire::{ByTopic, Decoded, Reader, Writer};
 /// and the disk, however many callers ask.
 #[derive(Debug, Default)]
 pub(crate) struct Inspections {
+    pub(crate) surveys: Surveys,
     status: LastAnswer<(), Arc<ClusterStatus>>,
     space: LastAnswer<(), Option<DiskSpace>>,
 }

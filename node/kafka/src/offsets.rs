@@ -96,7 +96,10 @@ async fn offset_at(
         0.. => TimeQuery::Since(timestamp),
         _ => return Err(Code::UnsupportedVersion),
     };
-    by_time::find(&session.port.node.stream_reads(), partition, query, deadline).await
+
+    let reads = session.port.node.stream_reads();
+    let old = session.port.inspections.surveys.advance(&reads, partition, deadline).await;
+    by_time::find(&reads, partition, query, old, deadline).await
 }
 
 pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {

@@ -6,9 +6,11 @@
 //! the bound comes from a trimmed record, from a fork's source after the fork point, or from an
 //! append written before feature level
 //! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
-//! of its entry.
+//! of its entry. The records of such an old append can exceed their bound; [`OldRecords`] measures
+//! by how much, and the search begins that much earlier.
 
 use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
+use graven_protocol::streams::{StreamHead, StreamStart};
 
 use super::directory::Entries;
 use super::part::{Append, Reach};
@@ -20,6 +22,7 @@ use crate::archive::RecordReadError;
 #[derive(Debug)]
 pub struct TimeSearch {
     clock: Clock,
+    old: OldRecords,
     goal: Goal,
     cursor: StreamCursor,
     /// The stream offset at which the current scan ends.
@@ -59,8 +62,82 @@ enum Goal {
     Earlier,
 }
 
+/// A survey of the producers' timestamps in a stream's old appends: those that store no bound. They
+/// precede all other appends, so a complete survey stays valid.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OldRecords {
+    /// The stream offset at which the survey continues.
+    next: u64,
+    highest_ms: i64,
+    /// The largest amount by which a record's timestamp exceeds the time of its entry.
+    lead_ms: i64,
+    has_met_bound: bool,
+}
+
+impl OldRecords {
+    /// Whether the survey has covered all old records of `stream`.
+    #[must_use]
+    pub fn is_complete(&self, stream: &Stream) -> bool {
+        self.has_met_bound || self.next >= stream.info.next_offset
+    }
+
+    /// Whether the survey has met an old record with a timestamp.
+    #[must_use]
+    pub fn exist(&self) -> bool {
+        self.highest_ms > 0
+    }
+
+    /// Surveys about `max_bytes` of further records.
+    ///
+    /// # Errors
+    /// The log cannot be read. The progress so far is kept.
+    pub fn survey(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        max_bytes: usize,
+    ) -> Result<(), RecordReadError> {
+        self.next = self.next.max(StreamCursor::first_offset(entries, stream)?);
+        let (mut cursor, _) = StreamCursor::open_in(entries, stream, StreamStart::Offset(self.next))?;
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+
+        while bytes < max_bytes && !self.is_complete(stream) {
+            match cursor.peek(entries, stream)? {
+                Peeked::Part(part) => cursor.take(entries, stream, part.as_ref(), &mut appends)?,
+                Peeked::Trimmed(to) => drop(cursor.skip_to(to)),
+                Peeked::End => self.next = stream.info.next_offset,
+            }
+            for append in appends.drain(..) {
+                bytes += append.encoded_len();
+                self.add(&append);
+            }
+            self.next = self.next.max(cursor.next_offset());
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, append: &Append) {
+        if StreamHead::highest_timestamp(&append.group.first_record().meta()).is_some() {
+            self.has_met_bound = true;
+            return;
+        }
+
+        for (meta, _) in append.records_from(self.next) {
+            let timestamp_ms = Clock::Producer.timestamp_of(&meta, append.timestamp_ms);
+            self.highest_ms = self.highest_ms.max(timestamp_ms);
+            self.lead_ms = self.lead_ms.max(timestamp_ms.saturating_sub_unsigned(append.timestamp_ms));
+        }
+    }
+
+    /// The lowest bound of an append that can have a timestamp of at least `since`.
+    fn lowest_bound(&self, since: i64) -> i64 {
+        if since <= self.highest_ms { since.saturating_sub(self.lead_ms) } else { since }
+    }
+}
+
 impl TimeSearch {
-    /// Starts a search at the first append that may contain the wanted record.
+    /// Like [`TimeSearch::open_with`], for a stream without old appends.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -70,17 +147,32 @@ impl TimeSearch {
         clock: Clock,
         query: TimeQuery,
     ) -> Result<TimeSearch, RecordReadError> {
+        TimeSearch::open_with(entries, stream, clock, query, OldRecords::default())
+    }
+
+    /// Starts a search at the first append that may contain the wanted record.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open_with(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        clock: Clock,
+        query: TimeQuery,
+        old: OldRecords,
+    ) -> Result<TimeSearch, RecordReadError> {
+        let old = if clock == Clock::Producer { old } else { OldRecords::default() };
         let end = stream.info.next_offset;
         let (goal, cursor) = match query {
-            TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, since)?),
+            TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, old.lowest_bound(since))?),
             TimeQuery::Highest => {
                 let (_, last) = StreamCursor::open_where(entries, stream, &|reach| reach.end >= end)?;
-                let bound = last.map_or(0, |last| bound_of(&last.reach, clock).max(0));
-                let cursor = seek(entries, stream, clock, bound)?;
+                let bound = last.map_or(0, |last| bound_of(&last.reach, clock).max(old.highest_ms));
+                let cursor = seek(entries, stream, clock, old.lowest_bound(bound))?;
                 (Goal::Bound { bound, from: cursor.next_offset() }, cursor)
             }
         };
-        Ok(TimeSearch { clock, goal, cursor, end, found: None })
+        Ok(TimeSearch { clock, old, goal, cursor, end, found: None })
     }
 
     /// Scans about `max_bytes` of records. Returns whether the search has ended.
@@ -103,7 +195,7 @@ impl TimeSearch {
                     let Goal::Bound { from: end, .. } = self.goal else { return Ok(true) };
                     let highest = self.found.map_or(0, |found| found.timestamp_ms);
                     (self.goal, self.cursor, self.end) =
-                        (Goal::Earlier, seek(entries, stream, self.clock, highest)?, end);
+                        (Goal::Earlier, seek(entries, stream, self.clock, self.old.lowest_bound(highest))?, end);
                 }
             }
             for append in appends.drain(..) {
@@ -237,7 +329,12 @@ mod tests {
         /// Runs a search. Also returns the number of entries that were scanned without a match.
         fn find(&self, row: &Stream, log_first: u64, clock: Clock, query: TimeQuery) -> (Option<TimedOffset>, usize) {
             let entries = &mut Entries::new(&self.reader, log_first);
-            let mut search = TimeSearch::open(entries, row, clock, query).expect("readable");
+            let mut old = OldRecords::default();
+            while !old.is_complete(row) {
+                old.survey(entries, row, 1).expect("readable");
+            }
+
+            let mut search = TimeSearch::open_with(entries, row, clock, query, old).expect("readable");
             let steps = (0..100).position(|_| search.step(entries, row, 1).expect("readable")).expect("an end");
             (search.found(), steps)
         }
@@ -285,7 +382,8 @@ mod tests {
     #[test]
     fn records_from_before_the_upgrade_are_found() {
         let mut log = Log::at_level(RECORD_TIME_LEVEL - 1);
-        let mut written: Vec<Written> = [30, 0, 90, 20].into_iter().flat_map(|ms| log.append("a", &[&[ms]])).collect();
+        let mut written: Vec<Written> =
+            [30, 4000, 0, 90, 4500, 20].into_iter().flat_map(|ms| log.append("a", &[&[ms]])).collect();
         assert_eq!(log.row("a").highest_ms, None, "an older node could not read the checkpoint");
         log.check("a", &written);
         log.node.replica.knows_level(RECORD_TIME_LEVEL);
