@@ -95,6 +95,8 @@ pub(crate) async fn check_offsets<'a>(
         })
     };
     let mut topics = resolve(session, name, topics, check().err()).await;
+    session.port.coordinator.first_commits.check(session, name, found(&topics).collect()).await;
+
     // Check the group member again, because its generation may have ended while the partitions were
     // looked up.
     let rivals = check();

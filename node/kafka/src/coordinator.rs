@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use super::errors::Code;
+use super::first_commits::FirstCommits;
 use super::session::{KafkaPort, Session};
 use super::teams::{Teams, is_visible};
 use crate::groups::{Group, Room, Written, member_id};
@@ -41,6 +42,7 @@ const WARN_EVERY_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
+    pub(crate) first_commits: FirstCommits,
     led: Mutex<Led>,
     changed: Notify,
     /// The lock that serialises all work on consumer groups; see [`Coordinator::serially`].

@@ -272,6 +272,7 @@ impl Readers {
         let streams = new.iter().map(|(.., partition)| Arc::clone(&partition.stream)).collect();
         let followed = session.service.follow_partitions(streams).await.unwrap_or_default();
         for ((at, key, wanted, partition), followed) in new.into_iter().zip(followed) {
+            session.port.coordinator.first_commits.on_fetch(&partition.stream, wanted.offset);
             let was_deleted =
                 !self.deleted.is_empty() && self.deleted.remove(&(key.0.to_string(), key.1)) == Some(wanted.offset);
             let clock = clock(partition.topic.settings());

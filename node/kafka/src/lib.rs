@@ -27,8 +27,10 @@ mod coordinator;
 mod deflate;
 mod end_order;
 mod errors;
+mod evictions;
 mod fetch;
 mod fill;
+mod first_commits;
 mod fuzzing;
 mod group_admin;
 mod groups;
@@ -82,6 +84,7 @@ impl KafkaServer {
         let port = Arc::new(KafkaPort::new(node));
         let serve = async move {
             task::spawn(brokers::keep_current(Arc::clone(&port)));
+            task::spawn(evictions::watch(port.node.clone()));
             task::spawn(connection::accept(listener, Arc::clone(&port)));
             task::spawn(async move { port.coordinator.serially(Box::pin(coordinator::run(Arc::clone(&port)))).await });
             let _ = stopping.await;

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_replica::Replica;
 use graven_replica::groups::table::{GroupChange, GroupCommand};
+use graven_replica::topics::producers::ProducerWindow;
 
 use super::audit::audited;
 use super::execute::Target;
@@ -18,6 +19,11 @@ use crate::ask::{look, look_linearizable, submit};
 use crate::handle::NodeHandle;
 
 impl NodeHandle {
+    /// The part of the log whose idempotent Kafka producers this node remembers.
+    pub fn kafka_producer_window(&self) -> BoxFuture<'_, Result<ProducerWindow, Failure>> {
+        Box::pin(look(&self.context, |replica| replica.kafka_producer_window()))
+    }
+
     /// The names and protocol types of all stored consumer groups, from this node's local state.
     pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
         Box::pin(look(&self.context, |replica| {

@@ -95,9 +95,11 @@ impl Queue for GroupQueue {
         let (mut draft, mut batch) = (Draft::default(), GroupBatch { time_ms, commands: Vec::new() });
         let (mut room, mut changed, mut bytes) = (Room::new(latest), HashSet::new(), 0);
         let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
+        let level = leader.ctx.feature_level();
         while bytes < ENTRY_BYTES
             && let Some((request, (by, mut command))) = self.waiting.pop()
         {
+            place_cursors(leader.tables, &mut command, level);
             let group = latest.groups().get(&command.name);
             let is_recent = group.is_some_and(|it| !it.members.is_empty() || it.used_ms + REFRESH_MS > time_ms);
             match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
@@ -150,25 +152,36 @@ pub(crate) fn check_commit(
 /// refused. Skips the offsets of streams that were dropped meanwhile, and of cursors that are now
 /// used as work queues.
 pub(crate) fn commit_unchecked(
-    tables: &Tables,
+    leader: &Leader<'_>,
     owner: Owner,
     name: &str,
     offsets: &BTreeMap<u64, Committed>,
 ) -> GroupCommand {
-    let placed = |(&id, committed): (&u64, &Committed)| {
-        let end = tables.streams.latest(id).filter(|stream| !stream.info.is_dropped)?.info.next_offset;
+    let tables = leader.tables;
+    let kept = |(&id, committed): (&u64, &Committed)| {
+        tables.streams.latest(id).filter(|stream| !stream.info.is_dropped)?;
         let is_queue = tables.stream_cursors.latest().get(&(id, name.to_owned())).is_some_and(|it| it.has_workers);
-        (!is_queue).then(|| (id, Committed { cursor: committed.cursor_within(end), ..committed.clone() }))
+        (!is_queue).then(|| (id, committed.clone()))
     };
-    GroupCommand {
-        name: name.to_owned(),
-        change: GroupChange::Commit(offsets.iter().filter_map(placed).collect()),
-        owner,
+
+    let change = GroupChange::Commit(offsets.iter().filter_map(kept).collect());
+    let mut command = GroupCommand { name: name.to_owned(), change, owner };
+    place_cursors(tables, &mut command, leader.ctx.feature_level());
+    command
+}
+
+/// Fills in the positions to which a commit moves the group's cursors.
+fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
+    let GroupChange::Commit(offsets) = &mut command.change else { return };
+    for (id, committed) in offsets {
+        let end = tables.streams.latest(*id).map_or(0, |stream| stream.info.next_offset);
+        let cursor = tables.stream_cursors.latest().get(&(*id, command.name.clone()));
+        committed.cursor = committed.next_cursor(cursor.map(|cursor| cursor.offset()), end, level);
     }
 }
 
-/// Validates a group command, and fills in the new positions of the group's cursors. Returns the
-/// number of bytes by which the cursor table grows; `None` if the command changes nothing.
+/// Validates a group command. Returns the number of bytes by which the cursor table grows; `None`
+/// if the command changes nothing.
 fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
     let (name, cursors) = (&command.name, tables.stream_cursors.latest());
     let group = cursors.groups().get(name);
@@ -183,8 +196,6 @@ fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, 
             // The stream may have been dropped since the client's request was checked.
             offsets.retain(|(id, _)| tables.streams.latest(*id).is_some_and(|stream| !stream.info.is_dropped));
             for (id, committed) in offsets {
-                let end = tables.streams.latest(*id).map_or(0, |stream| stream.info.next_offset);
-                committed.cursor = committed.cursor_within(end);
                 let cursor = cursors.get(&(*id, name.clone()));
                 if cursor.is_some_and(|cursor| cursor.has_workers) {
                     return Err(Rejection::refused(

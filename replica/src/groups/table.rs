@@ -13,6 +13,8 @@ use crate::shares::Owner;
 use crate::work::table::CursorKey;
 
 pub(crate) const ENTRY_VERSION: u32 = 6;
+/// The lowest feature level at which a commit beyond a stream's end does not move the cursor.
+const STALE_COMMITS_LEVEL: u32 = 13;
 /// Maximum length of a group's name.
 pub const GROUP_NAME_BYTES_MAX: usize = 255;
 /// Maximum size of a group's encoded members.
@@ -48,8 +50,8 @@ pub struct Committed {
     /// The offset exactly as the client committed it. It may be outside the stream's range of
     /// offsets.
     pub offset: i64,
-    /// The position to which the commit moved the cursor: the committed offset, clamped to the
-    /// stream's range. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
+    /// The position to which the commit moved the cursor: the committed offset, if that is within
+    /// the stream. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
     /// taken over the cursor.
     pub cursor: u64,
     /// The metadata string that the client committed with the offset.
@@ -113,9 +115,12 @@ impl ConsumerGroup {
 }
 
 impl Committed {
-    /// The committed offset, clamped to a stream that ends at `end`.
-    pub(crate) fn cursor_within(&self, end: u64) -> u64 {
-        u64::try_from(self.offset).unwrap_or(0).min(end)
+    /// The position to which this commit moves a cursor from `current`, in a stream that ends at
+    /// `end`. An offset beyond the end stems from an earlier topic or from before a restore. It
+    /// does not show that any record was read, so it must not let `until-read` trim records.
+    pub(crate) fn next_cursor(&self, current: Option<u64>, end: u64, level: u32) -> u64 {
+        let offset = u64::try_from(self.offset).unwrap_or(0);
+        if offset > end && level >= STALE_COMMITS_LEVEL { current.unwrap_or(0) } else { offset.min(end) }
     }
 
     /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than

@@ -299,7 +299,7 @@ impl Extension for Condition {
         steps.retain(|(_, step)| matches!(step, Step::Append(it) if stream_of(it.header().fence).is_some_and(exists)));
         let mut commands = Vec::new();
         if matches!(change, Change::Commit) && !open.offsets.is_empty() {
-            let commits = open.offsets.iter().map(|(group, it)| commit_unchecked(tables, row.creator.owner, group, it));
+            let commits = open.offsets.iter().map(|(group, it)| commit_unchecked(leader, row.creator.owner, group, it));
             commands.extend(GroupBatch { time_ms, commands: commits.collect() }.encode());
         }
         commands.push(Changes::of(&from.id, change, time_ms).encode());

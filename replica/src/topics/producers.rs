@@ -12,7 +12,9 @@ use graven_protocol::streams::StreamHead;
 use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
+use crate::Replica;
 use crate::codec::Fields;
+use crate::membership::{Members, voids_sessions};
 use crate::staged::ProducerEpoch;
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
@@ -24,7 +26,7 @@ pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
 /// Upper bound of the producer table's size in a checkpoint. An encoded integer takes at most 9
 /// bytes.
 pub(crate) const PRODUCERS_BYTES_MAX: usize =
-    KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 18;
+    KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 3 * 9;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
 /// Kafka's clients keep at most this many batches of a partition in flight.
@@ -35,6 +37,9 @@ const SEQUENCES: u32 = 1 << 31;
 /// flight. If the stream has no state for the producer, a batch with this flag is accepted as the
 /// producer's first. Only the leader's validation reads this bit.
 pub const OLDEST_BIT: u64 = SEQUENCES as u64;
+
+/// The lowest feature level at which a producer may skip the batches that a restore has lost.
+const RESTORED_PRODUCERS_LEVEL: u32 = 13;
 
 /// The ids of a stream and of a producer.
 type Key = (u64, u64);
@@ -172,6 +177,29 @@ pub(crate) struct Producers {
     oldest: Vec<(u64, Key)>,
     /// The ids of the streams from which a producer's state was evicted.
     evicted: BTreeSet<u64>,
+    /// A row that was last used before this log offset may have lost its later batches in a restore
+    /// or a recovery.
+    restored_at: u64,
+    /// Only for monitoring; not in checkpoints.
+    window: ProducerWindow,
+}
+
+/// The range of log offsets whose batches still have their producers in the table.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct ProducerWindow {
+    /// One above the log offset of the newest evicted batch; 0 if this node has seen no eviction.
+    pub start: u64,
+    /// One above the log offset of the newest batch.
+    pub end: u64,
+}
+
+impl Replica {
+    /// The part of the log whose idempotent Kafka producers are remembered.
+    #[must_use]
+    pub fn kafka_producer_window(&self) -> ProducerWindow {
+        self.tables.producers.visible().window
+    }
 }
 
 /// The state of an idempotent producer in one stream.
@@ -200,6 +228,15 @@ impl Producers {
         found
     }
 
+    /// The lowest log offset above every [`Row::used_at`].
+    fn used_end(&self) -> u64 {
+        self.rows.values().map(|row| row.used_at.saturating_add(1)).max().unwrap_or(0)
+    }
+
+    fn predates_restore(&self, row: &Row) -> bool {
+        row.used_at < self.restored_at
+    }
+
     /// Evicts the least recently used (producer, stream) pair. The table must not be empty.
     fn evict(&mut self) {
         loop {
@@ -211,6 +248,7 @@ impl Producers {
             if self.rows.get(&key).is_some_and(|row| row.used_at == used_at) {
                 self.rows.remove(&key);
                 self.evicted.insert(key.0);
+                self.window.start = used_at.saturating_add(1);
                 return;
             }
         }
@@ -230,10 +268,19 @@ impl ProducerJudge<'_> {
         ProducerJudge { table, changed: HashMap::new() }
     }
 
-    /// See [`judge_sequence`].
+    /// See [`judge_sequence`]. A producer cannot resend acknowledged batches that a restore has
+    /// lost, so its first new batch after a restore may leave a gap, like an unknown producer's.
     pub(crate) fn judge(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
-        judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.0))
+        let verdict = judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.0));
+
+        let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
+        match verdict {
+            Err(gap) if gap.number("limit").is_some() && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
+                judge_sequence(None, batch, true)
+            }
+            verdict => verdict,
+        }
     }
 
     /// Records that `batch` was added to the log entry, at the stream offset `offset`.
@@ -300,6 +347,8 @@ pub(crate) enum ProducerEntry {
     Appended(Vec<(u64, Batch)>),
     /// The ids of dropped streams.
     Dropped(Vec<u64>),
+    /// A restore or a recovery, which may have lost the end of the log.
+    Restored,
 }
 
 impl Table for Producers {
@@ -314,11 +363,19 @@ impl Table for Producers {
                 .map_while(Result::ok)
                 .any(|(header, first)| Batch::of_record(&header, &first).is_some()),
             Kind::Cursor | Kind::Trim => changes_streams(&frame.body().concat()),
+            Kind::Membership => {
+                let body = frame.body().concat();
+                voids_sessions(&body)
+                    && Members::decode(&body).is_ok_and(|members| members.feature_level >= RESTORED_PRODUCERS_LEVEL)
+            }
             _ => false,
         }
     }
 
     fn command(frame: &Frame) -> Option<ProducerEntry> {
+        if frame.header().kind == Kind::Membership {
+            return Some(ProducerEntry::Restored);
+        }
         if frame.header().kind != Kind::Records {
             return dropped_by(frame).map(ProducerEntry::Dropped);
         }
@@ -334,11 +391,13 @@ impl Table for Producers {
                     let row = self.rows.entry(batch.key).or_default();
                     row.add(batch);
                     row.used_at = *at;
+                    self.window.end = at.saturating_add(1);
                 }
                 while self.rows.len() > KAFKA_PRODUCERS_MAX {
                     self.evict();
                 }
             }
+            ProducerEntry::Restored => self.restored_at = self.used_end(),
             ProducerEntry::Dropped(streams) if streams.is_empty() => {}
             ProducerEntry::Dropped(streams) => {
                 let streams: BTreeSet<u64> = streams.iter().copied().collect();
@@ -352,15 +411,24 @@ impl Table for Producers {
 
     fn encode(&self) -> Option<Vec<u8>> {
         let rows: BTreeMap<&Key, &Row> = self.rows.iter().collect();
+        if rows.values().any(|row| self.predates_restore(row)) {
+            let encoded = wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted, self.restored_at));
+            return Some(encoded.expect("the table is bounded"));
+        }
+
         let is_used = !rows.is_empty() || !self.evicted.is_empty();
         is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted)).expect("the table is bounded"))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Producers> {
         let bytes = from.bytes(from.rest().len())?;
-        let (rows, evicted) = wire::decode::<DECODED_BYTES_MAX, (HashMap<Key, Row>, _)>(bytes).ok()?;
-        let uses: BTreeSet<u64> = rows.values().map(|row| row.used_at).collect();
-        (uses.len() == rows.len()).then_some(Producers { rows, oldest: Vec::new(), evicted })
+        let usual = wire::decode::<DECODED_BYTES_MAX, (_, _)>(bytes).map(|(rows, evicted)| (rows, evicted, 0));
+        let (rows, evicted, restored_at) = usual.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
+        let mut table = Producers { rows, evicted, restored_at, ..Producers::default() };
+        table.window.end = table.used_end();
+
+        let uses: BTreeSet<u64> = table.rows.values().map(|row| row.used_at).collect();
+        (uses.len() == table.rows.len()).then_some(table)
     }
 }
 

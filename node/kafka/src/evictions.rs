@@ -1,0 +1,49 @@
+//! Warns when the table of idempotent producers is too small for the load.
+//!
+//! A full table is normal, because producers never sign off. An eviction matters only while the
+//! producer may still retry its last batch.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use graven_node::handle::NodeHandle;
+use graven_replica::topics::producers::{KAFKA_PRODUCERS_MAX, ProducerWindow};
+use tracing::warn;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// This many samples cover five minutes, the time for which librdkafka retries a batch.
+const SAMPLES: usize = 30;
+
+pub(crate) async fn watch(node: NodeHandle) {
+    let mut samples = Samples::default();
+    loop {
+        if let Ok(window) = node.kafka_producer_window().await
+            && samples.add(window)
+        {
+            warn!(
+                "more than {KAFKA_PRODUCERS_MAX} pairs of a Kafka producer and a partition were used within five \
+                 minutes, so a retried batch may be stored twice: reuse producers, or write to fewer partitions"
+            );
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+/// Recent values of [`ProducerWindow::end`], oldest first.
+#[derive(Debug, Default)]
+struct Samples(VecDeque<u64>);
+
+impl Samples {
+    /// Adds a sample. Returns whether a batch written since the oldest sample has been evicted.
+    fn add(&mut self, window: ProducerWindow) -> bool {
+        let is_early = self.0.front().is_some_and(|end| window.start > *end);
+        if is_early {
+            self.0.clear();
+        } else if self.0.len() == SAMPLES {
+            self.0.pop_front();
+        }
+
+        self.0.push_back(window.end);
+        is_early
+    }
+}

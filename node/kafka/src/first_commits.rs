@@ -1,0 +1,81 @@
+//! Warns when a group's first commit lets `until-read` trim records that nobody has fetched.
+//!
+//! A consumer that was away while its topic was created again may continue at its old offset. Its
+//! requests equal those of a consumer that skips records on purpose, so they cannot be refused.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use graven_protocol::stream_retention::Keep;
+use graven_replica::groups::table::Committed;
+use graven_replica::streams::table::Stream;
+use tracing::warn;
+
+use super::session::Session;
+
+/// Maximum number of remembered partitions. Beyond that, all are checked again.
+const PARTITIONS_MAX: usize = 1 << 17;
+
+#[derive(Debug, Default)]
+pub(crate) struct FirstCommits {
+    /// The ids of the streams that were checked, or fetched from their start at this node.
+    settled: Mutex<HashSet<u64>>,
+}
+
+impl FirstCommits {
+    /// Records that a consumer begins to fetch `stream` at `offset`.
+    pub(crate) fn on_fetch(&self, stream: &Stream, offset: u64) {
+        if offset == stream.first_offset() {
+            self.settled().insert(stream.info.id);
+        }
+    }
+
+    /// Checks the offsets that `group` is about to commit. Best effort, and once per partition.
+    pub(crate) async fn check(&self, session: &Session, group: &str, offsets: Vec<&(u64, Committed)>) {
+        let mut ids = Vec::new();
+        let mut positions = Vec::new();
+        for (id, committed) in offsets {
+            if self.settled().insert(*id) {
+                ids.push(*id);
+                positions.push(committed.offset.cast_unsigned());
+            }
+        }
+
+        let mut skipped = Vec::new();
+        let streams = session.service.cached_streams_by_id(ids).await.unwrap_or_default();
+        for (stream, offset) in streams.into_iter().zip(positions) {
+            skipped.extend(stream.filter(|stream| releases_records(stream, offset)));
+        }
+        if skipped.is_empty() {
+            return;
+        }
+
+        let ids = skipped.iter().map(|stream| stream.info.id).collect();
+        let Ok((earlier, _)) = session.port.node.group_offsets(group.to_owned(), ids).await else { return };
+        skipped.retain(|stream| !earlier.contains_key(&stream.info.id));
+        if let Some(first) = skipped.first() {
+            warn!(
+                group,
+                stream = first.info.name,
+                partitions = skipped.len(),
+                "a Kafka group's first commit skips records that nobody has fetched from this node, and until-read \
+                 may trim them: if the topic was created again, stop the consumer and reset its offsets"
+            );
+        }
+    }
+
+    fn settled(&self) -> MutexGuard<'_, HashSet<u64>> {
+        let mut settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        if settled.len() >= PARTITIONS_MAX {
+            settled.clear();
+        }
+        settled
+    }
+}
+
+/// Whether a cursor at `offset` lets the stream's retention trim records.
+fn releases_records(stream: &Stream, offset: u64) -> bool {
+    matches!(stream.retention().keep, Keep::UntilRead | Keep::AfterRead(_))
+        && stream.first_offset() < offset
+        && offset <= stream.info.next_offset
+}
