@@ -13,7 +13,8 @@ use super::errors::{Code, Error};
 use super::session::Session;
 use super::setting_kinds::{DEFAULTS, Kind};
 use super::settings::{
-    Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE, clock, items, retention_of,
+    COMPACTION_LAGS, Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE,
+    check_compaction_lags, clock, items, retention_of,
 };
 use super::wire::{Decoded, Reader, Writer};
 
@@ -38,7 +39,10 @@ fn settings_of(topic: &Stream) -> Settings {
     let (mut settings, retention) = (topic.settings().clone(), topic.retention());
     settings.remove(HAS_GROWN);
     let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
-    if !is_sized_only && retention_of(&settings).is_ok_and(|stored| stored == retention) {
+    if retention_of(&settings).is_ok_and(|stored| stored == retention) {
+        if is_sized_only {
+            settings.insert(RETENTION_MS.to_owned(), "-1".to_owned());
+        }
         return settings;
     }
     let ms = match retention.keep {
@@ -89,6 +93,10 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     own.into_iter().chain(common).chain(fixed).collect()
 }
 
+fn described(name: &str, value: &str) -> String {
+    Kind::of(name).map_or_else(|| value.to_owned(), |kind| kind.canonical(value))
+}
+
 /// The name, value and source of each setting of a topic that is created with the settings `own`.
 pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<(String, String, i8)> {
     let defaults = defaults(session, TOPIC).into_iter().filter(|(name, _)| !own.contains_key(*name));
@@ -114,7 +122,7 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
         let mut values = Vec::new();
         if let Ok(own) = &own {
             let defaults = defaults(session, kind).into_iter().filter(|(name, _)| !own.contains_key(*name));
-            values.extend(own.iter().map(|(name, value)| (name.clone(), value.clone(), SET_FOR_TOPIC)));
+            values.extend(own.iter().map(|(name, value)| (name.clone(), described(name, value), SET_FOR_TOPIC)));
             values.extend(defaults.map(|(name, value)| (name.to_owned(), value, DEFAULT)));
             values.retain(|(name, ..)| keys.is_empty() || keys.contains(&name.as_str()));
         }
@@ -220,7 +228,10 @@ fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a
     // of `retention.ms` even if the value is unchanged, so that the age stays unlimited if the size
     // limit is removed.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
-    wanted.retain(|(name, _, value)| stored.get(*name).map(String::as_str) != *value || is_implied(name));
+    wanted.retain(|(name, _, value)| {
+        let before = stored.get(*name).map(|before| described(name, before));
+        before != value.map(|value| described(name, value)) || is_implied(name)
+    });
     wanted.extend(deleted);
     wanted
 }
@@ -245,6 +256,9 @@ fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits)
     // Earlier versions of graven stored any setting, even an invalid one. Check only the edited
     // settings.
     limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
+    if COMPACTION_LAGS.iter().any(|name| settings.get(*name) != stored.get(*name)) {
+        check_compaction_lags(&settings)?;
+    }
     if clock(&settings) != clock(stored) {
         let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");
         return Err(Code::InvalidConfig.because(why));

@@ -20,8 +20,6 @@ use tokio::sync::oneshot;
 use super::errors::Code;
 use super::wire::Reader;
 
-/// How long the first rebalance of a group waits for further members. Kafka uses the same delay.
-const FIRST_DELAY_MS: u64 = 3000;
 /// The time for which a group member has been silent is stored in the log in steps of this size.
 /// This applies until the current Raft leader has heard from the member.
 const SILENCE_STEP_MS: u64 = 2000;
@@ -49,7 +47,7 @@ type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 pub(crate) struct Group {
     /// `kafka.group_initial_delay`, which the coordinator sets before each join.
     #[serde(skip)]
-    pub(crate) first_delay_ms: Option<u64>,
+    pub(crate) first_delay_ms: u64,
     /// The group's owner: the caller name of the first member, and whether that caller has
     /// restricted rights.
     pub(crate) owner: (String, bool),
@@ -300,6 +298,21 @@ impl Group {
         Ok(())
     }
 
+    /// Checks that a joining member shares its protocol type and a protocol with all other members.
+    pub(crate) fn check_protocols(&self, member: &Member, protocol_type: &str) -> Result<(), Code> {
+        let is_same = |other: &Member| {
+            if member.instance.is_some() { other.instance == member.instance } else { other.id == member.id }
+        };
+        let others = || self.members.iter().filter(|other| !is_same(other));
+        let is_common = |(name, _): &(String, _)| others().all(|other| other.metadata(name).is_some());
+        let is_same_type = others().next().is_none() || protocol_type == self.protocol_type;
+
+        if protocol_type.is_empty() || !is_same_type || !member.protocols.iter().any(is_common) {
+            return Err(Code::InconsistentGroupProtocol);
+        }
+        Ok(())
+    }
+
     /// Handles `JoinGroup`. `is_new` means that the request had no member id, and `member.id` is
     /// fresh.
     pub(crate) fn join(
@@ -310,17 +323,13 @@ impl Group {
         room: Room,
         now: u64,
     ) -> Result<Answer<Joined>, Code> {
+        self.check_protocols(&member, protocol_type)?;
+
         let at = if is_new || self.promised.remove(&member.id).is_some() {
             self.instance(member.instance.as_deref())
         } else {
             Some(self.find(Claim { generation: 0, member: &member.id, instance: member.instance.as_deref() })?)
         };
-        let others = || self.members.iter().enumerate().filter(|(place, _)| Some(*place) != at).map(|(_, other)| other);
-        let is_common = |(name, _): &(String, _)| others().all(|other| other.metadata(name).is_some());
-        let is_same_type = others().next().is_none() || protocol_type == self.protocol_type;
-        if protocol_type.is_empty() || !is_same_type || !member.protocols.iter().any(is_common) {
-            return Err(Code::InconsistentGroupProtocol);
-        }
         match at.map(|at| &self.members[at]) {
             None => self.check_newcomer(member.bytes() + protocol_type.len(), room)?,
             // A rejoining member keeps its assignment; only its other fields are replaced.
@@ -540,7 +549,7 @@ impl Group {
     }
 
     fn rebalance(&mut self, now: u64) {
-        let delay_ms = self.first_delay_ms.unwrap_or(FIRST_DELAY_MS);
+        let delay_ms = self.first_delay_ms;
         self.protocol.clear();
         self.state = match self.state {
             State::Joining { not_before: 0, .. } => return,

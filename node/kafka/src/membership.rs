@@ -106,7 +106,7 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     let answers = session.with_group(name, |group, now| {
         allowed?;
         let rules = &session.port.node.config().kafka.rules;
-        group.first_delay_ms = Some(rules.group_initial_delay.as_millis() as u64);
+        group.first_delay_ms = rules.group_initial_delay.as_millis() as u64;
 
         let allowed_ms = rules.group_min_session.as_millis()..=rules.group_max_session.as_millis();
         if !u128::try_from(session_ms).is_ok_and(|ms| allowed_ms.contains(&ms)) {
@@ -116,6 +116,7 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
             return Err(Code::InconsistentGroupProtocol);
         }
         if needs_id {
+            group.check_protocols(&member, protocol_type)?;
             group.promise(member, room, now)?;
             return Err(Code::MemberIdRequired);
         }

@@ -1,5 +1,7 @@
 //! The names, types and ranges of a topic's settings, as Kafka 4.4 defines them in `LogConfig`.
 
+use std::collections::HashSet;
+
 use super::settings::items;
 
 /// The defaults of the settings that do not depend on the cluster. They are Kafka's, except that
@@ -125,6 +127,26 @@ impl Kind {
             }
         };
         if is_valid { Ok(()) } else { Err(format!("it must be {rule}")) }
+    }
+
+    /// The form in which Kafka describes `value`. Tools parse that form strictly.
+    pub(crate) fn canonical(self, value: &str) -> String {
+        let value = value.trim();
+        let parsed = match self {
+            Kind::Text | Kind::Word(_) => None,
+            Kind::Flag => Some(value.to_ascii_lowercase()),
+            Kind::Int(..) | Kind::Long(_) | Kind::GzipLevel => {
+                value.parse::<i64>().ok().map(|number| number.to_string())
+            }
+            Kind::Ratio => value.parse::<f64>().ok().map(|ratio| format!("{ratio:?}")),
+            Kind::Policies | Kind::Replicas => {
+                let mut seen = HashSet::new();
+                let mut list: Vec<&str> = items(value).collect();
+                list.retain(|item| seen.insert(*item));
+                Some(list.join(","))
+            }
+        };
+        parsed.unwrap_or_else(|| value.to_owned())
     }
 
     pub(crate) fn is_list(self) -> bool {

@@ -23,6 +23,8 @@ pub(crate) const RETENTION_MS: &str = "retention.ms";
 pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
 pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+/// The bounds of the time after which a record is compacted.
+pub(crate) const COMPACTION_LAGS: [&str; 2] = ["min.compaction.lag.ms", "max.compaction.lag.ms"];
 const BEFORE_MS: &str = "message.timestamp.before.max.ms";
 const AFTER_MS: &str = "message.timestamp.after.max.ms";
 /// The setting with which Kafka before 4.0 limited how far a record's timestamp may lie in the past
@@ -82,6 +84,16 @@ impl Limits {
             // storage, or permits something that graven never does.
             _ => Ok(()),
         }
+    }
+}
+
+/// Refuses bounds for compaction that contradict each other.
+pub(crate) fn check_compaction_lags(settings: &Settings) -> Result<(), Error> {
+    match COMPACTION_LAGS.map(|name| settings.get(name)?.trim().parse::<i64>().ok()) {
+        [Some(min), Some(max)] if min > max => {
+            Err(Code::InvalidConfig.because(format!("min.compaction.lag.ms={min} exceeds max.compaction.lag.ms={max}")))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -172,7 +172,6 @@ mod tests {
         let protocols = vec![("range".to_owned(), vec![1; metadata_bytes])];
         let member = Member { id: "a".to_owned(), session_ms: 10_000, protocols, ..Member::default() };
         group.join(member, "consumer", true, room, 0).expect("valid");
-        group.tick(3000);
         group.sync(CLAIM, &HashMap::from([("a", &vec![2; assignment_bytes][..])]), room, 3000).expect("a member");
         group.on_written(group.revision(), Written::Stored, 3000);
         Team { group, caller: None }

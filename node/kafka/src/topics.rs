@@ -1,6 +1,8 @@
 //! `CreateTopics`, `CreatePartitions` and `DeleteTopics`. Every node has every partition, so
 //! replication factors and assignments of replicas are accepted and have no effect.
 
+use std::collections::{BTreeMap, HashMap};
+
 use graven_net::server::Request;
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::CreateStream;
@@ -11,7 +13,7 @@ use super::brokers::voters;
 use super::configs;
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_internal_name, is_topic_name};
-use super::settings::{Limits, retention_of};
+use super::settings::{Limits, check_compaction_lags, retention_of};
 use super::topic_ids::{TopicId, unknown_id};
 use super::wire::{Decoded, Reader, Writer};
 
@@ -29,8 +31,17 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     })?;
     let (_timeout, is_trial) = (from.i32()?, from.bool()?);
     let (mut results, mut lookup) = (Vec::new(), session.lookup());
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    for (name, ..) in &topics {
+        *counts.entry(name).or_default() += 1;
+    }
+
     for (name, partitions, replicas, settings) in topics {
+        let Some(count) = counts.remove(name) else { continue };
         let create = async {
+            if count > 1 {
+                return Err(Code::InvalidRequest.because("the request names this topic more than once"));
+            }
             if !is_topic_name(name) {
                 return Err(Code::InvalidTopic
                     .because("a topic's name has 1 to 249 letters, digits, dots, dashes and underscores"));
@@ -38,28 +49,21 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             if is_internal_name(name) {
                 return Err(Code::InvalidRequest.because(format!("{name} is the name of an internal topic of Kafka")));
             }
-            if replicas == 0 || replicas < -1 {
-                return Err(Code::InvalidReplicationFactor.because("the replication factor is positive, or -1"));
-            }
-            let partitions = checked_partitions(partitions)?;
-            if let Some((name, _)) = settings.iter().find(|(_, value)| value.is_none()) {
-                return Err(Code::InvalidConfig.because(format!("{name} has no value")));
-            }
-            let given = |(name, value): (&str, Option<&str>)| Some((name.to_owned(), value?.to_owned()));
-            let settings: Settings = settings.into_iter().filter_map(given).collect();
-            let checked = Limits::of(&session.port.node).check(&settings);
-            if checked.is_ok() && !is_trial {
-                let id = create_one(session, name, partitions, settings.clone()).await?;
-                return Ok(Created { id, partitions, settings });
-            }
+
+            let checked = match validate(session, partitions, replicas, &settings) {
+                Ok(topic) if !is_trial => {
+                    let id = create_one(session, name, topic.partitions, topic.settings.clone()).await?;
+                    return Ok(Created { id, ..topic });
+                }
+                checked => checked,
+            };
+
             session.service.may_write().map_err(Error::of_admin)?;
             // Check for an existing topic first: programs try to create their topics at every
             // start, and expect the error "already exists".
             match lookup.find_current(name, 0, Access::Write).await {
                 Ok(_) => Err(exists(name)),
-                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => {
-                    checked.map(|()| Created { id: TopicId::NONE, partitions, settings })
-                }
+                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => checked,
                 Err(error) => Err(error),
             }
         };
@@ -67,6 +71,29 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     }
     to.throttle_since(2).array(results, |to, (name, result)| write_created(session, to.string(name), &result));
     Ok(())
+}
+
+/// Validates a new topic, in the order in which Kafka does.
+fn validate(
+    session: &Session,
+    partitions: i32,
+    replicas: i16,
+    given: &[(&str, Option<&str>)],
+) -> Result<Created, Error> {
+    // If a name is repeated, its last value counts.
+    let given: BTreeMap<&str, Option<&str>> = given.iter().copied().collect();
+    let mut settings = Settings::new();
+    for (name, value) in given {
+        let value = value.ok_or_else(|| Code::InvalidConfig.because(format!("{name} has no value")))?;
+        settings.insert(name.to_owned(), value.to_owned());
+    }
+    Limits::of(&session.port.node).check(&settings)?;
+    check_compaction_lags(&settings)?;
+
+    if replicas == 0 || replicas < -1 {
+        return Err(Code::InvalidReplicationFactor.because("the replication factor is positive, or -1"));
+    }
+    Ok(Created { id: TopicId::NONE, partitions: checked_partitions(partitions)?, settings })
 }
 
 /// A topic that was created, or only validated.

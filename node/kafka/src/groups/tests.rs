@@ -27,7 +27,7 @@ fn claim(member: &str, generation: i32) -> Claim<'_> {
 /// Builds a stable group with the static member `a` and the dynamic member `b`. Both got their
 /// assignments for generation 1 at the time 4 s.
 fn stable() -> Group {
-    let mut group = Group::default();
+    let mut group = Group { first_delay_ms: 3000, ..Group::default() };
     let (mut a, _b) = (join(&mut group, "a", Some("one"), 0), join(&mut group, "b", None, 1000));
     group.tick(3999);
     assert!(a.try_recv().is_err(), "a new member prolongs the first rebalance");
