@@ -88,6 +88,15 @@ impl CertificateCheck {
             self.warned = Some(Instant::now());
             warn!("this node's certificate expires on {expires}; create a new one with `graven certs node`");
         }
+        if let Some(expires) = tls.current().authority_not_after()
+            && expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS
+        {
+            self.warned = Some(Instant::now());
+            warn!(
+                "the authority's certificate expires on {expires}, after which HTTP and Kafka clients may refuse this \
+                 node; replace it with `graven certs authority --renew`"
+            );
+        }
         if let Some(problem) = problem(config, tls) {
             self.warned = Some(Instant::now());
             warn!("{problem}");

@@ -208,4 +208,46 @@ impl Compacted {
     }
 }
 
+/// Reports which tombstones are missing from the files of the node that answers. Needs no leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeTombstones(pub DescribeCompacted);
+
+impl Operation for DescribeTombstones {
+    const NAME: &'static str = "compaction.tombstones";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = RemovedTombstones;
+}
+
+/// The tombstones that compaction has removed from some streams.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedTombstones {
+    /// The offset after the highest removed tombstone.
+    pub end: u64,
+    /// A number that grows with each removal. `end` need not grow, because another stream may have
+    /// lost a later tombstone before.
+    pub version: u64,
+}
+
+impl RemovedTombstones {
+    /// Checks that a read can continue at the offset `next`, if it has missed none of the removals
+    /// up to `earlier`.
+    ///
+    /// # Errors
+    /// `conflict`, if a tombstone at or after `next` may have been removed since.
+    pub fn check_since(self, earlier: RemovedTombstones, next: u64) -> Result<(), Failure> {
+        if self.version > earlier.version && self.end > next {
+            return Err(Compacted { end: 0, tombstones_end: self.end }.missed_tombstone());
+        }
+        Ok(())
+    }
+}
+
+/// The refusal to use a compacted stream as a work queue. Its code is not `conflict`, which would
+/// make the worker retry.
+#[must_use]
+pub fn compacted_work_queue() -> Failure {
+    Failure::refused(ErrorCode::Usage, "a compacted stream cannot be a work queue")
+}
+
 const MOVES_MAX: u32 = 3;

@@ -131,6 +131,9 @@ impl Cursor {
                 Action::List { all } => list(&client, stream, *all, global).await,
                 Action::Info { name } => {
                     let info = any(name).info().await?.ok_or_else(|| unknown(name))?;
+                    if let Some(stream) = stream {
+                        topic_cursors::note_gaps_in_lag(&client, stream, info.lag, global).await;
+                    }
                     out::print_result(global, &info, || describe(&info))
                 }
                 Action::Get { name, default } => match (any(name).get().await?, default) {

@@ -80,6 +80,9 @@ pub(crate) struct Read {
     /// Skip records that were trimmed, instead of failing
     #[arg(long)]
     skip_trimmed: bool,
+    /// Exit 4 instead of a note, if the read resumes before a tombstone that compaction has removed
+    #[arg(long)]
+    strict: bool,
     /// raw (a line per record), json (an object per line), hex, or none (only the number of
     /// records)
     #[arg(long, value_enum, hide_possible_values = true)]
@@ -305,26 +308,22 @@ async fn follow(
         options.start = Start::Last(count);
     }
     let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
-    let compacted = source.compacted().await?;
-    let mut subscription = source.subscribe(options.clone(), offsets.clone(), global).await?;
+    options.check_tombstones = source.can_check_compaction();
+    options.moving_end = options.check_tombstones && !args.follow && args.until.is_none() && args.count.is_none();
+    let fixed_end = plan.until.filter(|_| !options.moving_end);
+
+    let mut subscription = source.subscribe(options, offsets, global).await?;
     printer.next = subscription.from();
-    if args.from != From::Start
-        && let Some(compacted) = compacted.filter(|compacted| printer.next < compacted.tombstones_end)
-    {
-        note(
-            global,
-            format_args!(
-                "tombstones before offset {} are compacted away, so deletions may be missing",
-                compacted.tombstones_end
-            ),
-        );
+    if let Some(tombstones_end) = subscription.tombstones_end() {
+        check_compacted_start(args, printer.next, tombstones_end, global)?;
     }
 
     if !args.follow {
-        stream(&mut subscription, printer, plan.until, Some(global.timeout), watch, global).await?;
-        let has_open_end = args.until.is_none() && args.count.is_none();
-        let Some(at_start) = compacted.filter(|_| has_open_end) else { return Ok(()) };
-        return Replay { source: &source, options, offsets, at_start }.finish(printer, watch, global).await;
+        stream(&mut subscription, printer, fixed_end, Some(global.timeout), watch, global).await?;
+        if args.until.is_some() && subscription.tombstones_end().is_some() {
+            source.note_replaced_beyond(fixed_end.unwrap_or(u64::MAX).min(printer.next), global).await;
+        }
+        return Ok(());
     }
 
     let followed = stream(&mut subscription, printer, plan.until, None, watch, global);
@@ -338,39 +337,28 @@ async fn follow(
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
 }
 
-/// A read of compacted streams that has reached the end that they had at its start.
-struct Replay<'a> {
-    source: &'a Source<'a>,
-    options: SubscribeOptions,
-    /// The start offset of each partition.
-    offsets: Vec<u64>,
-    at_start: Compacted,
-}
-
-impl Replay<'_> {
-    /// Reads on while compaction has overtaken the read, until the records make a true table.
-    async fn finish(mut self, printer: &mut Printer, watch: Option<&ClosedWatch>, global: &Global) -> CliResult {
-        let mut end = self.source.offsets.end;
-        for moves in 0.. {
-            let compacted = self.source.compacted().await?.unwrap_or_default();
-
-            // A node notices a removed tombstone only while the subscription lasts.
-            let seen = printer.resumed_at.unwrap_or(end).max(self.at_start.tombstones_end);
-            if compacted.tombstones_end > seen {
-                return Err(compacted.missed_tombstone().into());
-            }
-            let Some(next_end) = compacted.next_end(end, moves)? else { break };
-
-            self.options.start = Start::Offset(end);
-            self.options.until = Some(next_end);
-            printer.next = end;
-            end = next_end;
-
-            let mut subscription = self.source.subscribe(self.options.clone(), self.offsets.clone(), global).await?;
-            stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await?;
-        }
-        Ok(())
+/// Tells the user what a read of compacted streams may lack if it begins at the offset `from`.
+fn check_compacted_start(args: &Read, from: u64, tombstones_end: u64, global: &Global) -> CliResult {
+    if let From::Last(count @ 2..) = args.from
+        && let Some(name) = &args.stream
+    {
+        note(
+            global,
+            format_args!("--from -{count} counts the gaps of the compacted stream {name:?} too; --topic does not"),
+        );
     }
+
+    if args.from == From::Start || from == 0 || from >= tombstones_end {
+        return Ok(());
+    }
+    if args.strict {
+        return Err(Compacted { end: 0, tombstones_end }.missed_tombstone().into());
+    }
+    note(
+        global,
+        format_args!("tombstones before offset {tombstones_end} are compacted away, so deletions may be missing"),
+    );
+    Ok(())
 }
 
 /// Resolves when the clock passes `time`. Never resolves for `None`.
@@ -494,7 +482,6 @@ async fn stream(
                 printer.out.flush()?;
                 let item = wait(subscription.next(), patience, watch).await?;
                 for line in subscription.take_notices() {
-                    printer.resumed_at.get_or_insert(printer.next);
                     if !matches!(item, Some(Ok(Item::Records(_)))) {
                         stall.check(printer.next, patience, &line)?;
                     }
@@ -508,11 +495,13 @@ async fn stream(
             Some(Err(error)) => return Err(error.into()),
             Some(Ok(Item::Records(records))) => {
                 printer.records(&records, until)?;
-                printer.next = records.last() + 1;
+                // The output may have ended before these records.
+                printer.next = if printer.left > 0 { records.last() + 1 } else { records.first() };
             }
             // Ignore a trim that removed only records before the read position.
             Some(Ok(Item::Trimmed { to, .. })) if to <= printer.next => {}
             Some(Ok(Item::Trimmed { from, to })) => {
+                printer.check_may_skip(from, to)?;
                 printer.trimmed(from, to, global)?;
                 printer.next = to;
             }

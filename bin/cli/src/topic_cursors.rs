@@ -2,6 +2,7 @@
 
 use graven_net::client::{Client, TopicCursorInfo};
 use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
+use graven_protocol::archive::DescribeCompacted;
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use serde_json::{Value, json};
 
@@ -26,6 +27,16 @@ pub(crate) async fn note_other_partitions(client: &Client, stream: &str, global:
     }
 }
 
+/// Prints a note if a cursor's `lag` may count records that compaction has removed. Best effort.
+pub(crate) async fn note_gaps_in_lag(client: &Client, stream: &str, lag: u64, global: &Global) {
+    if lag > 0
+        && !global.quiet
+        && let Ok(Some(_)) = client.run(&DescribeCompacted::Stream(stream.to_owned())).await
+    {
+        note(global, "the lag is a difference of offsets, and includes records that compaction has removed");
+    }
+}
+
 pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &Global) -> CliResult {
     let cursor = |name: &String| client.topic_cursor(topic, name);
     let done = |name: &str, offsets: Vec<Option<u64>>, what: &str| {
@@ -42,6 +53,7 @@ pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &
         }
         Action::Info { name } => {
             let info = cursor(name).info().await?.ok_or_else(|| unknown(name))?;
+            note_gaps_in_lag(client, topic, info.lag, global).await;
             out::print_result(global, &json_info(&info), || describe(&info))
         }
         Action::Set { name, offset } => done(name, cursor(name).set(start_of(*offset)).await?, "is set"),

@@ -28,7 +28,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 
-use self::output::NotStored;
+use self::output::{NotStored, Output};
 use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::guard::{GuardedCommands, end_groups};
@@ -43,6 +43,7 @@ const KEY_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("source").args(["stream", "topic"]).required(true),
+    group = ArgGroup::new("output").args(["to", "to_topic"]),
     after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once; with --to, its output is stored exactly once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
@@ -65,6 +66,12 @@ pub(crate) struct Work {
     /// Append each line of the command's stdout to this stream, together with the acknowledgement
     #[arg(long, value_name = "STREAM")]
     to: Option<String>,
+    /// Like --to, for all partitions of a topic: each record goes to the partition of its key
+    #[arg(long, value_name = "NAME")]
+    to_topic: Option<String>,
+    /// The lines of the output: raw, or json with keys, headers and tombstones, as for `append`
+    #[arg(long, value_name = "FORMAT", value_enum, requires = "output", hide_possible_values = true)]
+    to_format: Option<Format>,
     /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME. For a whole topic,
     /// OFFSET is one of the log
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
@@ -172,8 +179,11 @@ impl Work {
                 if let (Some(topic), Some(partition)) = (&self.topic, self.partition) {
                     topic_cursors::stream_of(&client, topic, partition).await?;
                 }
-                if let Some(out) = &self.to {
-                    output::prepare(&client, out, global).boxed_local().await?;
+                if !self.failed {
+                    client.check_work_queue(&self.stream_of(self.partition.unwrap_or(0))).await?;
+                }
+                if let Some(out) = Output::of(self) {
+                    out.prepare(&client, global).boxed_local().await?;
                 }
                 let run = if self.failed {
                     self.redrive(&client, &shared).boxed_local()
@@ -196,7 +206,7 @@ impl Work {
             tokio::select! {
                 result = run => result,
                 never = stopping => never,
-                never = shared.guard.send_heartbeats() => never,
+                never = shared.guard.send_heartbeats(global) => never,
             }
         })
     }
@@ -438,8 +448,8 @@ impl Work {
 
     /// With `--to`, appends the output of a successful command to that stream.
     async fn store(&self, task: &Task, output: &[u8]) -> Outcome {
-        let Some(out) = &self.to else { return Outcome::Done };
-        match output::store(task, out, output, self.terminator()).await {
+        let Some(out) = Output::of(self) else { return Outcome::Done };
+        match out.store(task, output).await {
             Ok(()) => Outcome::Stored,
             Err(NotStored::Invalid(why)) => Outcome::Failed(why),
             Err(NotStored::Other(error)) => Outcome::NotStored(error),
@@ -457,7 +467,7 @@ impl Work {
         let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(partition, records));
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
-        if self.to.is_some() {
+        if Output::of(self).is_some() {
             command.stdout(Stdio::piped());
         }
         command.env("GRAVEN_STREAM", self.stream_of(partition)).env("GRAVEN_OFFSET", first.offset.to_string());

@@ -173,6 +173,40 @@ fn no_process_of_a_command_outlives_its_limit_or_its_worker() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_worker_replaces_its_killed_guard() {
+    let dev = cluster(1, 1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let notes = dir.path().join("notes");
+    let mut command = dev.command(&work(&["--lease", "20s"], "echo $$ > pid; exec sleep 600"));
+    command.current_dir(&dir).stderr(std::fs::File::create(&notes).expect("a file"));
+    let running = Running(command.spawn().expect("it starts"));
+    let pid = command_pid(dir.path());
+
+    let is_guard = |id: &i32| {
+        let read = |file| std::fs::read_to_string(format!("/proc/{id}/{file}")).unwrap_or_default();
+        read("status").contains(&format!("PPid:\t{}\n", running.0.id())) && read("cmdline").contains("work-guard")
+    };
+    let processes = std::fs::read_dir("/proc").expect("readable");
+    let guard = processes.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).find(is_guard);
+    signal(guard.expect("a guard"), Signal::KILL);
+    wait_for("a new guard", || std::fs::read_to_string(&notes).ok().filter(|text| text.contains("started another")));
+
+    running.signal(Signal::KILL);
+    wait_for("the end of the command", || (!is_running(pid)).then_some(()));
+}
+
+#[test]
+fn the_dead_letter_of_an_oversized_record_says_why() {
+    let dev = Dev::start(1, &["limits.max_record_bytes=4M"]);
+    dev.run_with(&["append", "--stream", "orders"], &vec![b'x'; 2 << 20]).expect(0);
+    dev.run(&["stream", "close", "orders"]).expect(0);
+
+    dev.run(&work(&[], "true")).expect(0);
+    assert_eq!(dead_letters(&dev)[0].1["error"], "too large for a work queue");
+}
+
+#[test]
 fn dead_letters_are_stored_under_a_long_name_and_a_killed_run_leaves_them_unhandled() {
     let (dev, dir) = (Dev::start(1, &[]), tempfile::tempdir().expect("a directory"));
     let stream = "é".repeat(255);

@@ -30,7 +30,7 @@
 //! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery, the current leader |
 //! | `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
-//! | `subscription`, `reader`, `backup` | reading the log |
+//! | `subscription`, `reader`, `replay`, `backup` | reading the log |
 //! | `keys` | the key-value store |
 //! | `locks`, `lease` | locks, elections, and their sessions |
 //! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
@@ -85,7 +85,8 @@ pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
-pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
+pub use self::subscribe_options::SubscribeOptions;
+pub use self::subscription::{Item, Record, Records, RecordsIter, Subscription};
 pub use self::topic_cursor::TopicCursor;
 pub use self::topic_writer::TopicWriter;
 pub use self::transactions::Transaction;
@@ -115,6 +116,7 @@ mod position;
 mod probe;
 mod reader;
 mod record;
+mod replay;
 mod scheduled;
 mod search;
 mod send_once;
@@ -124,6 +126,7 @@ mod standby;
 mod status;
 mod stream_sets;
 mod streams;
+mod subscribe_options;
 mod subscription;
 mod tokens;
 mod topic_cursor;

@@ -276,6 +276,8 @@ impl NamedStream {
     /// # Errors
     /// As for a [`StreamCursor`].
     pub async fn work_with(&self, cursor: impl Into<String>, options: &WorkOptions) -> Result<Work, RequestError> {
+        self.client().check_work_queue(self.name()).await?;
+
         let cursor = self.cursor(cursor);
         cursor.create(options.start.clone()).await?;
         Ok(Work::new(cursor, super::work::Source::Stream, options))

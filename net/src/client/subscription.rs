@@ -32,9 +32,10 @@ use tokio::time::Instant;
 use super::dial::Link;
 use super::position::Position;
 use super::reader::{End, Reader, SILENCE_TIMEOUT};
+use super::replay::Replay;
 use super::snapshots::{Download, SnapshotItem};
 use super::streams::{start_in, stream_start};
-use super::{Inner, StreamError};
+use super::{Client, Inner, RequestError, StreamError, SubscribeOptions};
 use crate::byte_budget::{ByteBudget, Charge};
 use crate::task;
 use crate::transport::CATCH_UP_BYTES;
@@ -215,54 +216,6 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// Where a subscription starts and ends, which node serves it, and how much it buffers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SubscribeOptions {
-    /// Where the subscription begins: at an offset, a time, a snapshot, or either end of the log.
-    pub start: Start,
-    /// If set, the subscription uses only this node. By default it uses any node, and switches to
-    /// another if that node fails.
-    pub node: Option<String>,
-    /// The subscription ends before the record with this offset. `None` follows the log forever.
-    pub until: Option<u64>,
-    /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
-    /// subscription with an error.
-    pub skip_trimmed: bool,
-    /// Compaction leaves gaps in a stream, and trimming a single stream leaves gaps in the log. If
-    /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
-    /// Trims of the whole log are still reported as trimmed.
-    pub skip_gaps: bool,
-    /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
-    pub window_bytes: usize,
-    /// The expected id of a named stream, from [`Subscription::stream_id`] or the stream's info. If
-    /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
-    /// the same name.
-    pub stream_id: Option<u64>,
-    /// Set to subscribe to a named stream instead of the log. Holds the stream's name and id.
-    pub(super) stream: Option<(String, u64)>,
-    /// If set, the subscription reads this set of streams instead of the whole log.
-    pub(super) set: Option<StreamSet>,
-}
-
-impl SubscribeOptions {
-    /// A subscription from `start` on, without an end, on any node.
-    #[must_use]
-    pub fn new(start: Start) -> SubscribeOptions {
-        SubscribeOptions {
-            start,
-            node: None,
-            until: None,
-            skip_trimmed: false,
-            skip_gaps: false,
-            window_bytes: 4 << 20,
-            stream_id: None,
-            stream: None,
-            set: None,
-        }
-    }
-}
-
 /// A subscription to the log. Read it with [`Subscription::next`] or as a [`Stream`].
 ///
 /// It ends when [`SubscribeOptions::until`] is reached, and after an error.
@@ -272,6 +225,7 @@ pub struct Subscription {
     notices: Option<mpsc::Receiver<String>>,
     from: u64,
     stream_id: Option<u64>,
+    tombstones_end: Option<u64>,
     task: AbortHandle,
     /// Keeps the client's connections open.
     _inner: Arc<Inner>,
@@ -308,6 +262,14 @@ impl Subscription {
         self.stream_id
     }
 
+    /// The offset after the last tombstone that compaction had removed when the subscription began.
+    /// A reader that resumes before this offset may keep a deleted key, and should read from the
+    /// start. `None` if no stream is compacted, or without [`SubscribeOptions::check_tombstones`].
+    #[must_use]
+    pub fn tombstones_end(&self) -> Option<u64> {
+        self.tombstones_end
+    }
+
     /// Returns and clears the pending messages for the user. They say which nodes were lost, and
     /// where the subscription continued. At most 16 messages are buffered; further messages are
     /// dropped.
@@ -340,7 +302,10 @@ impl Drop for Subscription {
 }
 
 /// Opens a subscription. Returns when a node has accepted it.
-pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
+pub(super) fn open(
+    inner: Arc<Inner>,
+    mut options: SubscribeOptions,
+) -> BoxFuture<'static, Result<Subscription, Failure>> {
     Box::pin(async move {
         let stream_id = match &options.set {
             Some(StreamSet::Topic { id, .. }) => Some(*id),
@@ -349,9 +314,14 @@ pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'s
         if options.stream_id.is_some() && stream_id.is_none() {
             return Err(Failure::refused(ErrorCode::Usage, "a subscription to the whole log takes no stream id"));
         }
-        let mut task_state = SubscriptionTask::new(inner.clone(), options);
+
+        let client = Client { inner: inner.clone() };
+        let replay = Replay::begin(client, &mut options).await.map_err(RequestError::into_failure)?;
+        let mut task_state = SubscriptionTask::new(inner.clone(), options, replay);
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
+        let tombstones_end = task_state.replay.as_ref().map(Replay::tombstones_end);
+
         let from = task_state.position.next.unwrap_or_default();
         let is_beginning = matches!(task_state.options.start, Start::Beginning) && task_state.options.set.is_none();
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
@@ -364,7 +334,15 @@ pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'s
         // The task holds a reference to the client, which keeps its connections open. Dropping the
         // subscription aborts the task.
         let task = task::spawn(task_state.run(snapshot, reader, out)).abort_handle();
-        Ok(Subscription { items: received, notices: Some(noticed), from, stream_id, task, _inner: inner })
+        Ok(Subscription {
+            items: received,
+            notices: Some(noticed),
+            from,
+            stream_id,
+            tombstones_end,
+            task,
+            _inner: inner,
+        })
     })
 }
 
@@ -399,10 +377,11 @@ struct SubscriptionTask {
     /// Nodes whose log is damaged at the subscription's next offset. These nodes are avoided until
     /// records arrive again.
     damaged: BTreeSet<String>,
+    replay: Option<Replay>,
 }
 
 impl SubscriptionTask {
-    fn new(inner: Arc<Inner>, options: SubscribeOptions) -> SubscriptionTask {
+    fn new(inner: Arc<Inner>, options: SubscribeOptions, replay: Option<Replay>) -> SubscriptionTask {
         let next = match options.start {
             Start::Offset(offset) => Some(offset),
             _ => None,
@@ -416,6 +395,7 @@ impl SubscriptionTask {
             progress: Instant::now(),
             begun: false,
             damaged: BTreeSet::new(),
+            replay,
         }
     }
 
@@ -461,7 +441,17 @@ impl SubscriptionTask {
             }
             let (link, opened) = (reader.link.clone(), Instant::now());
             let lost = match self.read(reader, &out).await {
-                End::Done => return,
+                End::Done => match self.maybe_move_end().await {
+                    Ok(Some(further)) => {
+                        reader = further;
+                        continue;
+                    }
+                    Ok(None) => return,
+                    Err(failure) => {
+                        out.give(Err(failure.into()), ITEM_COST_BYTES).await;
+                        return;
+                    }
+                },
                 // For a named stream, `closed` is the normal end: every record was delivered.
                 End::Failed(failure) if failure.code == ErrorCode::Closed && self.options.stream.is_some() => return,
                 End::Failed(failure) => {
@@ -509,6 +499,22 @@ impl SubscriptionTask {
             // The message for the user is dropped if too many earlier messages are unread.
             let _ = out.notices.try_send(notice);
         }
+    }
+
+    /// Subscribes beyond the end that was reached, if compaction has overtaken a moving end.
+    async fn maybe_move_end(&mut self) -> Result<Option<Reader>, Failure> {
+        let Some(end) = self.options.until.filter(|_| self.options.moving_end) else { return Ok(None) };
+        let Some(replay) = &mut self.replay else { return Ok(None) };
+        let Some(next_end) = replay.next_end(end).await? else { return Ok(None) };
+
+        if self.position.has_gaps {
+            // The node may have reported progress beyond the end, without the records there.
+            self.position.next = Some(end);
+        }
+        self.options.until = Some(next_end);
+        self.position.until = Some(next_end);
+        self.progress = Instant::now();
+        self.connect().await.map(Some)
     }
 
     /// Subscribes at the current position, on the node that the user selected or else on any node.
@@ -559,19 +565,39 @@ impl SubscriptionTask {
             ErrorCode::Unauthenticated if self.options.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
-        let request = self.request();
         self.avoid = Some(link.name.clone());
         if self.options.set.is_some() && link.feature_level < STREAM_SETS_LEVEL {
             return Err(End::Lost(format!("node {} cannot read topics and prefixes; upgrade it first", link.name)));
         }
-        let opening = self.unless_left_behind(&link, Reader::open(link.clone(), &request));
+
+        let pool = pool.clone();
+        let node = self.options.node.clone();
+        let opening = pool.unless_left_behind(&link, node.as_deref(), self.open_reader(link.clone()));
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT, opening).await;
-        let (reader, from) =
-            opened.unwrap_or_else(|_| Err(End::Lost("the subscription was not answered".to_owned())))?;
+        let opened = opened.unwrap_or_else(|_| Err("the subscription was not answered".to_owned()));
+        let (reader, from) = opened.map_err(End::Lost)??;
+
         self.position.begin(from);
         self.begun = true;
         self.avoid = None;
         Ok(reader)
+    }
+
+    /// Subscribes at the current position over `link`, unless a tombstone was missed meanwhile.
+    async fn open_reader(&mut self, link: Arc<Link>) -> Result<(Reader, u64), End> {
+        if !self.begun
+            && let Some(replay) = &mut self.replay
+        {
+            replay.take_baseline(&link.name).await.map_err(End::of)?;
+        }
+
+        let opened = Reader::open(link.clone(), &self.request()).await?;
+        if let Some(replay) = &mut self.replay
+            && let Some(next) = self.position.next
+        {
+            replay.check_tombstones(&link.name, next).await.map_err(End::of)?;
+        }
+        Ok(opened)
     }
 
     fn request(&self) -> SubscribeRequest {
@@ -593,7 +619,7 @@ impl SubscriptionTask {
     async fn dedicated_link(&mut self, link: &Link) -> Option<Reader> {
         let opened = async {
             let link = self.inner.pool.dedicated_link(link).await.ok()?;
-            Reader::open(link, &self.request()).await.ok()
+            self.open_reader(link).await.ok()
         };
         let (reader, from) = tokio::time::timeout(ACCEPT_TIMEOUT, opened).await.ok()??;
         self.position.begin(from);

@@ -72,6 +72,8 @@ impl TopicCursor {
 
     /// Like [`TopicCursor::work`], with custom options.
     pub async fn work_with(&self, options: &WorkOptions) -> Result<Work, RequestError> {
+        Client { inner: Arc::clone(&self.inner) }.check_work_queue(&self.name.stream).await?;
+
         self.create(options.start.clone()).await?;
         Ok(Work::new(StreamCursor { inner: Arc::clone(&self.inner), name: self.name.clone() }, Source::Topic, options))
     }

@@ -4,13 +4,17 @@
 //! sequence number. So a session is reused only if no delayed attempt can still arrive, because
 //! such an attempt would take the next transaction's sequence number.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Mutex;
 
 use futures_core::future::BoxFuture;
 use graven_frame::GroupHeaderSpec;
 use graven_protocol::keys::Change;
+use graven_protocol::partitioner::{FindPartitions, partition_for_key};
+use graven_protocol::record_fields::RecordFields;
 use graven_protocol::scheduled::{Due, Placement};
+use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
@@ -30,6 +34,8 @@ const IN_FLIGHT_MAX: usize = 32;
 #[must_use]
 pub struct Transaction {
     lines: Vec<(u32, Line)>,
+    /// The numbers of the lines whose records must still be divided among partitions.
+    topic_lines: BTreeSet<u32>,
     /// The error caused by adding an invalid change or condition. It is returned when the caller
     /// tries to commit the transaction.
     invalid: Option<Failure>,
@@ -45,13 +51,20 @@ impl Transaction {
     /// messages. Public only for the `graven` command.
     #[doc(hidden)]
     pub fn of_lines(lines: Vec<(u32, Line)>) -> Transaction {
-        Transaction { lines, invalid: None }
+        Transaction { lines, ..Transaction::default() }
     }
 
     /// Appends records to a stream, which must exist. All records for one stream get consecutive
-    /// offsets.
+    /// offsets. Of a topic, this is only partition 0: see [`Transaction::append_topic`].
     pub fn append(self, stream: &str, records: impl IntoBatch) -> Transaction {
         self.append_batch(stream, records.into_batch())
+    }
+
+    /// Appends records to a topic, which must exist. Each record goes to the partition of its key,
+    /// and the records without a key share a random partition.
+    pub fn append_topic(mut self, topic: &str, records: impl IntoBatch) -> Transaction {
+        self.topic_lines.insert(self.next_line());
+        self.append(topic, records)
     }
 
     fn append_batch(mut self, stream: &str, batch: Batch) -> Transaction {
@@ -65,6 +78,12 @@ impl Transaction {
     /// [`NamedStream::schedule`]: super::NamedStream::schedule
     pub fn schedule(self, stream: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
         self.schedule_batch(stream, (Placement::Stream, due.into()), records.into_batch())
+    }
+
+    /// Like [`Transaction::schedule`], and in its place. Each record's key selects its partition of
+    /// the topic at the due time.
+    pub fn schedule_topic(self, topic: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
+        self.schedule_batch(topic, (Placement::ByKey, due.into()), records.into_batch())
     }
 
     pub(super) fn schedule_batch(
@@ -180,7 +199,7 @@ impl Default for TransactionSessions {
 impl Inner {
     pub(super) fn transact(
         &self,
-        Transaction { lines, invalid }: Transaction,
+        Transaction { lines, topic_lines, invalid }: Transaction,
     ) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             invalid.map_or(Ok(()), Err)?;
@@ -189,6 +208,8 @@ impl Inner {
             }
             // Fails only if the semaphore is closed, which never happens.
             let _permit = self.transactions.permits.acquire().await;
+            let lines = self.place(lines, &topic_lines).await?;
+
             let mut request = Transact { retry: Retry::Never, lines };
             let idle = lock(&self.transactions.idle).pop();
             if let Some(session) = idle {
@@ -205,6 +226,31 @@ impl Inner {
                 Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
             }
         })
+    }
+
+    /// Replaces each of the `topic_lines` by a line for each partition that gets records.
+    async fn place(&self, lines: Vec<(u32, Line)>, topic_lines: &BTreeSet<u32>) -> Result<Vec<(u32, Line)>, Failure> {
+        let mut counts = BTreeMap::new();
+        let mut placed = Vec::with_capacity(lines.len());
+
+        for (number, line) in lines {
+            match line {
+                Line::Stream { name, records, .. } if topic_lines.contains(&number) && records.len_bytes() > 0 => {
+                    if !counts.contains_key(&name) {
+                        // The leader reports a missing topic, with the number of the line.
+                        let found = self.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await?;
+                        counts.insert(name.clone(), found.map_or(1, |topic| topic.count));
+                    }
+
+                    for (partition, records) in by_partition(&records, counts[&name]) {
+                        let name = partition_name(&name, partition);
+                        placed.push((number, Line::Stream { name, records, expected: None }));
+                    }
+                }
+                line => placed.push((number, line)),
+            }
+        }
+        Ok(placed)
     }
 
     /// Sends a transaction with the session's next sequence number. The session is kept for reuse
@@ -239,4 +285,14 @@ impl Inner {
             }
         }
     }
+}
+
+fn by_partition(records: &PackedRecords, count: u32) -> BTreeMap<u32, PackedRecords> {
+    let keyless = rand::random::<u32>() % count;
+    let mut parts = BTreeMap::<u32, PackedRecords>::new();
+    for (meta, payload) in records.iter().flatten() {
+        let partition = RecordFields::of(meta).key.map_or(keyless, |key| partition_for_key(&key, count));
+        parts.entry(partition).or_default().push(meta, payload);
+    }
+    parts
 }

@@ -195,6 +195,13 @@ impl Credentials {
         self.not_after
     }
 
+    /// When the first of the trusted authorities expires. Nodes and graven's clients go on trusting
+    /// an expired authority, but other programs may not.
+    #[must_use]
+    pub fn authority_not_after(&self) -> Option<UnixTime> {
+        self.authorities.iter().filter_map(|authority| Some(dates(authority).ok()?.not_after)).min()
+    }
+
     /// The certificate in DER.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {

@@ -89,6 +89,7 @@ fn the_certificate_contains_the_identity() {
     assert_eq!((found.cluster, found.node, found.name.as_str()), (CLUSTER, 1, "n1"));
     let years = (current.not_after().0 - UnixTime::now().0) / (365 * 86_400);
     assert!((1..=2).contains(&years), "valid until {}", current.not_after());
+    assert!(current.authority_not_after() > Some(current.not_after()));
 }
 
 #[test]

@@ -316,7 +316,8 @@ impl Judge<'_> {
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
                 // Avoid the code `conflict`, which would make the worker retry.
-                let message = "a compacted stream cannot be a work queue; drop this cursor, or tombstones wait for it";
+                let message =
+                    "a compacted stream cannot be a work queue; if this cursor exists, tombstones wait for it";
                 return Err(Rejection::refused(ErrorCode::Usage, message));
             }
             CursorChange::Take { terms, first, end } => {

@@ -6,6 +6,7 @@
 //! little-endian): the id of a command's process group when the command starts, the negated id when
 //! the command has ended, and 0 as a heartbeat.
 
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::io::{PipeWriter, Write as _};
 use std::os::fd::AsFd as _;
@@ -26,6 +27,7 @@ use super::watch::POLL_INTERVAL;
 use crate::Global;
 use crate::context::block_on_this_thread;
 use crate::error::{CliResult, Failure};
+use crate::out::note;
 
 /// Number of heartbeats that a worker sends to its guard process per lease period.
 const HEARTBEATS: u32 = 20;
@@ -97,43 +99,68 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
 /// dropped.
 #[derive(Debug)]
 pub(crate) struct GuardedCommands {
-    pipe: PipeWriter,
+    pipe: RefCell<PipeWriter>,
     lease: Duration,
+    /// The process groups of the running commands, for a guard that replaces a killed one.
+    groups: RefCell<HashSet<i32>>,
 }
 
 impl GuardedCommands {
     /// Starts the guard. The worker must then run [`GuardedCommands::send_heartbeats`].
     pub(crate) fn start(lease: Duration) -> CliResult<GuardedCommands> {
-        let start = || {
-            let ((for_guard, pipe), mut guard) = (std::io::pipe()?, Command::new(own_program()?));
-            let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
-            guard.arg0("graven").args(["work-guard", "--lease-ms", &lease_ms.to_string()]);
-            // Give the guard process its own process group, so that signals to the worker's process
-            // group do not reach the guard.
-            guard.stdin(for_guard).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()?;
-            Ok(GuardedCommands { pipe, lease })
-        };
-        start().map_err(|cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}")))
+        let pipe = start_guard(lease).map_err(|cause| Failure::internal(format!("cannot start a process: {cause}")))?;
+        Ok(GuardedCommands { pipe: RefCell::new(pipe), lease, groups: RefCell::default() })
     }
 
-    /// Sends periodic heartbeats to the guard. Never returns.
-    pub(crate) async fn send_heartbeats<T>(&self) -> T {
+    /// Sends periodic heartbeats to the guard, and replaces a guard that was killed. Never returns.
+    pub(crate) async fn send_heartbeats<T>(&self, global: &Global) -> T {
         loop {
             sleep(self.lease / HEARTBEATS).await;
-            self.send(0);
+            if self.send(0) {
+                continue;
+            }
+
+            match self.replace_guard() {
+                Ok(()) => note(global, "the guard of the commands was killed; started another"),
+                Err(cause) => note(global, format_args!("the commands have no guard, and none starts: {cause}")),
+            }
         }
     }
 
     pub(crate) fn add(&self, group: Pid) {
-        self.send(group.as_raw_nonzero().get());
+        let id = group.as_raw_nonzero().get();
+        self.groups.borrow_mut().insert(id);
+        self.send(id);
     }
 
     pub(crate) fn remove(&self, group: Pid) {
-        self.send(-group.as_raw_nonzero().get());
+        let id = group.as_raw_nonzero().get();
+        self.groups.borrow_mut().remove(&id);
+        self.send(-id);
     }
 
-    fn send(&self, number: i32) {
-        // Best effort: the worker continues if its guard was killed.
-        let _ = (&self.pipe).write_all(&number.to_le_bytes());
+    fn replace_guard(&self) -> std::io::Result<()> {
+        self.pipe.replace(start_guard(self.lease)?);
+        for id in self.groups.borrow().iter() {
+            self.send(*id);
+        }
+        Ok(())
     }
+
+    /// Returns `false` if the guard was killed.
+    fn send(&self, number: i32) -> bool {
+        self.pipe.borrow_mut().write_all(&number.to_le_bytes()).is_ok()
+    }
+}
+
+fn start_guard(lease: Duration) -> std::io::Result<PipeWriter> {
+    let (for_guard, pipe) = std::io::pipe()?;
+    let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
+
+    let mut guard = Command::new(own_program()?);
+    guard.arg0("graven").args(["work-guard", "--lease-ms", &lease_ms.to_string()]);
+    // Give the guard process its own process group, so that signals to the worker's process group
+    // do not reach the guard.
+    guard.stdin(for_guard).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()?;
+    Ok(pipe)
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use graven_net::client::Records;
+use graven_node::range::From;
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{self, Preview};
 
 use super::topic_cursors::TopicCursors;
 use super::{Format, Read};
 use crate::Global;
-use crate::error::CliResult;
+use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::{Out, note};
 
 pub(super) struct Printer {
@@ -27,8 +28,10 @@ pub(super) struct Printer {
     /// Whether to tell the user about the next gap in the offsets. True only when a single stream
     /// is read, and only until its first gap.
     pub(super) notes_gap: bool,
-    /// The offset at which the subscription first had to reconnect.
-    pub(super) resumed_at: Option<u64>,
+    /// Whether a trim that overtakes the read is an error.
+    fails_on_trim: bool,
+    /// Whether the read begins at the first record, wherever that is.
+    is_from_start: bool,
     /// Records are skipped until the first record whose timestamp is at least this value.
     pub(super) from_time: u64,
     /// The output ends at the first record whose timestamp is at least this value.
@@ -49,7 +52,8 @@ impl Printer {
             left: args.count.unwrap_or(u64::MAX),
             next: 0,
             notes_gap: false,
-            resumed_at: None,
+            fails_on_trim: !args.skip_trimmed && (args.stream.is_some() || args.partition.is_some()),
+            is_from_start: args.from == From::Start && args.after.is_none() && args.cursor.is_none(),
             from_time: 0,
             until_time: args.until_time().unwrap_or(u64::MAX),
         })
@@ -92,6 +96,16 @@ impl Printer {
             self.out.maybe_flush()?;
         }
         Ok(())
+    }
+
+    /// Fails unless the read may continue after the trimmed records `from..to`.
+    pub(super) fn check_may_skip(&self, from: u64, to: u64) -> CliResult {
+        if !self.fails_on_trim || (self.is_from_start && self.printed == 0) {
+            return Ok(());
+        }
+
+        let message = format!("offset {from} was trimmed during the read; start at {to} or give --skip-trimmed");
+        Err(Failure::new(ErrorCode::Trimmed, message).with("first_offset", to))
     }
 
     pub(super) fn trimmed(&mut self, from: u64, to: u64, global: &Global) -> CliResult {

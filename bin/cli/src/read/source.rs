@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
-use graven_protocol::archive::{Compacted, DescribeCompacted};
+use graven_protocol::archive::DescribeCompacted;
 use graven_protocol::stream_retention::DescribeLocalStream;
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::partition_name;
@@ -15,7 +15,6 @@ use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::note;
 use crate::topic_cursors::note_other_partitions;
-use crate::topic_info::if_known;
 
 /// The log, stream or set of streams to read, as it was when the command began.
 pub(super) struct Source<'a> {
@@ -37,7 +36,7 @@ pub(super) struct Source<'a> {
 impl<'a> Source<'a> {
     pub(super) async fn find(client: &'a Client, args: &'a Read, global: &Global) -> CliResult<Source<'a>> {
         let confirmed = Source::confirmed(client, args);
-        if args.linearizable {
+        if args.linearizable || args.strict {
             return confirmed.await;
         }
         tokio::select! {
@@ -95,18 +94,27 @@ impl<'a> Source<'a> {
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
-    /// How far the streams are compacted. `None` if they are not, if the nodes are too old to tell,
-    /// or if there is no leader, without which nothing is compacted.
-    pub(super) async fn compacted(&self) -> CliResult<Option<Compacted>> {
+    /// Whether the read names streams, and a leader can tell how far they are compacted. Without a
+    /// leader, compaction does not advance.
+    pub(super) fn can_check_compaction(&self) -> bool {
+        self.has_leader && (self.stream.is_some() || self.args.is_set())
+    }
+
+    /// Warns if records before `end` may have been replaced by later ones. Best effort.
+    pub(super) async fn note_replaced_beyond(&self, end: u64, global: &Global) {
         let Read { stream, topic, prefix, .. } = self.args;
         let question = match (stream, topic, prefix) {
-            _ if !self.has_leader => return Ok(None),
             (Some(name), ..) => DescribeCompacted::Stream(name.clone()),
             (_, Some(name), _) => DescribeCompacted::Topic(name.clone()),
             (.., Some(prefix)) => DescribeCompacted::Prefix(prefix.clone()),
-            _ => return Ok(None),
+            _ => return,
         };
-        Ok(if_known(self.client.run(&question).await)?.flatten())
+
+        if let Ok(Some(compacted)) = self.client.run(&question).await
+            && compacted.end > end
+        {
+            note(global, "compaction has passed --until, so keys that have later values may be missing");
+        }
     }
 
     /// Opens the subscription. For a topic, `offsets` may give the start offset of each partition.

@@ -2,26 +2,82 @@
 //! one transaction.
 
 use graven_net::client::{Batch, Client, RequestError, StreamAttributes, Task, Transaction};
+use graven_node::render::input::InputFormat;
+use graven_protocol::topic_work::CountPartitions;
 use graven_protocol::transactions::TRANSACTION_BYTES_MAX;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStdout;
 
+use super::{Format, Work};
+use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure, Outcome};
-use crate::{Global, topic_cursors};
+use crate::out::note;
 
-/// Creates the stream `out` if needed. Fails if the stream is closed, or if the cluster does not
-/// support transactions.
-pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliResult {
-    let stream = client.stream(out);
-    if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed) {
-        return Err(Failure::new(
-            ErrorCode::Closed,
-            format!("the stream {out:?} is closed, and takes no more records"),
-        ));
+/// Where and how the output of commands is stored.
+pub(super) struct Output<'a> {
+    name: &'a str,
+    is_topic: bool,
+    format: Format,
+    terminator: u8,
+}
+
+impl Output<'_> {
+    pub(super) fn of(args: &Work) -> Option<Output<'_>> {
+        Some(Output {
+            name: args.to.as_ref().or(args.to_topic.as_ref())?,
+            is_topic: args.to_topic.is_some(),
+            format: args.to_format.unwrap_or(Format::Raw),
+            terminator: args.terminator(),
+        })
     }
-    client.transact(Transaction::new().append(out, Batch::new())).await?;
-    topic_cursors::note_other_partitions(client, out, global).await;
-    Ok(())
+
+    /// Creates the stream if needed. Fails if the stream is closed, or if the cluster does not
+    /// support transactions.
+    pub(super) async fn prepare(&self, client: &Client, global: &Global) -> CliResult {
+        let name = self.name;
+        let stream = client.stream(name);
+        if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed)
+        {
+            let message = format!("the stream {name:?} is closed, and takes no more records");
+            return Err(Failure::new(ErrorCode::Closed, message));
+        }
+        client.transact(Transaction::new().append(name, Batch::new())).await?;
+
+        if !self.is_topic
+            && let Ok(count @ 2..) = client.run(&CountPartitions(name.to_owned())).await
+        {
+            note(global, format_args!("this is only partition 0 of {count}; use --to-topic {name} for all of them"));
+        }
+        Ok(())
+    }
+
+    /// Appends the records in `output` and acknowledges the task, in one transaction.
+    pub(super) async fn store(&self, task: &Task, output: &[u8]) -> Result<(), NotStored> {
+        let records = self.records(output).map_err(NotStored::Invalid)?;
+        let transaction = if self.is_topic {
+            Transaction::new().append_topic(self.name, records)
+        } else {
+            Transaction::new().append(self.name, records)
+        };
+        task.ack_with(transaction).await.map(drop).map_err(|error| not_stored(error, self.name))
+    }
+
+    fn records(&self, output: &[u8]) -> Result<Batch, String> {
+        let lines = output.split_inclusive(|byte| *byte == self.terminator);
+        let lines = lines.map(|line| line.strip_suffix(&[self.terminator]).unwrap_or(line));
+        if self.format == Format::Raw {
+            return Ok(lines.collect());
+        }
+
+        let mut records = Batch::new();
+        for (number, line) in (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty()) {
+            let record = InputFormat::Json.record(line).map_err(|why| format!("output line {number} {why}"))?;
+            if let Some((meta, payload)) = record {
+                records.push_with_meta(meta, payload).map_err(|why| format!("output line {number}: {why}"))?;
+            }
+        }
+        Ok(records)
+    }
 }
 
 /// Reads a command's stdout to its end.
@@ -48,12 +104,7 @@ pub(super) enum NotStored {
     Other(RequestError),
 }
 
-/// Splits `output` into records at the delimiter `end`, appends them to the stream `out`, and
-/// acknowledges the task, all in one transaction.
-pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Result<(), NotStored> {
-    let parts = output.split_inclusive(|byte| *byte == end);
-    let records: Batch = parts.map(|part| part.strip_suffix(&[end]).unwrap_or(part)).collect();
-    let Err(error) = task.ack_with(Transaction::new().append(out, records)).await else { return Ok(()) };
+fn not_stored(error: RequestError, out: &str) -> NotStored {
     let failure = error.failure();
     let is_invalid =
         failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
@@ -62,13 +113,13 @@ pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Res
     let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
     let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
     match failure.outcome {
-        Outcome::Refused if is_invalid => Err(NotStored::Invalid(message)),
+        Outcome::Refused if is_invalid => NotStored::Invalid(message),
         Outcome::Refused => {
             let mut failure = error.into_failure();
             failure.message = message;
             failure.details.remove("line");
-            Err(NotStored::Other(failure.into()))
+            NotStored::Other(failure.into())
         }
-        Outcome::Unknown => Err(NotStored::Other(error)),
+        Outcome::Unknown => NotStored::Other(error),
     }
 }

@@ -385,6 +385,12 @@ async fn load(
     let Records { mut found, trimmed, mut left } = read(context, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
     let (mut skipped, mut error) = (trimmed, TRIMMED);
     if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
+        tracing::warn!(
+            stream = at.0.info.name,
+            cursor = at.1,
+            offset = found[0].offset,
+            "a record above {TAKE_BYTES_MAX} bytes is too large for a work queue, and becomes a dead letter"
+        );
         left.append(&mut skipped);
         (skipped, error) = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
     }

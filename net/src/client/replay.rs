@@ -1,0 +1,116 @@
+//! Keeps a subscription to compacted streams from ending in a table that never existed.
+//!
+//! A node fails a subscription if it removes a tombstone that it has not sent. The client covers
+//! the time between two connections, and moves the end if compaction has overtaken the read.
+
+use graven_protocol::archive::{
+    Compacted, DescribeCompacted, DescribeTombstones, RemovedTombstones, compacted_work_queue,
+};
+use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::{ErrorCode, Failure};
+
+use super::{Client, Consistency, RequestError, SubscribeOptions};
+
+/// The state of a subscription to streams of which at least one is compacted.
+pub(super) struct Replay {
+    client: Client,
+    source: DescribeCompacted,
+    at_start: Compacted,
+    /// The removals that the subscription has been checked against.
+    checked: RemovedTombstones,
+    moves: u32,
+}
+
+impl Replay {
+    /// Returns `None` if `options` ask for no checks, or if no stream is compacted. Sets the first
+    /// end of a subscription with a moving end.
+    pub(super) async fn begin(client: Client, options: &mut SubscribeOptions) -> Result<Option<Replay>, RequestError> {
+        if !options.moving_end && !options.check_tombstones {
+            return Ok(None);
+        }
+
+        let source = match (&options.stream, &options.set) {
+            (Some((name, _)), _) => DescribeCompacted::Stream(name.clone()),
+            (_, Some(StreamSet::Topic { name, .. })) => DescribeCompacted::Topic(name.clone()),
+            (_, Some(StreamSet::Prefix(prefix))) => DescribeCompacted::Prefix(prefix.clone()),
+            (None, None) => {
+                let message = "moving_end and check_tombstones need a stream, a topic or a prefix";
+                return Err(Failure::refused(ErrorCode::Usage, message).into());
+            }
+        };
+        if options.moving_end && options.until.is_none() {
+            options.until = Some(present_end(&client, &source).await?);
+        }
+
+        let compacted = default_if_unknown(client.run(&source).await)?;
+        Ok(compacted.map(|at_start| Replay {
+            client,
+            source,
+            at_start,
+            checked: RemovedTombstones::default(),
+            moves: 0,
+        }))
+    }
+
+    /// Call this before the first subscription. A lagging node may still have the values whose
+    /// tombstones the leader has removed, so the baseline must come from the node that is read.
+    pub(super) async fn take_baseline(&mut self, node: &str) -> Result<(), Failure> {
+        self.checked = self.removed_at(node).await?;
+        Ok(())
+    }
+
+    /// Call this after `node` has accepted a subscription at the offset `next`.
+    pub(super) async fn check_tombstones(&mut self, node: &str, next: u64) -> Result<(), Failure> {
+        let removed = self.removed_at(node).await?;
+        removed.check_since(self.checked, next)?;
+
+        // After a move to a lagging node, this lowers the baseline.
+        self.checked = removed;
+        Ok(())
+    }
+
+    /// Call this when the subscription has reached `end`. Returns the new end, if it must go on.
+    pub(super) async fn next_end(&mut self, end: u64) -> Result<Option<u64>, Failure> {
+        let compacted = default_if_unknown(self.client.run(&self.source).await)?;
+        let next_end = compacted.unwrap_or_default().next_end(end, self.moves)?;
+        self.moves += 1;
+        Ok(next_end)
+    }
+
+    /// The offset after the highest tombstone that is known to be removed.
+    pub(super) fn tombstones_end(&self) -> u64 {
+        self.at_start.tombstones_end.max(self.checked.end)
+    }
+
+    async fn removed_at(&self, node: &str) -> Result<RemovedTombstones, Failure> {
+        default_if_unknown(self.client.run_at(node, &DescribeTombstones(self.source.clone())).await)
+    }
+}
+
+impl Client {
+    /// Fails if `stream` cannot be a work queue. Call this before creating the queue's cursor,
+    /// which would hold back tombstones. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub async fn check_work_queue(&self, stream: &str) -> Result<(), RequestError> {
+        match default_if_unknown(self.run(&DescribeCompacted::Stream(stream.to_owned())).await)? {
+            Some(_) => Err(compacted_work_queue().into()),
+            None => Ok(()),
+        }
+    }
+}
+
+async fn present_end(client: &Client, source: &DescribeCompacted) -> Result<u64, RequestError> {
+    match source {
+        // If the stream is missing, the subscription reports that.
+        DescribeCompacted::Stream(name) => Ok(client.stream(name).info().await?.map_or(0, |info| info.next_offset)),
+        _ => Ok(client.bounds(Consistency::Linearizable, None).await?.next_offset),
+    }
+}
+
+/// Replaces the refusal of a node that is too old for an operation by the default reply.
+fn default_if_unknown<T: Default>(reply: Result<T, RequestError>) -> Result<T, Failure> {
+    match reply {
+        Err(error) if error.code() == ErrorCode::Usage => Ok(T::default()),
+        reply => reply.map_err(RequestError::into_failure),
+    }
+}

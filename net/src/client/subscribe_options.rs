@@ -1,0 +1,71 @@
+//! The options of a subscription.
+
+use graven_protocol::feed::Start;
+use graven_protocol::stream_sets::StreamSet;
+
+#[cfg(doc)]
+use super::{Item, Subscription};
+
+/// Where a subscription starts and ends, which node serves it, and how much it buffers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubscribeOptions {
+    /// Where the subscription begins: at an offset, a time, a snapshot, or either end of the log.
+    pub start: Start,
+    /// If set, the subscription uses only this node. By default it uses any node, and switches to
+    /// another if that node fails.
+    pub node: Option<String>,
+    /// The subscription ends before the record with this offset. `None` follows the log forever.
+    pub until: Option<u64>,
+    /// Accept a start at a trimmed offset, which is otherwise an error. Records that are trimmed
+    /// during the subscription are always reported as [`Item::Trimmed`].
+    pub skip_trimmed: bool,
+    /// Compaction leaves gaps in a stream, and trimming a single stream leaves gaps in the log. If
+    /// this is set, such gaps are reported as [`Item::Progress`] instead of [`Item::Trimmed`].
+    /// Trims of the whole log are still reported as trimmed.
+    pub skip_gaps: bool,
+    /// End at `until`, by default the present end, but read on if compaction has meanwhile replaced
+    /// records by later ones. Fails with `conflict` if the end would move a fourth time. Implies
+    /// `check_tombstones`, and needs a leader at the end of compacted streams.
+    pub moving_end: bool,
+    /// Fail with `conflict` if compaction removes an unread tombstone while the subscription
+    /// reconnects, and report [`Subscription::tombstones_end`]. Needs a leader at the start.
+    pub check_tombstones: bool,
+    /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
+    pub window_bytes: usize,
+    /// The expected id of a named stream, from [`Subscription::stream_id`] or the stream's info. If
+    /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
+    /// the same name.
+    pub stream_id: Option<u64>,
+    /// Set to subscribe to a named stream instead of the log. Holds the stream's name and id.
+    pub(super) stream: Option<(String, u64)>,
+    /// If set, the subscription reads this set of streams instead of the whole log.
+    pub(super) set: Option<StreamSet>,
+}
+
+impl SubscribeOptions {
+    /// A subscription from `start` on, without an end, on any node.
+    #[must_use]
+    pub fn new(start: Start) -> SubscribeOptions {
+        SubscribeOptions {
+            start,
+            node: None,
+            until: None,
+            skip_trimmed: false,
+            skip_gaps: false,
+            moving_end: false,
+            check_tombstones: false,
+            window_bytes: 4 << 20,
+            stream_id: None,
+            stream: None,
+            set: None,
+        }
+    }
+
+    /// A replay of a stream, a topic or a prefix from its start to a moving end. If it ends without
+    /// an error, the last values of its keys are a table that existed during the replay.
+    #[must_use]
+    pub fn replay() -> SubscribeOptions {
+        SubscribeOptions { skip_gaps: true, moving_end: true, ..SubscribeOptions::new(Start::Beginning) }
+    }
+}
