@@ -202,6 +202,12 @@ impl Replica {
         self.tables.producers.visible().of_streams(streams)
     }
 
+    /// The digest of the records that were last stored under an idempotency key.
+    #[must_use]
+    pub fn keyed_digest(&self, key: u64) -> Option<u64> {
+        self.sessions.keys().digest(key)
+    }
+
     /// Ids of the streams with changes that became visible to readers since the last call; `None`
     /// if any stream may have changed.
     pub fn take_changed_streams(&mut self) -> Option<std::collections::HashSet<u64>> {

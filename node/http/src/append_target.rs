@@ -96,11 +96,18 @@ impl Target {
                 answered => return answered,
             }
         }
-        let streams = match self.find(by).await? {
+        let mut streams = match self.find(by).await? {
             Some(streams) => streams,
             None => self.create(by, request, body).await?,
         };
-        self.append_to(by, &streams, request, body).await
+        match self.append_to(by, &streams, request, body).await {
+            Err(error) if error.is_conflict() && streams.ids.len() > 1 => {
+                let Some(count) = earlier_count(by, &streams, request, body).await else { return Err(error) };
+                streams.ids.truncate(count as usize);
+                self.append_to(by, &streams, request, body).await
+            }
+            answered => answered,
+        }
     }
 
     /// Looks up the target's streams with a linearizable read, so that newly added partitions are
@@ -257,10 +264,19 @@ impl Target {
     }
 }
 
+/// The number of partitions that an earlier attempt of `request` has used, if the topic has grown
+/// since. The retry must divide its records in the same way.
+async fn earlier_count(by: &Admitted, streams: &Streams, request: &LogAppend<'_>, body: &[u8]) -> Option<u32> {
+    let spec = request.spec(by, Some(streams.ids[0].1), body);
+    let key = spec_of_part(spec, 0, 1).session?;
+    let stored = by.keyed_digest(key).await.ok()??;
+    (1..streams.ids.len() as u32).find(|count| spec_of_part(spec, 0, *count).sequence == Some(stored))
+}
+
 /// Derives the idempotency key for one part of an append that is split across a topic's partitions.
 /// The key depends on the part's `position` among the parts, not on its partition. If partitions
 /// are added before a retry, the retry therefore has the same keys with different content, and is
-/// refused instead of being stored twice.
+/// not stored twice. See [`earlier_count`].
 fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
     let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
     let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));

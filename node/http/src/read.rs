@@ -27,9 +27,9 @@ use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
 use super::read_source::{Found, Source, source_id};
-use super::replay::{Replay, Streams};
-use super::stream_reads::COMPACTED;
+use super::replay::{Removed, Replay, Streams};
 use super::topics::{partition_warning, with_warning};
+use super::work::flag;
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
@@ -43,6 +43,8 @@ struct Range {
     count: Option<u64>,
     preview: Preview,
     is_live: bool,
+    /// Whether a read that resumes before a removed tombstone is refused.
+    is_strict: bool,
     /// The position that a reconnecting client has sent. If it is set, `from` is derived from it.
     resumed: Option<Position>,
     source: Source,
@@ -63,6 +65,7 @@ impl Range {
         })?;
         let (source, preview) = (Source::of(&mut query)?, query.preview()?);
         let is_live = is_live.unwrap_or(false);
+        let is_strict = query.parsed("strict", flag)?.unwrap_or(false);
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
         let mut resumed = None;
@@ -71,7 +74,17 @@ impl Range {
             let position = position.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?;
             (from, resumed) = (From::Offset(position.next), Some(position));
         }
-        Ok(Range { from, after: after.filter(|_| resumed.is_none()), until, count, preview, is_live, resumed, source })
+        Ok(Range {
+            from,
+            after: after.filter(|_| resumed.is_none()),
+            until,
+            count,
+            preview,
+            is_live,
+            is_strict,
+            resumed,
+            source,
+        })
     }
 }
 
@@ -117,11 +130,18 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let is_plain_stream = matches!(&feed, ClientFeed::Stream(feed) if !feed.may_have_gaps());
-    let compacted = match &streams {
-        Some(streams) if !is_plain_stream => by.compacted(streams.question()).await?,
+    let removed = match &streams {
+        Some(streams) if !is_plain_stream => Removed::find(by, streams, from).await?,
         _ => None,
     };
-    let may_have_gaps = compacted.is_some();
+    if range.is_strict
+        && !matches!(range.from, From::Start | From::Offset(0))
+        && let Some(removed) = &removed
+    {
+        removed.check_resume()?;
+    }
+
+    let may_have_gaps = removed.is_some();
     let has_open_end = range.until.is_none() && range.count.is_none();
     let replay = streams.filter(|_| may_have_gaps && has_open_end).map(|streams| Replay {
         by: by.clone(),
@@ -147,12 +167,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection), None))
     };
     let mut response = typed(kind, body);
-    response
-        .headers_mut()
-        .extend(may_have_gaps.then_some((COMPACTED, hyper::header::HeaderValue::from_static("true"))));
-    if let Some(compacted) = compacted.filter(|compacted| range.from != From::Start && from < compacted.tombstones_end)
-    {
-        response.headers_mut().insert("graven-tombstones-end", compacted.tombstones_end.into());
+    if let Some(removed) = removed {
+        removed.describe(response.headers_mut());
     }
     if let Some(id) = source_id {
         response.headers_mut().insert("graven-source", id);

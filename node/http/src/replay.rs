@@ -1,10 +1,13 @@
-//! Moves the end of a read that compaction has overtaken, so that it gives a true table.
+//! Reads of compacted streams: the headers that tell what is missing, and the moving end.
 
 use graven_net::server::{Failure, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, ClientFeed};
-use graven_protocol::archive::DescribeCompacted;
+use graven_protocol::archive::{Compacted, DescribeCompacted, RemovedTombstones};
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{StreamInfo, StreamStart};
+use hyper::header::{HeaderMap, HeaderValue};
+
+use super::stream_reads::COMPACTED;
 
 /// A read of compacted streams without an explicit end.
 pub(crate) struct Replay {
@@ -36,18 +39,59 @@ impl Replay {
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         let Some(end) = compacted.next_end(self.end, self.moves)? else { return Ok(None) };
 
-        let start = StreamStart::Offset(self.end);
+        let from = self.end;
+        let start = StreamStart::Offset(from);
         self.end = end;
         self.moves += 1;
 
         let request = SubscribeRequest { start: Start::Beginning, until: Some(end), skip_trimmed: false, resume: true };
-        Ok(Some(match &self.streams {
+        let feed = match &self.streams {
             Streams::One(stream) => {
                 ClientFeed::Stream(Box::new(self.by.read_stream((stream.id, start), &request).await?.feed))
             }
             Streams::Set(set) => {
                 ClientFeed::Set(Box::new(self.by.read_set((set.clone(), start), &request).await?.feed))
             }
-        }))
+        };
+
+        // The new feed notices only the removals after its start.
+        let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
+        if compacted.tombstones_end > from {
+            return Err(compacted.missed_tombstone());
+        }
+        Ok(Some(feed))
+    }
+}
+
+/// What compaction had removed when a read began.
+pub(crate) struct Removed {
+    compacted: Compacted,
+    tombstones: RemovedTombstones,
+    /// The offset at which the read begins.
+    from: u64,
+}
+
+impl Removed {
+    /// Call this after the read's feed is open. Returns `None` if no stream is compacted.
+    pub(crate) async fn find(by: &Admitted, streams: &Streams, from: u64) -> Result<Option<Removed>, Failure> {
+        let Some(compacted) = by.compacted(streams.question()).await? else { return Ok(None) };
+        let tombstones = by.removed_tombstones(streams.question()).await?;
+        Ok(Some(Removed { compacted, tombstones, from }))
+    }
+
+    /// Fails if a reader that has the records before the read's start may keep a deleted key.
+    pub(crate) fn check_resume(&self) -> Result<(), Failure> {
+        self.tombstones.check_since(RemovedTombstones::default(), self.from)
+    }
+
+    pub(crate) fn describe(&self, headers: &mut HeaderMap) {
+        headers.insert(COMPACTED, HeaderValue::from_static("true"));
+        headers.insert("graven-tombstones-version", self.tombstones.version.into());
+        if self.from < self.tombstones.end {
+            headers.insert("graven-tombstones-end", self.tombstones.end.into());
+        }
+        if self.from < self.compacted.end {
+            headers.insert("graven-compacted-end", self.compacted.end.into());
+        }
     }
 }

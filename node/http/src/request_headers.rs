@@ -12,7 +12,7 @@ use super::locks::LockPath;
 use super::{keys, streams};
 
 /// Request headers that change the meaning of a write, and so must never be silently ignored.
-const OF_WRITES: [&str; 22] = [
+const OF_WRITES: [&str; 24] = [
     "if-match",
     "if-none-match",
     "if-modified-since",
@@ -25,12 +25,14 @@ const OF_WRITES: [&str; 22] = [
     "producer-epoch",
     "producer-seq",
     "stream-closed",
+    "stream-compact",
     "stream-expires-at",
     "stream-fork-offset",
     "stream-fork-sub-offset",
     "stream-forked-from",
     "stream-keep",
     "stream-keep-bytes",
+    "stream-partitions",
     "stream-seq",
     "stream-ttl",
     "x-http-method",
@@ -59,12 +61,14 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
             Method::PUT => &[
                 "idempotency-key",
                 "stream-closed",
+                "stream-compact",
                 "stream-expires-at",
                 "stream-fork-offset",
                 "stream-fork-sub-offset",
                 "stream-forked-from",
                 "stream-keep",
                 "stream-keep-bytes",
+                "stream-partitions",
                 "stream-ttl",
             ],
             Method::POST => {

@@ -15,7 +15,9 @@ use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
-use graven_protocol::stream_retention::{CreateStream, DescribeStream, SetStream, StreamChanges, StreamRetention};
+use graven_protocol::stream_retention::{
+    CreateStream, DescribeStream, Keep, SetStream, StreamChanges, StreamRetention,
+};
 use graven_protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
@@ -40,6 +42,7 @@ use super::positions::Position;
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{charset, is_utf8};
 use super::stream_reads;
+use super::topics::{TopicHeaders, listed};
 
 pub(crate) const PATH: &str = "/v1/stream/";
 
@@ -131,11 +134,12 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         };
         streams.truncate(left);
         left -= streams.len();
-        if has_details {
-            lines.extend(with_retention(by, &streams).await?.iter().map(|stream| format!("{}\n", json!(stream))));
+        let rows = if has_details {
+            with_retention(by, &streams).await?.iter().map(|stream| (stream.id, json!(stream))).collect()
         } else {
-            lines.extend(streams.iter().map(|info| format!("{}\n", json!(JsonStream::of(info)))));
-        }
+            streams.iter().map(|info| (info.id, json!(JsonStream::of(info)))).collect()
+        };
+        lines += &listed(by, rows).await?;
         after = streams.pop().map(|last| last.name).unwrap_or_default();
         if !more || left == 0 {
             return Ok(typed(LINES, full(lines)));
@@ -225,7 +229,18 @@ impl StreamRequest<'_> {
         let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
         let messages = messages(&attributes.content_type, &received.bytes)?;
         let is_closed = self.closes();
-        let (id, is_new) = self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes).await?;
+        let topic = TopicHeaders::of(&self.parts.headers)?;
+        if !topic.is_plain() && !messages.is_empty() {
+            let message = "with Stream-Partitions or Stream-Compact, send no body; append at /v1/log?topic=NAME";
+            return Err(HttpError::usage(message));
+        }
+
+        let (id, is_new) =
+            self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes, topic).await?;
+        if !is_new {
+            topic.check_existing(self.by, &self.name).await?;
+        }
+
         let begins = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
         // Append the request's initial messages if the stream is new, and also if it exists but is
@@ -255,6 +270,7 @@ impl StreamRequest<'_> {
         let mut response = empty(if is_new { StatusCode::CREATED } else { StatusCode::OK });
         let headers = response.headers_mut();
         describe(&self.by.node, &info, headers);
+        topic.confirm(headers);
         let scheme = if self.port.config.plain { "http" } else { "https" };
         let host = self.parts.uri.authority().map(|authority| authority.as_str()).or_else(|| self.header(&HOST));
         let location = format!("{scheme}://{}{}", host.unwrap_or_default(), self.parts.uri.path());
@@ -270,10 +286,16 @@ impl StreamRequest<'_> {
         is_closed: bool,
         source: Option<StreamSource>,
         changes: StreamChanges,
+        topic: TopicHeaders,
     ) -> Result<(u64, bool), Failure> {
         let name = self.name.clone();
+        let usual = if topic.is_compacted() { Keep::Forever } else { Keep::default() };
         let retention =
-            StreamRetention { keep: changes.keep.unwrap_or_default(), keep_bytes: changes.keep_bytes.flatten() };
+            StreamRetention { keep: changes.keep.unwrap_or(usual), keep_bytes: changes.keep_bytes.flatten() };
+
+        if !topic.is_plain() {
+            return topic.create(self.by, CreateStream { name, attributes, is_closed, source, retention }).await;
+        }
         if retention != StreamRetention::default() {
             return self.by.run(&CreateStream { name, attributes, is_closed, source, retention }).await;
         }

@@ -5,10 +5,14 @@ use graven_net::tls::Access;
 use graven_node::handle::Admitted;
 use graven_node::render::topics::{JsonWhole, json_group, json_topic};
 use graven_node::render::transaction_input::only_partition_zero;
+use graven_protocol::archive::{CreateCompacted, IsCompacted};
 use graven_protocol::scheduled::DescribeScheduled;
+use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
+use graven_protocol::topic_work::CountPartitions;
+use graven_protocol::topics::{CreateTopic, PARTITIONS_MAX, Settings};
 use hyper::Response;
-use hyper::header::HeaderValue;
+use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use serde_json::{Value, json};
 
@@ -26,11 +30,90 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         let (mut topics, more) = by.run(&ListTopics { prefix: prefix.clone(), after }).await?;
         topics.truncate(left);
         left -= topics.len();
-        lines.extend(topics.iter().map(|topic| format!("{}\n", json_topic(topic))));
+        lines += &listed(by, topics.iter().map(|topic| (topic.first.id, json_topic(topic))).collect()).await?;
         after = topics.pop().map(|last| last.first.name).unwrap_or_default();
         if !more || left == 0 {
             return Ok(typed(LINES, full(lines)));
         }
+    }
+}
+
+/// The lines of a list of streams or topics. Adds the field `compact` to the JSON of each id.
+pub(crate) async fn listed(by: &Admitted, rows: Vec<(u64, Value)>) -> Result<String, Failure> {
+    let streams = by.cached_streams_by_id(rows.iter().map(|(id, _)| *id).collect()).await?;
+
+    let mut lines = String::new();
+    for ((_, mut row), stream) in rows.into_iter().zip(streams) {
+        row["compact"] = stream.is_some_and(|stream| stream.is_compacted()).into();
+        lines += &format!("{row}\n");
+    }
+    Ok(lines)
+}
+
+/// The headers `Stream-Partitions` and `Stream-Compact` of a request that creates a stream.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TopicHeaders {
+    partitions: Option<u32>,
+    compact: Option<bool>,
+}
+
+impl TopicHeaders {
+    pub(crate) fn of(headers: &HeaderMap) -> Result<TopicHeaders, HttpError> {
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+
+        let partitions = match text("stream-partitions").map(str::parse) {
+            None => None,
+            Some(Ok(count @ 1..=PARTITIONS_MAX)) => Some(count),
+            Some(_) => return Err(HttpError::usage(format!("Stream-Partitions must be from 1 to {PARTITIONS_MAX}"))),
+        };
+        let compact = text("stream-compact").map(|text| text.to_ascii_lowercase().parse()).transpose();
+        let compact = compact.map_err(|_| HttpError::usage("Stream-Compact must be true or false"))?;
+        Ok(TopicHeaders { partitions, compact })
+    }
+
+    pub(crate) fn is_compacted(self) -> bool {
+        self.compact == Some(true)
+    }
+
+    /// Whether the headers ask for a single stream without compaction.
+    pub(crate) fn is_plain(self) -> bool {
+        !self.is_compacted() && self.partitions.is_none_or(|count| count == 1)
+    }
+
+    /// Repeats the headers in a response, because older nodes ignore them.
+    pub(crate) fn confirm(self, headers: &mut HeaderMap) {
+        if let Some(count) = self.partitions {
+            headers.insert("stream-partitions", count.into());
+        }
+        if let Some(is_on) = self.compact {
+            headers.insert("stream-compact", HeaderValue::from_static(if is_on { "true" } else { "false" }));
+        }
+    }
+
+    /// Creates the topic unless it exists. Returns its id, and whether it is new.
+    pub(crate) async fn create(self, by: &Admitted, stream: CreateStream) -> Result<(u64, bool), Failure> {
+        if stream.source.is_some() {
+            return Err(Failure::refused(ErrorCode::Usage, "a fork can have neither partitions nor compaction"));
+        }
+
+        let topic = CreateTopic { stream, partitions: self.partitions.unwrap_or(1), settings: Settings::new() };
+        if self.is_compacted() { by.run(&CreateCompacted(topic)).await } else { by.run(&topic).await }
+    }
+
+    /// Fails if the existing stream `name` differs from the headers.
+    pub(crate) async fn check_existing(self, by: &Admitted, name: &str) -> Result<(), Failure> {
+        let differs =
+            |what| Failure::refused(ErrorCode::Conflict, format!("the stream {name:?} exists, and differs in {what}"));
+
+        if self.compact.is_some() && by.run(&IsCompacted(name.to_owned())).await? != self.compact {
+            return Err(differs("compaction; `graven stream set` changes that"));
+        }
+        if let Some(count) = self.partitions
+            && by.run(&CountPartitions(name.to_owned())).await? != count
+        {
+            return Err(differs("its number of partitions"));
+        }
+        Ok(())
     }
 }
 
@@ -40,8 +123,11 @@ pub(crate) async fn add_whole(by: &Admitted, topic: &str, stream: &mut Value) ->
     let partitions = by.run(&DescribePartitions(topic.to_owned())).await?;
     let (groups, more) = by.run(&DescribeGroups::List { topic: topic.to_owned(), after: String::new() }).await?;
     let whole = json!(JsonWhole::of(&partitions, &groups, by.run(&DescribeScheduled(topic.to_owned())).await?));
+    let is_compacted = by.run(&IsCompacted(topic.to_owned())).await?.unwrap_or(false);
+
     if let (Some(fields), Value::Object(whole)) = (stream.as_object_mut(), whole) {
         fields.extend(whole);
+        fields.insert("compact".to_owned(), is_compacted.into());
         fields.insert("more_groups".to_owned(), more.into());
     }
     Ok(())

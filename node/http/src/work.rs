@@ -42,7 +42,7 @@ fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError>
     Ok(query.parsed(name, parse)?.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
 
-fn flag(text: &str) -> Result<bool, String> {
+pub(crate) fn flag(text: &str) -> Result<bool, String> {
     text.parse().map_err(|_| format!("{text:?} is neither true nor false"))
 }
 
@@ -228,7 +228,7 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
     let until = Instant::now() + wait;
     let mut reply = match target.take(by, request).await {
         Err(failure) if failure.code == ErrorCode::NotFound => {
-            target.create(by, start).await?;
+            target.create_queue(by, start).await?;
             target.take(by, request).await?
         }
         reply => reply?,

@@ -3,6 +3,7 @@
 use graven_net::server::Failure;
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, WorkTurn};
+use graven_protocol::archive::{DescribeCompacted, compacted_work_queue};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{
     CountPartitions, CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, checked_partition,
@@ -64,6 +65,14 @@ impl Target {
                 by.run(&MoveCursor::Create { cursor, start }).await.map(|(offset, _)| vec![Some(offset)])
             }
         }
+    }
+
+    /// Creates the cursor of a work queue, unless the queue would be refused.
+    pub(crate) async fn create_queue(&self, by: &Admitted, start: StreamStart) -> Result<(), Failure> {
+        if by.compacted(DescribeCompacted::Stream(self.cursor.stream.clone())).await?.is_some() {
+            return Err(compacted_work_queue());
+        }
+        self.create(by, start).await.map(drop)
     }
 
     /// Leases records from the work queue, without waiting if none are available.

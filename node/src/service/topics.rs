@@ -105,6 +105,14 @@ impl Admitted {
         Box::pin(async move { self.read_here(|| read_index(&self.node.context)).await.map(drop) })
     }
 
+    /// The digest of the records that were last stored under an idempotency key. Linearizable.
+    pub fn keyed_digest(&self, key: u64) -> BoxFuture<'_, Result<Option<u64>, Failure>> {
+        Box::pin(async move {
+            self.catch_up().await?;
+            look(&self.node.context, move |replica| replica.keyed_digest(key)).await
+        })
+    }
+
     /// Looks up a partition in this node's state, which may be outdated.
     pub async fn cached_partition(&self, topic: &str, number: u32, access: Access) -> Result<Partition, Failure> {
         self.caller.check_stream(topic, access)?;

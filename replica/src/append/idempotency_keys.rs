@@ -86,6 +86,11 @@ impl IdempotencyKeys {
         }
     }
 
+    /// The digest of the records that were last stored under `key`.
+    pub(crate) fn digest(&self, key: u64) -> Option<u64> {
+        self.find(key).map(|append| append.placed.sequence)
+    }
+
     fn find(&self, key: u64) -> Option<&KeyedAppend> {
         let at = self.numbers.get(&key)?.checked_sub(self.first)?;
         self.appends.get(usize::try_from(at).ok()?)

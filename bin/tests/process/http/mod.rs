@@ -2,6 +2,7 @@
 
 mod access;
 mod browser;
+mod compacted;
 mod cut;
 mod follow;
 mod health;

@@ -148,7 +148,8 @@ fn a_key_reaches_its_partition_through_all_ports_also_after_the_topic_has_grown(
     wait_for("the new partition", || (ack() == "partition 5: 0..0").then_some(()));
     drop(ack);
     assert!(wait_for_exit(&mut running, PATIENCE).success());
-    once("early", "topic=t&format=json").expect(409);
+    assert_eq!(once("early", "topic=t&format=json").expect(200).json()["last"], 4, "the first answer");
+    once("early", "topic=t").expect(409);
 
     let partitions = |answer: &Value| -> Vec<_> {
         answer["partitions"].as_array().expect("a list").iter().map(|it| it["partition"].clone()).collect()
