@@ -163,8 +163,10 @@ const checks = {
     await client.stream(name).append(["a", "b", "c"]);
     let cut;
     const proxy = createServer(async (request, response) => {
-      const body = await (await fetch(url + request.url)).text();
-      response.writeHead(200, { connection: "close" }).flushHeaders();
+      const answer = await fetch(url + request.url);
+      const body = await answer.text();
+      const headers = Object.fromEntries([...answer.headers].filter(([header]) => header.startsWith("graven-")));
+      response.writeHead(200, { ...headers, connection: "close" }).flushHeaders();
       if (cut) response.write(body.slice(0, cut(body)), () => response.socket.end());
       else response.end(body);
       cut = undefined;
@@ -177,7 +179,32 @@ const checks = {
         assert.deepEqual((await all(source.read())).map(({ text }) => text), ["a", "b", "c"]);
       }
     }
+
+    for (const key of "abc") await client.put(name + key, key);
+    for (cut of [(body) => body.indexOf("\n") + 1, () => -5, () => 0]) {
+      assert.deepEqual((await proxied.keys(name)).entries.map(({ text }) => text), ["a", "b", "c"]);
+    }
     proxy.close();
+  },
+
+  async aConfirmedEndMovesWithCompaction(name) {
+    // The record at offset 8 has replaced one that the first response lost. It is later than the
+    // time limit of the confirmation. A tombstone was removed before the read began.
+    const headers = {
+      connection: "close",
+      "graven-compacted-end": "9",
+      "graven-tombstones-end": "5",
+      "graven-tombstones-version": "3",
+    };
+    const line = (offset) => `${JSON.stringify({ offset, id: `${offset}-1` })}\n`;
+    const overtaken = async (address) => {
+      const { after, until } = Object.fromEntries(new URL(address).searchParams);
+      if (!after) return new Response(line(0), { headers });
+      return new Response(after === "0-1" && until === "9" ? line(8) : "", { headers });
+    };
+
+    const records = await all(new Client(url, { timeout, fetch: overtaken }).stream(name).read());
+    assert.deepEqual(records.map(({ offset }) => offset), [0, 8]);
   },
 
   async errorsAreThoseOfTheClient(name) {

@@ -16,6 +16,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import applications
+import compaction
 import faults
 import openapi
 import outages
@@ -92,6 +93,7 @@ class Suite:
         # The proxy makes the faults of these scenarios, so one node will do.
         proxied = cluster if IS_LONG else self.cluster(1)
         checks |= self.lifecycles(proxied, secured)
+        checks |= self.for_each_client(self.cluster(1), *compaction.SCENARIOS)
         scenarios = [faults.random_faults_neither_repeat_a_write_nor_hide_one, *sessions.SCENARIOS, *SCENARIOS]
         self.together(checks | self.for_each_client(proxied, *scenarios))
         if IS_LONG:

@@ -1,7 +1,7 @@
 import type { Abortable } from "./aborts.js";
 import { CursorReader } from "./cursors.js";
 import { GravenError, malformed } from "./errors.js";
-import { feed } from "./feeds.js";
+import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
 import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
 import { StoredRecord, toText } from "./records.js";
@@ -131,15 +131,26 @@ export class Client {
   async keys(prefix = "", options?: Abortable): Promise<Listing> {
     const signal = signalOf(options);
     const request = { method: "GET", path: "/v1/keys", query: { prefix }, signal, check: checkLastLine };
-    const answer = await this.#nodes.send(request);
-    return { entries: answer.lines<KeyLine>(["key"]).map(parseEntry), revision: revisionOf(answer.headers) };
+    let answer = await this.#nodes.send(request);
+    const revision = revisionOf(answer.headers);
+    let lines = answer.lines<KeyLine>(["key"]);
+
+    // Asks for the rest of a list that may have been cut between two keys.
+    while (mayHideCut(answer.headers)) {
+      answer = await this.#nodes.send({ ...request, query: { prefix, after: lines.at(-1)?.key } });
+      const rest = answer.lines<KeyLine>(["key"]);
+      lines = lines.concat(rest);
+      // Keys that are newer than the list may never stop coming, and a watch reports them.
+      if (rest.every((line) => line.revision > revision)) break;
+    }
+    return { entries: lines.map(parseEntry), revision };
   }
 
   /** The changes after the revision `after`, such as that of `keys`, of the keys with `prefix`. */
   async *watch(prefix: string, after: number, options: { signal?: AbortSignal } = {}): AsyncGenerator<Entry, void> {
     checkOptions(options, ["signal"]);
     const path = `/v1/keys/${prefix && segment(prefix)}`;
-    for await (const line of feed<KeyLine>(this.#nodes, path, { watch: String(after) }, options.signal)) {
+    for await (const line of feed<KeyLine>(this.#nodes, path, { watch: String(after) }, options)) {
       yield parseEntry(line);
     }
   }
@@ -174,6 +185,13 @@ export interface AppendOptions extends RecordFields, Schedule, WriteOptions {
   lock?: { fence: number };
 }
 
+export interface CreateOptions extends Abortable {
+  contentType?: string;
+  partitions?: number;
+  /** Remove records whose keys have later ones. */
+  compact?: boolean;
+}
+
 export interface ReadOptions {
   /** In a topic or a prefix, a number is a `logOffset`. */
   start?: Start;
@@ -183,6 +201,8 @@ export interface ReadOptions {
   cursor?: string;
   /** Wait for new records; in one stream or partition, until that is closed. */
   follow?: boolean;
+  /** Throw `conflict` instead of a warning, if the read resumes before a removed tombstone. */
+  strict?: boolean;
   /** Ends the iteration with the signal's reason. */
   signal?: AbortSignal;
 }
@@ -201,12 +221,22 @@ export class Stream {
     this.target = target;
   }
 
-  /** Creates the stream with one partition, unless it exists with that type. */
-  async create(options: { contentType?: string } & Abortable = {}): Promise<void> {
-    checkOptions(options, ["contentType", "signal"]);
+  /** Creates the stream or topic, unless it exists with these settings. */
+  async create(options: CreateOptions = {}): Promise<void> {
+    checkOptions(options, ["contentType", "partitions", "compact", "signal"]);
+    const { contentType, partitions, compact, signal } = options;
     const path = `/v1/stream/${segment(String(this.target.stream ?? this.target.topic ?? ""))}`;
-    const headers = options.contentType === undefined ? undefined : { "content-type": options.contentType };
-    await this.#nodes.send({ method: "PUT", path, headers, writes: true, signal: options.signal });
+
+    const headers: Record<string, string> = {};
+    if (contentType !== undefined) headers["content-type"] = contentType;
+    if (partitions !== undefined) headers["stream-partitions"] = String(partitions);
+    if (compact !== undefined) headers["stream-compact"] = String(compact);
+
+    const answer = await this.#nodes.send({ method: "PUT", path, headers, writes: true, signal });
+    if (Object.keys(headers).some((name) => name.startsWith("stream-") && !answer.headers.has(name))) {
+      const message = "the node is too old for `partitions` and `compact`, and has ignored them";
+      throw new GravenError("usage", message, "unknown");
+    }
   }
 
   /** Appends exactly once, and atomically for each partition. Creates a missing stream. */
@@ -220,14 +250,14 @@ export class Stream {
 
   /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */
   async *read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
-    checkOptions(options, ["start", "after", "cursor", "follow", "signal"]);
-    const { start, after, cursor, follow, signal } = options;
+    checkOptions(options, ["start", "after", "cursor", "follow", "strict", "signal"]);
+    const { start, after, cursor, follow } = options;
     const query = { ...this.target, from: position(start), after, live: follow ? "sse" : undefined };
     if (cursor !== undefined) {
       if (after) throw new GravenError("usage", "`cursor` and `after` exclude each other");
-      return yield* new CursorReader(this.#nodes, this.target, cursor).read(query, signal);
+      return yield* new CursorReader(this.#nodes, this.target, cursor).read(query, options);
     }
-    for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, signal)) yield new StoredRecord(line);
+    for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, options)) yield new StoredRecord(line);
   }
 
   /** Iterates over tasks. All workers with the same `cursor` share the records. */

@@ -2,7 +2,7 @@
 
 import { CLEANUP_MS } from "./aborts.js";
 import { GravenError } from "./errors.js";
-import { feed } from "./feeds.js";
+import { feed, type FeedOptions } from "./feeds.js";
 import { type RecordLine, StoredRecord } from "./records.js";
 import { type Nodes, type Query, type Request, segment } from "./requests.js";
 import { wholeTopic } from "./writer.js";
@@ -31,14 +31,15 @@ export class CursorReader {
     this.#path = `/v1/cursors/${segment(cursor)}`;
   }
 
-  async *read({ from, ...query }: Query, signal?: AbortSignal): AsyncGenerator<StoredRecord, void> {
+  async *read({ from, ...query }: Query, options: FeedOptions): AsyncGenerator<StoredRecord, void> {
+    const { signal } = options;
     const opened = await this.nodes.send({ method: "POST", path: this.#path, query: { ...this.target, from }, signal });
     const offsets = opened.json<{ offsets: (number | null)[] }>(["offsets"]).offsets.map((offset) => offset ?? 0);
     offsets.forEach((offset, at) => this.#stored.set(Number(this.target.partition ?? at), offset));
     const start = wholeTopic(this.target) === undefined ? { from: offsets[0] } : { offsets: offsets.join(",") };
 
     try {
-      for await (const line of feed<RecordLine>(this.nodes, "/v1/log", { ...query, ...start }, signal)) {
+      for await (const line of feed<RecordLine>(this.nodes, "/v1/log", { ...query, ...start }, options)) {
         if (this.#error) throw this.#error;
         yield new StoredRecord(line);
         this.#handled.set(line.partition ?? 0, line.offset + 1);

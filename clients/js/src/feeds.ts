@@ -2,6 +2,7 @@
 
 import { GravenError, hasCode, malformed, parseError } from "./errors.js";
 import { Attempts, type Nodes, position, type Query } from "./requests.js";
+import { TombstoneCheck } from "./tombstones.js";
 
 /**
  * An idle node sends a comment about every 5 seconds, so a longer silence is a dead connection.
@@ -12,6 +13,13 @@ const SILENCE_MS = 9000;
 const SILENCE_MAX_MS = 72_000;
 /** A response that has lasted this long has worked. Its failure begins a new timeout. */
 const HEALTHY_MS = 2000;
+/** How often a confirmed end may move because compaction has passed it. */
+const MOVES_MAX = 3;
+
+export interface FeedOptions {
+  signal?: AbortSignal;
+  strict?: boolean;
+}
 
 interface Item {
   id?: string;
@@ -20,12 +28,15 @@ interface Item {
 }
 
 /** Yields the JSON of each item. Changes `query` to the position at which the read resumes. */
-export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?: AbortSignal): AsyncGenerator<T> {
+export async function* feed<T>(nodes: Nodes, path: string, query: Query, options: FeedOptions): AsyncGenerator<T> {
+  const { signal, strict } = options;
+  const tombstones = new TombstoneCheck(nodes, query, strict);
   const attempts = new Attempts(nodes, { method: "GET", path, query, signal });
   const hasEvents = query.live !== undefined || "watch" in query;
   let silenceMs = SILENCE_MS;
   let source: string | undefined;
   let isConfirmingEnd = false;
+  let moves = 0;
 
   for (;;) {
     const connection = attempts.next();
@@ -36,6 +47,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
       const { status, headers } = await connection.open();
       if (status === 204) return;
       source = checkedSource(source, headers);
+      tombstones.onResponse(headers);
       opened = performance.now();
 
       const parser = new Parser(hasEvents);
@@ -43,6 +55,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
         for (const { id, data } of parser.receive(chunk)) {
           if (data !== undefined) {
             hasItems = true;
+            tombstones.onRecord();
             signal?.throwIfAborted();
             yield onItem(query, data, id) as T;
           } else if (id !== undefined && !query.after) {
@@ -52,7 +65,15 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
       }
 
       if (!hasEvents && !parser.isWithinLine) {
-        if (!mayHideCut(headers) || (isConfirmingEnd && !hasItems)) return;
+        if (!isConfirmingEnd && !mayHideCut(headers)) return;
+
+        // A node does not move an explicit end, so this client does.
+        if (isConfirmingEnd && !hasItems) {
+          const compactedEnd = Number(headers.get("graven-compacted-end"));
+          if (compactedEnd <= (typeof query.until === "number" ? query.until : 0)) return;
+          if (++moves > MOVES_MAX) throw overtaken(compactedEnd);
+          query.until = compactedEnd;
+        }
 
         // Asks for the rest. The time limit lets the read of a busy stream end.
         isConfirmingEnd = true;
@@ -73,8 +94,13 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
   }
 }
 
+function overtaken(end: number): GravenError {
+  const message = "compaction has overtaken the read again and again, so keys may be missing";
+  return new GravenError("conflict", message, "refused", { compacted_end: end });
+}
+
 /** Whether `fetch` of Node.js would take a broken connection for the end of this body. */
-function mayHideCut(headers: Headers): boolean {
+export function mayHideCut(headers: Headers): boolean {
   return /\bclose\b/i.test(headers.get("connection") ?? "") && !headers.has("content-length");
 }
 

@@ -2,7 +2,7 @@
 
 export type { Abortable } from "./aborts.js";
 export { Client, Stream } from "./client.js";
-export type { AppendOptions, ClientOptions, Entry, Listing, ReadOptions, Start } from "./client.js";
+export type { AppendOptions, ClientOptions, CreateOptions, Entry, Listing, ReadOptions, Start } from "./client.js";
 export { GravenError, GravenError as Error, type Outcome } from "./errors.js";
 export { Held, type LockOptions } from "./locks.js";
 export { type Data, type NewRecord, type RecordFields, StoredRecord } from "./records.js";

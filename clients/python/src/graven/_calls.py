@@ -58,11 +58,22 @@ async def append(
     return await self._core.writer().append(self._target, options, lines, idempotency_key)
 
 
-async def create(self: Caller, /, *, content_type: str | None = None) -> None:
-    """Creates the stream with one partition, unless it exists with that type."""
+async def create(
+    self: Caller, /, *, content_type: str | None = None, partitions: int | None = None, compact: bool | None = None
+) -> None:
+    """Creates the stream or topic, unless it exists with these settings."""
     path = f"/v1/stream/{segment(self._target.get('stream') or self._target.get('topic', ''))}"
     headers = {} if content_type is None else {"content-type": content_type}
-    return await self._core.send(Request("PUT", path, {}, lambda _: None, headers=headers, writes=True))
+    if partitions is not None:
+        headers["stream-partitions"] = str(partitions)
+    if compact is not None:
+        headers["stream-compact"] = str(compact).lower()
+
+    def check(response: httpx.Response) -> None:
+        if any(name not in response.headers for name in headers if name.startswith("stream-")):
+            raise Error("usage", "the node is too old for `partitions` and `compact`, and has ignored them", "unknown")
+
+    return await self._core.send(Request("PUT", path, {}, check, headers=headers, writes=True))
 
 
 def read(
@@ -73,6 +84,7 @@ def read(
     follow: bool = False,
     after: str | None = None,
     cursor: str | None = None,
+    strict: bool = False,
 ) -> Reader[Record]:
     """Iterates over the records from `start` on, or over those after the record whose `position` is `after`.
 
@@ -82,9 +94,12 @@ def read(
 
     With `cursor` it resumes at that cursor, and advances it past a record once the next one is asked for. `start` then
     applies to a new cursor.
+
+    If compaction removes an unread tombstone during the read, it raises `conflict`. If the read resumes before one that
+    is already removed, it warns, or with `strict` raises `conflict`.
     """
     query = {**self._target, "from": position(start), "after": after, "live": "sse" if follow else None}
-    feed = Feed(self._core.nodes, "/v1/log", query, Record)
+    feed = Feed(self._core.nodes, "/v1/log", query, Record, strict=strict)
     if cursor is None:
         return Reader(self._core, feed)
     if after is not None:

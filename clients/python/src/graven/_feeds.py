@@ -9,6 +9,7 @@ import httpx
 
 from ._requests import Attempts, Nodes, Request, T, parse_error
 from ._results import Error, Json
+from ._tombstones import TombstoneCheck
 
 # An idle node sends a comment about every 5 seconds, so a longer silence means that the connection is dead. Older nodes
 # send fewer, which only costs a reconnection.
@@ -22,7 +23,9 @@ HEALTHY_S = 2.0
 class Feed(Generic[T]):
     """The state of a read or watch across its connections."""
 
-    def __init__(self, nodes: Nodes, path: str, query: Json, parse: Callable[[Json], T]) -> None:
+    def __init__(
+        self, nodes: Nodes, path: str, query: Json, parse: Callable[[Json], T], *, strict: bool = False
+    ) -> None:
         self._parse = parse
         self.query = query
         self._request = Request("GET", path, query, lambda _: None)
@@ -36,12 +39,14 @@ class Feed(Generic[T]):
         self._refusal: Error | None = None
         self._source: str | None = None
         self._silence_s = SILENCE_S
+        self._tombstones = TombstoneCheck(query, strict=strict)
 
     def on_response(self, response: httpx.Response) -> None:
         source = response.headers.get("graven-source", self._source)
         if self._source not in (None, source):
             raise Error("conflict", "the topic was dropped, or the cluster restored, during the read")
         self._source = source
+        self._tombstones.on_response(response.headers)
 
         self._opened, self._has_items, self._refusal = time.monotonic(), False, None
         self._rest, self._event = bytearray(), {}
@@ -90,6 +95,7 @@ class Feed(Generic[T]):
         if "trimmed" in line:
             raise Error("trimmed", "records were trimmed before they were read", details=line["trimmed"])
         self._has_items = True
+        self._tombstones.on_record()
         if "log_offset" in line and event_id is None:
             query.update({"from": line["log_offset"] + 1, "after": None})
         elif "log_offset" in line or "watch" in query:
