@@ -18,6 +18,9 @@ DISK_BYTES = 29 << 20
 # An empty node takes this much, mostly for preallocated segments.
 EMPTY_BYTES = 18 << 20
 SEGMENT_BYTES = 128 << 10
+# The disks and segments of a cluster that never lacks space.
+ROOMY_DISK_BYTES = 512 << 20
+ROOMY_SEGMENT_BYTES = 2 << 20
 HOST = "127.0.0.1"
 HTTP, KAFKA = 2, 3
 BUCKET_PORT = 9000
@@ -31,10 +34,11 @@ def port_of(node: str, protocol: int = 0) -> int:
 
 
 class Cluster:
-    def __init__(self, program: Path, home: Path, seed: int, has_bucket: bool) -> None:
+    def __init__(self, program: Path, home: Path, seed: int, has_bucket: bool, is_roomy: bool = False) -> None:
         self.program, self.home = program, home
-        self.retention_bytes = RETENTION_BYTES if seed % 4 == 0 else None
-        self.archiving = ARCHIVING[seed % len(ARCHIVING)]
+        self.retention_bytes = RETENTION_BYTES if seed % 4 == 0 and not is_roomy else None
+        self.archiving = [] if is_roomy else ARCHIVING[seed % len(ARCHIVING)]
+        self.segment_bytes = ROOMY_SEGMENT_BYTES if is_roomy else SEGMENT_BYTES
         self.dir = home / "cluster"
         self.bucket = s3.Server(home, BUCKET_PORT) if has_bucket else None
         self.proxy = Proxy(BUCKET_PORT)
@@ -42,7 +46,7 @@ class Cluster:
         # Counts starts and kills. Connections from an earlier epoch may be dead.
         self.epoch = 0
         for number, node in enumerate(NODES, seed):
-            size = DISK_BYTES + (number % len(NODES) << 20)
+            size = ROOMY_DISK_BYTES if is_roomy else DISK_BYTES + (number % len(NODES) << 20)
             self.disk(node).mkdir()
             subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", self.disk(node)], check=True)
 
@@ -65,7 +69,7 @@ class Cluster:
         """Replaces the cluster by the one that `init` or `restore BACKUP` makes, and starts it."""
         self.kill(*NODES)
         shutil.rmtree(self.dir, ignore_errors=True)
-        settings = [f"wal.segment_bytes={SEGMENT_BYTES}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
+        settings = [f"wal.segment_bytes={self.segment_bytes}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
         settings += self.archiving
         if self.retention_bytes:
             settings.append(f"retention.bytes={self.retention_bytes}")

@@ -19,6 +19,7 @@ class Rule(enum.Enum):
     ONCE = "an idempotent producer can continue, and each of its batches is stored once"
     RESUMES = "a reader that has missed nothing can resume"
     NO_SKIP = "a position never skips records silently, also after a drop or a restore"
+    TABLE = "a replay of a compacted topic that is told of no loss ends in a table that existed during it"
     CURSOR = "a cursor is where its consumers left it"
     DELIVERY = "a queue delivers each record until it is acknowledged, to one worker at a time"
     ORDER = "an ordered queue has one hold in each partition, and its records are finished in order"

@@ -17,10 +17,12 @@ import tempfile
 import time
 import traceback
 from collections import Counter, defaultdict
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
 import features
+import replays
 import s3
 from cluster import NODES, Cluster
 from rules import Violation
@@ -30,7 +32,19 @@ from world import EVENTS, Action, World
 ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
+PARTS = ("replays", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The run of one cluster."""
+
+    seed: int
+    # "replays" for the episodes of replays.py, or "features" for all else.
+    part: str
+    has_bucket: bool
+    deadline: float
 
 
 def parse_options() -> argparse.Namespace:
@@ -42,6 +56,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
+    parser.add_argument("--part", choices=PARTS, help="default: features, and from ten minutes on both")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -82,7 +97,7 @@ def play(world: World, deadline: float) -> None:
     world.audit()
 
 
-def report(world: World, error: Exception, program: Path) -> str:
+def report(world: World, error: Exception, program: Path, part: str) -> str:
     """Prints a failure with the requests that led to it, and returns the name of the rule."""
     if isinstance(error, Violation):
         name, rule = error.rule.name, error.rule.value
@@ -103,19 +118,23 @@ def report(world: World, error: Exception, program: Path) -> str:
     print(f"all requests, and the nodes' logs and files: {log.parent}")
     command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
     command += ["--bucket"] if world.cluster.bucket else ["--no-bucket"]
+    command += [f"--part={part}"]
     print(f"repeat: {shlex.join(command)}")
     return name
 
 
-def run_seed(program: Path, seed: int, has_bucket: bool, deadline: float, counts: Counter[str]) -> str | None:
+def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
     """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
-    home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{seed}-")), None
-    cluster = Cluster(program.resolve(), home, seed, has_bucket)
-    world = World(seed, cluster, counts)
+    home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{plan.seed}-")), None
+    cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy=plan.part == "replays")
+    world = World(plan.seed, cluster, counts)
     try:
-        play(world, deadline)
+        if plan.part == "replays":
+            replays.play(world, plan.deadline)
+        else:
+            play(world, plan.deadline)
     except Exception as error:
-        violated = report(world, error, program)
+        violated = report(world, error, program, plan.part)
         cluster.save_data()
     finally:
         cluster.close()
@@ -132,15 +151,26 @@ def run(options: argparse.Namespace) -> int:
         print("SKIPPED: the model test's bucket needs MinIO")
         options.bucket = False
 
+    # On a busy host, one episode of replays would take all the time of a short run.
+    usual_parts = PARTS if options.seconds >= 600 else ("features",)
+    parts = (options.part,) if options.part else usual_parts
+
     deadline = time.monotonic() + options.seconds
     counts: Counter[str] = Counter()
     failures: defaultdict[str, list[int]] = defaultdict(list)
     for seed in itertools.islice(itertools.count(options.seed), options.seeds):
         print(f"seed {seed}")
-        counts["clusters"] += 1
         has_bucket = (seed - options.seed) % 3 == 0 if options.bucket is None else options.bucket
-        if rule := run_seed(options.program, seed, has_bucket, deadline, counts):
-            failures[rule].append(seed)
+        plans = [
+            Plan(seed, "replays", bool(options.bucket), min(deadline, time.monotonic() + options.seconds / 60)),
+            Plan(seed, "features", has_bucket, deadline),
+        ]
+        for plan in plans:
+            if plan.part in parts:
+                counts["clusters"] += 1
+                if rule := run_seed(options.program, plan, counts):
+                    failures[rule].append(seed)
+
         if time.monotonic() > deadline or (failures and not options.keep_going):
             break
     print(", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))

@@ -1,0 +1,165 @@
+"""Readers that load a compacted topic, and stand still between two calls of `advance`."""
+
+import http.client
+import json
+import socket
+import subprocess
+import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import Generator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from model import ADMIN
+from ports import Port, failure, wire
+from rules import PATIENCE_S, Rule, patiently, require
+from world import World
+
+# The serial number of each key's value.
+Table = dict[str, int]
+
+
+@dataclass(frozen=True)
+class Change:
+    key: str
+    # `None` for a tombstone.
+    serial: int | None
+
+    def apply(self, table: Table) -> None:
+        if self.serial is None:
+            table.pop(self.key, None)
+        else:
+            table[self.key] = self.serial
+
+
+class Reader(ABC):
+    def __init__(self, world: World, topic: str, selection: str, node: str | None) -> None:
+        self.world = world
+        self.topic = topic
+        # "stream", which is partition 0, "topic" or "prefix".
+        self.selection = selection
+        self.node = node
+        self.table: Table = {}
+        self.position = 0
+        # The code of the error that ended the read. A warning about tombstones counts as `conflict`.
+        self.error: str | None = None
+        self.is_done = False
+        self.changes = self.connect()
+
+    def __str__(self) -> str:
+        return f"{type(self).__name__} of {self.selection} {self.topic} at {self.node or 'any node'}"
+
+    @abstractmethod
+    def connect(self) -> Generator[Change, None, None]:
+        """Reads from `position`. Sets `is_done`, unless the connection is lost."""
+
+    def advance(self, count: int) -> None:
+        """Reads `count` records, or up to the end."""
+        for _ in patiently(Rule.LIVE, f"{self} to get on"):
+            for change in islice(self.changes, count):
+                change.apply(self.table)
+                count -= 1
+            if self.is_done or count == 0:
+                break
+            self.disconnect()
+        self.world.log(f"{self} is at {self.position}, done: {self.is_done}, error: {self.error}")
+
+    def disconnect(self) -> None:
+        """The next call of `advance` resumes, at any node."""
+        self.changes.close()
+        self.node = None
+        self.changes = self.connect()
+
+    def on_line(self, line: Any) -> Change:
+        require("trimmed" not in line, Rule.RESUMES, f"{self} takes compaction for a loss: {line}")
+        offset = line["offset" if self.selection == "stream" else "log_offset"]
+        require(offset >= self.position, Rule.SAME, f"{self} repeats offset {offset}")
+        self.position = offset + 1
+        return Change(line["key"], None if line.get("null") else int(line["text"].rstrip()))
+
+    def on_failure(self, output: bytes) -> None:
+        reply = failure(output)
+        self.world.log(f"{self} -> {reply}")
+        if not reply.is_transient:
+            self.is_done = True
+            self.error = reply.code
+
+
+class CommandReader(Reader):
+    """`graven read`, and thereby the Rust library."""
+
+    def connect(self) -> Generator[Change, None, None]:
+        cluster = self.world.cluster
+        command = [str(cluster.program), "--json", "--client", str(cluster.dir / "client.toml"), "read"]
+        command += [f"--{self.selection}={self.topic}", f"--from={self.position or 'start'}", "--linearizable"]
+        command += [f"--node={self.node}"] if self.node else []
+
+        with (
+            tempfile.TemporaryFile() as stderr,
+            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr) as process,
+        ):
+            assert process.stdout
+            try:
+                for line in process.stdout:
+                    yield self.on_line(json.loads(line))
+                process.wait(PATIENCE_S)
+            finally:
+                process.kill()
+                stderr.seek(0)
+                notes = stderr.read()
+                if b"deletions may be missing" in notes:
+                    self.error = "conflict"
+
+        if process.returncode:
+            self.on_failure(notes)
+        else:
+            self.is_done = True
+
+
+class HttpReader(Reader):
+    def connect(self) -> Generator[Change, None, None]:
+        node = self.node or self.world.random.choice(sorted(self.world.cluster.running))
+        try:
+            connection = self.world.ports.connection(Port.HTTP, ADMIN, node)
+            try:
+                # A fixed size keeps the kernel from buffering the whole response.
+                connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 256 << 10)
+                connection.request("GET", f"/v1/log?{self.selection}={self.topic}&from={self.position or 'start'}")
+                yield from self.receive(connection.getresponse())
+            finally:
+                connection.close()
+        except (OSError, http.client.HTTPException) as error:
+            self.world.log(f"{self} -> {error!r}")
+
+    def receive(self, response: http.client.HTTPResponse) -> Generator[Change, None, None]:
+        if response.status != 200:
+            self.on_failure(response.read())
+            return
+        if self.position and response.getheader("graven-tombstones-end"):
+            self.error = "conflict"
+
+        # Unlike `readline`, `read` raises an error if the body is cut.
+        rest = b""
+        while chunk := response.read(1 << 16):
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in lines:
+                yield self.on_line(json.loads(line))
+        self.is_done = True
+
+
+class KafkaReader(Reader):
+    """Fetches partition 0 up to the high watermark. Kafka's contract promises nothing once tombstones expire."""
+
+    def connect(self) -> Generator[Change, None, None]:
+        while not self.is_done:
+            reply = self.world.kafka(ADMIN, "Fetch", topics=wire.one(self.topic, 0, offset=self.position), wait=0)
+            if reply.is_transient:
+                return
+            require(reply.is_done, Rule.RESUMES, f"{self} at {self.position}: {reply}")
+
+            for record in wire.unbatch(reply.fields["records"]):
+                if record.offset >= self.position:
+                    self.position = record.offset + 1
+                    yield Change(record.key.decode(), None if record.value is None else int(record.value.rstrip()))
+            self.is_done = self.position >= reply.fields["end"]
