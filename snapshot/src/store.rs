@@ -5,6 +5,7 @@ use std::io;
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
 use crate::format::{Checkpoint, Flaw, HEADER_BYTES, Head, file_bytes_max};
+use crate::spare::{SPARE, spare_bytes};
 
 const PREFIX: &str = "checkpoint-";
 const DAMAGED: &str = ".damaged";
@@ -132,7 +133,13 @@ pub fn is_staged<D: Disk>(disk: &D, base: u64) -> Result<bool, CheckpointError> 
 }
 
 fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(), CheckpointError> {
-    let written = write_whole(disk, UNFINISHED, name, &checkpoint.encode());
+    let bytes = checkpoint.encode();
+    let mut written = write_whole(disk, UNFINISHED, name, &bytes);
+    if written.as_ref().is_err_and(CheckpointError::is_full) && spare_bytes(disk) > 0 {
+        remove_if_there(disk, SPARE)?;
+        written = write_whole(disk, UNFINISHED, name, &bytes);
+    }
+
     if written.as_ref().is_err_and(CheckpointError::is_full) {
         remove_if_there(disk, UNFINISHED)?;
     }

@@ -53,8 +53,12 @@ class Cluster:
         while not attempt():
             refused_since = refused_since or time.monotonic()
             self.longest_refusal_s = max(self.longest_refusal_s, time.monotonic() - refused_since)
-            assert self.longest_refusal_s < REFUSED_MAX_S, f"refused for too long:\n{self.must('space').decode()}"
+            assert self.longest_refusal_s < REFUSED_MAX_S, f"refused for too long:\n{self.describe()}"
             time.sleep(0.2)
+
+    def describe(self) -> str:
+        files = subprocess.run(["ls", "-sh", self.home / "disk0/n0/data"], capture_output=True, check=False).stdout
+        return (self.must("space") + self.must("status") + files).decode()
 
     def batch(self) -> list[bytes]:
         return self.random.sample(self.lines, self.count)

@@ -194,8 +194,11 @@ fn note_undone(undone: &Undone, first: u64, global: &Global) {
         out::note(global, format_args!("the fence stays at {fence}, to which it was raised later"));
     }
     if let Some(trimmed) = trimmed.filter(|trimmed| *trimmed > first) {
-        let next = format!("`graven trim --before {trimmed}` deletes them again");
-        out::note(global, format_args!("records {first} to {} were trimmed later and are back; {next}", trimmed - 1));
+        let next = format!("`graven trim --before {trimmed}` repeats it");
+        out::note(
+            global,
+            format_args!("records {first} to {} were trimmed later, and that trim is undone; {next}", trimmed - 1),
+        );
     }
     if !dropped.is_empty() {
         let names: Vec<String> = dropped.iter().map(|name| out::column(name)).collect();

@@ -43,7 +43,8 @@ impl Client {
     /// `out_of_range`: `offset` is not committed yet. `trimmed`: `offset` is before the first
     /// record. `conflict`: the name has a snapshot of a later offset, another upload for it is
     /// running or was faster, or there are too many names. `disk_full`: the leader's disk has no
-    /// room. `timeout`: `body` returned nothing for 30 s. `usage`: the name is invalid, or reading
+    /// room. `timeout`: `body` returned nothing for 30 s, or no majority had the snapshot after the
+    /// client's timeout plus a second for each MiB. `usage`: the name is invalid, or reading
     /// `body` failed. `unavailable`: there is no leader, or it was lost during the upload.
     ///
     /// Nothing is stored unless [`RequestError::outcome`] is *unknown*. Then [`Client::snapshots`]
@@ -342,7 +343,17 @@ impl Upload {
         // Fails only if the node has stopped the stream. The node's answer, which is awaited next,
         // gives the reason.
         let _ = send.finish();
-        match answer.await {
+
+        let (total, _) = digest.value();
+        let wait = patience.saturating_add(Duration::from_secs(total / SPREAD_BYTES_PER_SECOND));
+        let Ok(answer) = tokio::time::timeout(wait, answer).await else {
+            let message = format!(
+                "the snapshot has not reached a majority of the nodes within {wait:?}, and may still do so; see \
+                 `graven snapshot list` and `graven space`"
+            );
+            return Err(Failure::unknown(ErrorCode::Timeout, message));
+        };
+        match answer {
             Ok(PutAnswer::Done(info)) => Ok(info),
             Ok(PutAnswer::Failed(failure)) => Err(failure),
             Ok(PutAnswer::NotLeader(_)) => Err(unavailable(format!(
@@ -734,3 +745,5 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an upload waits for the node's error message, after a write has failed or timed out.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// The slowest rate at which the nodes are expected to copy a snapshot from their leader.
+const SPREAD_BYTES_PER_SECOND: u64 = 1 << 20;

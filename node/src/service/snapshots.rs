@@ -94,8 +94,9 @@ pub(super) async fn put(
         offset,
         timestamp_ms: timestamp_before(context, offset).await,
     };
+    let for_others = free_after_snapshot(context, caller, &name).await?;
     let options = Options {
-        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes.max(free_after_snapshot(context, caller, &name)?),
+        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes.max(for_others),
         expected_bytes: bytes,
         pace: Some(Box::new(BackgroundPace::new(&context.log_activity, context.config.snapshot.transfer_rate))),
         ..Options::default()

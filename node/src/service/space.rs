@@ -15,7 +15,7 @@ use graven_replica::{Rejection, Replica};
 use super::execute::Execute;
 use crate::ask::look;
 use crate::context::NodeContext;
-use crate::disk_calls::free_bytes;
+use crate::disk_calls::{free_bytes, with_permit};
 use crate::handle::NodeHandle;
 use crate::refused::Refused;
 
@@ -74,7 +74,7 @@ fn compaction_lag(settings: &Settings) -> Option<Duration> {
 ///
 /// # Errors
 /// The name is new, and only the admins' quarter of the names is left.
-pub(super) fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: &str) -> Result<u64, Failure> {
+pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: &str) -> Result<u64, Failure> {
     let Some(balance) = context.space.balance().filter(|_| caller.role != Role::Admin) else { return Ok(0) };
     let names = Arc::clone(&context.snapshot_names.borrow());
     if names.get(name).is_none() {
@@ -88,8 +88,10 @@ pub(super) fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: 
     let capacity = balance.capacity_bytes + stored;
     let share_left = (capacity / 16).saturating_sub(stored) + replaced + SNAPSHOT_OVERHEAD_BYTES;
 
-    let free = free_bytes(&context.config.data_dir).unwrap_or(0);
-    Ok((balance.owed_bytes + capacity / 4).min(free.saturating_sub(share_left)))
+    let for_others = balance.owed_bytes + capacity / 4;
+    let dir = context.config.data_dir.clone();
+    let free = with_permit(&context.disk_reads.recent, move || free_bytes(&dir)).await?;
+    Ok(free.map_or(for_others, |free| for_others.min(free.saturating_sub(share_left))))
 }
 
 const MAX_LAG: &str = "max.compaction.lag.ms";

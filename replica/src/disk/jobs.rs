@@ -199,6 +199,7 @@ fn is_letting_go<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bo
     let Some(index) = *released else { return Ok(false) };
     if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
         *released = None;
+        graven_snapshot::keep_spare(wal.disk())?;
     }
     Ok(released.is_some())
 }
@@ -214,6 +215,7 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
         Chore::Save(checkpoint) => {
             if let Some(index) = save(checkpoint, |it| graven_snapshot::save(wal.disk(), it))? {
                 ran.saved.note(index);
+                graven_snapshot::keep_spare(wal.disk())?;
             }
         }
         Chore::Install(checkpoint) => {
@@ -235,6 +237,7 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
             graven_snapshot::settle(wal.disk(), index)?;
             wal.release_before(index + 1)?;
             graven_snapshot::forget(wal.disk(), index, usize::MAX)?;
+            graven_snapshot::keep_spare(wal.disk())?;
             ran.saved.note(index);
         }
         Chore::Recovered => Marker::remove(wal.disk())?,

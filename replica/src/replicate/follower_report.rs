@@ -67,6 +67,11 @@ impl FollowerReports {
         self.has_news = true;
     }
 
+    /// Makes the next report due at once.
+    pub(crate) fn hurry(&mut self) {
+        self.sent = None;
+    }
+
     pub(crate) fn set_archive(&mut self, held: Vec<u64>) {
         self.has_news |= self.archive != held;
         self.archive = held;

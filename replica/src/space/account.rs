@@ -167,7 +167,11 @@ impl Account {
     /// Charges bookkeeping to the caller's ration, if the margin runs short.
     pub(crate) fn ration(&mut self, by: &Submitter, demand: Demand, now: Tick) -> Result<(), Rejection> {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
-        if !self.is_short() {
+
+        // Checkpoints and archive files can use up the margin too.
+        let Obligations { margin, working, .. } = self.obligations;
+        let is_nearly_full = self.is_enforced && self.room() + working < margin / 4 * 3;
+        if !self.is_short() && !is_nearly_full {
             return Ok(());
         }
 

@@ -34,7 +34,9 @@ impl Replica {
         let mut holds = Vec::new();
 
         let ids = self.transactional_ids();
-        if let (Some((id, _)), Some(index)) = (ids.holder(), ids.first_needed()) {
+        if let Some((id, _)) = ids.holder()
+            && let Some(index) = ids.first_needed()
+        {
             holds.push(hold("transaction", id, self.log_after(|kept| kept.index < index), TRANSACTION));
         }
 
@@ -92,7 +94,7 @@ impl Replica {
         if let Some(target) = target_of(name).and_then(|id| self.streams().get(id)) {
             hold("scheduled", &target.info.name, bytes, SCHEDULED)
         } else if stream.info.is_dropped {
-            hold("forks", name, bytes, FORKS)
+            hold("forks", &format!("forks of {name}"), bytes, FORKS)
         } else if let Some((cursor, _)) = slowest.filter(|_| stream.is_kept_until_read()) {
             hold("cursor", &format!("{cursor} of {name}"), bytes, CURSOR)
         } else if stream.is_kept_until_read() {

@@ -12,7 +12,7 @@ use crate::tables::Tables;
 /// A node's disk, as the thread that writes the log finds it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Measurement {
-    /// See [`Wal::measure_free_bytes`].
+    /// [`Wal::measure_free_bytes`], plus the space that is set aside for a checkpoint.
     pub(super) free: i64,
     pub(super) log: i64,
     pub(super) segment: i64,
@@ -29,7 +29,7 @@ impl Measurement {
         let Some(free) = wal.measure_free_bytes()? else { return Ok(None) };
         let stats = wal.reader().stats();
         Ok(Some(Measurement {
-            free: signed(free),
+            free: signed(free.saturating_add(graven_snapshot::spare_bytes(wal.disk()))),
             log: signed(stats.bytes),
             segment: signed(wal.segment_bytes()),
             unlinked: stats.held_bytes,

@@ -24,12 +24,16 @@ impl Replica {
 
         let account = &mut self.ctx.space;
         let is_news = account.spare().is_none_or(|expected| (spare - expected).abs() > spare.abs() / NEWS_PARTS);
+        let is_overrated = account.spare().is_some_and(|expected| expected - spare > obligations.margin / NEWS_PARTS);
         account.disk = disk;
         account.obligations = obligations;
         account.copies = copies(&self.tables, disk.segment);
         account.own_limit = Some(account.written.total() + spare);
 
-        if is_news {
+        // The leader can predict what the entries take, but not this node's checkpoints and files.
+        if is_overrated && account.own_room() <= 0 {
+            self.reports.hurry();
+        } else if is_news {
             self.reports.note_news();
         }
         self.watch_space(now.tick);
