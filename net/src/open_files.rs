@@ -7,19 +7,29 @@ use std::os::fd::AsRawFd;
 
 use rustix::process::{Resource, getrlimit};
 
+/// This process's limit of open files.
+#[must_use]
+pub fn limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
 /// The number of descriptors that callers may use. The others are reserved for segments, archive
 /// files, snapshots, the bucket and health checks.
-#[must_use]
-pub fn callers_max() -> usize {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+fn callers_max(limit: u64) -> u64 {
     limit - RESERVED.min(limit / 2)
+}
+
+/// The number of descriptors that HTTP connections may use, which leaves some to the other ports.
+#[must_use]
+pub fn http_max(limit: u64) -> u64 {
+    callers_max(limit) / 4 * 3
 }
 
 /// Whether a connection that was just accepted has one of the reserved descriptors.
 #[must_use]
 pub fn is_reserved(connection: &impl AsRawFd) -> bool {
-    usize::try_from(connection.as_raw_fd()).is_ok_and(|number| number >= callers_max())
+    u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number >= callers_max(limit()))
 }
 
 /// Up to 64 archive files, 128 requests to the bucket, 64 health checks, and a wide margin.
-const RESERVED: usize = 512;
+const RESERVED: u64 = 512;

@@ -186,7 +186,11 @@ impl NodeHandle {
 
     /// Fails if this node lacks records that were acknowledged a second ago.
     pub fn check_up_to_date(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(ask::check_up_to_date(&self.context))
+        // Callers share one check. It runs in a task, so that a caller that is not polled for a
+        // while, such as a response that waits for memory, does not hold up the others.
+        let context = Arc::clone(&self.context);
+        let check = async move { ask::check_up_to_date(&context).await };
+        Box::pin(async { graven_net::task::spawn(check).await.map_err(crate::disk_calls::ended)? })
     }
 
     /// The offset of the first record of the log that was appended at or after `time_ms`.

@@ -5,7 +5,7 @@ pub use crate::log_place::STDERR_FILE;
 pub use crate::open::check_may_start;
 pub use crate::service::status_fields::{
     ARCHIVE_FIELDS, ARCHIVE_MISSING_FILES, BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL, COMMIT_PROBLEM,
-    FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, ROUND_TRIP_MS, StatusField, TRANSACTION_FIELDS,
+    FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, RECENT_ELECTIONS, ROUND_TRIP_MS, StatusField, TRANSACTION_FIELDS,
 };
 
 /// The thread that writes the log. It is exported so that `graven bench` can measure it in

@@ -218,6 +218,7 @@ impl NodeThreads {
             metrics,
             stages: Arc::clone(replica.stages()),
             write_times: Arc::default(),
+            elections: Arc::default(),
             peer_status: Arc::default(),
             zones: Zones::load(&config),
             log_activity: Arc::default(),

@@ -1,5 +1,7 @@
 //! Serves operations, and calls to the program that embeds this node. Both use the same framing.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use graven_protocol::call::{CALL_BYTES_MAX, CallReply};
 use graven_protocol::operation::OPERATION_BYTES_MAX;
@@ -8,7 +10,7 @@ use graven_protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::keys::read_value;
-use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
+use super::{Caller, ErrorCode, Failure, Service, streams};
 use crate::chunk_writer::finish;
 use crate::wire;
 
@@ -32,9 +34,12 @@ pub(super) async fn serve<S: Service>(
     let Some((request, _charge)) = read else { return Ok(()) };
     // Resolves if the client cancels. The pending call is then dropped.
     let stopped = send.stopped();
+    let mut permit = None;
     let answer = async {
         if kind == StreamKind::Operation {
-            return operate(context, caller, request).await;
+            // Only the service knows which role each operation needs.
+            permit = streams::acquire_permit(context, &caller).await;
+            return context.service.operate(caller, request).await;
         }
         check_role(&caller, Action::Append)?;
         // Waits until the client's request limits admit the call, but releases the concurrency
@@ -56,21 +61,19 @@ pub(super) async fn serve<S: Service>(
         Ok(Err(view)) => (CallReply::NotLeader(view), Bytes::new()),
         Err(failure) => (CallReply::Failed(failure), Bytes::new()),
     };
-    if let Ok(head) = wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&reply)
-        && send.write_all_chunks(&mut [head.into(), answer]).await.is_ok()
-    {
-        finish(&mut send).await;
+    let Ok(head) = wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&reply) else { return Ok(()) };
+
+    // A large answer keeps its permit until it is sent, which bounds the memory of unread answers.
+    let permit = permit.filter(|_| answer.len() > MAX_MESSAGE_BYTES);
+    let written = tokio::time::timeout(ANSWER_TIMEOUT, send.write_all_chunks(&mut [head.into(), answer])).await;
+    drop(permit);
+
+    match written {
+        Ok(Ok(())) => finish(&mut send).await,
+        Ok(Err(_)) | Err(_) => drop(send.reset(0_u32.into())),
     }
     Ok(())
 }
 
-/// Executes an operation within the caller's request limits. The caller's role is not checked here:
-/// only the service knows which role each operation needs.
-async fn operate<S: Service>(
-    context: &ServerContext<S>,
-    caller: Caller,
-    envelope: Bytes,
-) -> Result<Result<Bytes, LeaderView>, Failure> {
-    let _permit = streams::acquire_permit(context, &caller).await;
-    context.service.operate(caller, envelope).await
-}
+/// How long a client may take to read an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);

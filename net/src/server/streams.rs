@@ -115,6 +115,13 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
             tokio::time::sleep(wait).await;
         }
     }
+
+    // A renewal takes no permit, which the same client's slow requests could use up.
+    if matches!(request, Request::RenewLeases { .. }) {
+        wait_for_rate_limit(context, &caller).await;
+        return context.service.unary(caller, request).await;
+    }
+
     let permit = acquire_permit(context, &caller).await;
     // A long poll for a lock releases its concurrency permit at once. It waits for other clients,
     // and would block this client's other requests meanwhile.
@@ -125,11 +132,15 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
 /// Waits until the caller's rate and concurrency limits allow another request. The request counts
 /// as running until the permit is dropped.
 pub(super) async fn acquire_permit<S>(context: &ServerContext<S>, caller: &Caller) -> Option<OwnedSemaphorePermit> {
+    wait_for_rate_limit(context, caller).await;
+    // Fails only if the semaphore is closed, which never happens.
+    context.client_limits.active_requests(&caller.name).acquire_owned().await.ok()
+}
+
+async fn wait_for_rate_limit<S>(context: &ServerContext<S>, caller: &Caller) {
     while let Err(wait) = context.client_limits.request(&caller.name) {
         tokio::time::sleep(wait).await;
     }
-    // Fails only if the semaphore is closed, which never happens.
-    context.client_limits.active_requests(&caller.name).acquire_owned().await.ok()
 }
 
 /// Checks the caller's role, and takes one of the node's subscription slots. Backups and key

@@ -52,6 +52,14 @@ pub(crate) fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
+/// Keeps `guard` until the whole body is sent.
+pub(crate) fn keeping(body: Body, guard: impl Send) -> impl hyper::body::Body<Data = Bytes, Error = BodyError> + Send {
+    body.map_err(move |cause| {
+        let _ = &guard;
+        cause
+    })
+}
+
 /// The media type of responses with one JSON value per line.
 pub(crate) const LINES: &str = "application/x-ndjson";
 

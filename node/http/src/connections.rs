@@ -1,21 +1,22 @@
 //! Accepts and serves HTTP connections.
 //!
 //! Beyond the limit `http.connections` there are a few reserved connections, on which only health
-//! checks and metrics are served. Otherwise monitoring would report a node with many callers as
-//! dead.
+//! checks, metrics and renewals of sessions are served. Otherwise monitoring would report a node
+//! with many callers as dead, and holders would lose their locks.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use graven_net::server::{Credential, Origin};
 use graven_net::tls::{Credentials, Verified, lapsed};
 use graven_net::{open_files, task};
-use graven_node::handle::is_refusal;
+use graven_node::config::HttpSection;
+use graven_node::handle::{Charge, is_refusal};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::Version;
 use hyper::body::Body as _;
@@ -25,12 +26,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
-use super::body::Body;
+use super::body::{Body, keeping};
 use super::stall_guard::{StallGuard, Unfinished};
 use super::tokens::digest_of;
 use super::{HttpPort, routes};
@@ -39,8 +40,12 @@ use super::{HttpPort, routes};
 pub(crate) struct Peer {
     pub(crate) certificate: Option<Verified>,
     /// Whether the connection was accepted beyond the limit `http.connections`. It then serves only
-    /// health checks and metrics.
+    /// health checks, metrics and renewals.
     pub(crate) is_beyond_limit: bool,
+    /// Counts the connection against the share of its first caller.
+    pub(crate) charge: OnceLock<Charge>,
+    /// Closes the connection when it is notified.
+    pub(crate) eviction: Arc<Notify>,
     unfinished: Unfinished,
     /// The request origin that is written to the audit log for this connection's requests without
     /// an access token.
@@ -57,7 +62,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     if let Ok(address) = listener.local_addr() {
         info!(%address, plain = port.config.plain, "HTTP port open");
     }
-    let limit = connections_max(&port);
+    let limit = connections_max(&port.config);
     let connections = Arc::new(Semaphore::new(limit));
     let mut reserved = VecDeque::new();
     let acceptor = Acceptor::default();
@@ -96,8 +101,8 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
 }
 
 /// `http.connections`, or less if the other ports would otherwise have too few file descriptors.
-pub(crate) fn connections_max(port: &HttpPort) -> usize {
-    port.config.connections.min(open_files::callers_max() / 4 * 3)
+pub(crate) fn connections_max(config: &HttpSection) -> usize {
+    config.connections.min(usize::try_from(open_files::http_max(open_files::limit())).unwrap_or(usize::MAX))
 }
 
 /// Closes the oldest reserved connection if there are too many, so that idle ones cannot keep
@@ -199,13 +204,7 @@ where
             if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
                 response = response.map(|body| ends_with_connection(body, Arc::clone(&peer.unfinished)));
             }
-            // Move the `active` guard into the body, so that the request counts as active until the
-            // whole body is sent.
-            let keep_active = move |cause| {
-                let _ = &active;
-                cause
-            };
-            Ok::<_, Infallible>(response.map(|body| body.map_err(keep_active)))
+            Ok::<_, Infallible>(response.map(|body| keeping(body, active)))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -230,6 +229,7 @@ where
     };
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
+        () = peer.eviction.notified() => return debug!("closed an HTTP connection that reads too slowly"),
         () = over => {
             connection.as_mut().graceful_shutdown();
             timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
@@ -292,7 +292,7 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Extra connections accepted beyond `http.connections`, for health checks and metrics only.
+/// Extra connections accepted beyond `http.connections`, for health checks, metrics and renewals.
 const RESERVED_CONNECTIONS: usize = 64;
 /// Paces evictions, so that each reserved connection lasts long enough for one answer.
 const EVICTION_GRACE: Duration = Duration::from_millis(2);

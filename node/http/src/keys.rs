@@ -235,7 +235,11 @@ impl Watch {
                 return None;
             }
             // This call is a long poll. If no key changes, it returns an empty page after a second.
-            let page = self.by.keys(&self.range).await.ok()?;
+            // Watchers share locks, so it runs in a task, which goes on if this body is not polled.
+            let by = self.by.clone();
+            let range = self.range.clone();
+            let page = graven_net::task::spawn(async move { by.keys(&range).await }).await.ok()?.ok()?;
+
             self.range = page.next?;
             let silence = self.sent.elapsed();
             let events = if let Some(last) = page.items.last() {

@@ -23,14 +23,15 @@
 //! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: `status` |
 //!
 //! The port has its own threads and passes requests to its [`NodeHandle`]. So a slow
-//! HTTP caller cannot delay the log. `connections` bounds
-//! connections and their idle time, `body` the memory and the duration of uploads.
+//! HTTP caller cannot delay the log. `connections` and `caller_limits` bound connections, `body`
+//! bounds uploads, and `response_memory` bounds unread responses.
 
 mod access;
 mod append;
 mod append_sessions;
 mod append_target;
 mod body;
+mod caller_limits;
 mod connections;
 mod errors;
 mod events;
@@ -46,6 +47,7 @@ mod read;
 mod read_source;
 mod replay;
 mod request_headers;
+mod response_memory;
 mod routes;
 mod schedule;
 mod stall_guard;
@@ -70,8 +72,10 @@ use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, PortThreads, Star
 use tokio::sync::{SetOnce, watch};
 
 use self::body::BodyBudget;
+use self::caller_limits::CallerLimits;
 use self::errors::HttpError;
 use self::live::LiveEvents;
+use self::response_memory::ResponseMemory;
 use self::routes::RequestCounts;
 use self::tokens::TokenCache;
 
@@ -92,6 +96,8 @@ struct HttpPort {
     /// The handle of the node. It is empty until the node has started.
     node: SetOnce<NodeHandle>,
     bodies: BodyBudget,
+    responses: Arc<ResponseMemory>,
+    callers: CallerLimits,
     live: Arc<LiveEvents>,
     last_status: LastAnswer<(), Arc<str>>,
     tokens: TokenCache,
@@ -122,6 +128,8 @@ impl HttpServer {
             tls,
             node: SetOnce::new(),
             bodies: BodyBudget::new(config.limits.queue_bytes),
+            responses: ResponseMemory::new(config.limits.queue_bytes),
+            callers: CallerLimits::new(&config.http),
             live: Arc::default(),
             last_status: LastAnswer::default(),
             tokens: TokenCache::default(),

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use graven_net::server::Caller;
 use graven_net::task;
+use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -11,10 +13,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::oneshot;
 
 use super::access::{self, Origin};
-use super::body::{Body, drain, empty};
+use super::body::{Body, drain, empty, keeping};
 use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
+use super::response_memory::Recipient;
 use super::tokens::{Resource, digest_of};
 use super::{
     HttpPort, append, append_sessions, events, health, keys, metrics, openapi, read, request_headers, status, streams,
@@ -133,14 +136,28 @@ async fn route(
         caller.check_unrestricted("read the metrics")?;
         return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
     }
-    if peer.is_beyond_limit {
-        let limit = super::connections::connections_max(port);
-        let cause = if limit < port.config.connections { "its limit of open files" } else { "http.connections" };
-        return Err(HttpError::too_many(
-            format!("the node has reached its limit of {limit} HTTP connections ({cause})"),
-            1,
-        ));
-    }
+
+    let is_renewal = parts.method == Method::PUT && path.starts_with("/v1/sessions/");
+    let charge = if is_renewal { None } else { port.callers.admit(peer, &caller.name, parts.version)? };
+    let recipient = Recipient { caller: Arc::clone(&caller.name), eviction: Arc::clone(&peer.eviction) };
+
+    let response = dispatch(port, caller, parts, body).await?;
+    let response = port.responses.meter(parts, recipient, response)?;
+    Ok(match charge {
+        Some(charge) => response.map(|body| keeping(body, charge).boxed_unsync()),
+        None => response,
+    })
+}
+
+/// Passes an admitted request to the handler of its path.
+async fn dispatch(
+    port: &Arc<HttpPort>,
+    caller: Caller,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+) -> Result<Response<Body>, HttpError> {
+    let path = parts.uri.path();
+    let reads = matches!(parts.method, Method::GET | Method::HEAD);
     let by = || port.node().map(|node| node.admit(caller));
     match path {
         "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
@@ -171,13 +188,26 @@ async fn route(
         "/v1/cursors" if reads => work::list(&by()?, parts).await,
         "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
         _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
-        _ if let Some(rest) = path.strip_prefix("/v1/work/") => work::answer(port, &by()?, parts, body, rest).await,
+        _ if let Some(rest) = path.strip_prefix("/v1/work/") => {
+            let by = by()?;
+            // A take waits for memory first, so that it leases no records that it cannot send.
+            let is_take = !rest.contains('/');
+            if is_take {
+                Arc::clone(&port.responses).wait_for_room(Arc::clone(&by.caller.name)).await;
+            }
+            work::answer(port, &by, parts, body, rest).await
+        }
         "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
         _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
         _ if let Some(name) = path.strip_prefix(streams::PATH) => {
             streams::answer(port, &by()?, parts, body, name).await
         }
-        _ if let Some(place) = LockPath::of(path) => locks::answer(port, &by()?, parts, body, place).await,
+        _ if let Some(place) = LockPath::of(path) => {
+            let by = by()?;
+            let may_wait = !reads && matches!(place, LockPath::Lock(..));
+            let _waiter = if may_wait { port.callers.admit_lock_waiter(&by.node, &by.caller.name)? } else { None };
+            locks::answer(port, &by, parts, body, place).await
+        }
         "/" | "/v1/status" | "/v1/openapi.json" if !reads => Err(HttpError::method("GET, HEAD")),
         "/" => Ok(status::page()),
         "/v1/openapi.json" => Ok(openapi::answer()),
@@ -191,13 +221,14 @@ const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, st
                                stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
                                stream-sse-data-encoding, producer-epoch, producer-seq, \
                                producer-expected-seq, producer-received-seq, graven-compacted, \
-                               graven-source, graven-warning";
+                               graven-compacted-end, graven-tombstones-end, graven-tombstones-version, \
+                               graven-source, graven-warning, stream-compact, stream-partitions";
 /// Request headers that pages of listed origins may send.
 const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
                                if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \
                                stream-closed, stream-expires-at, stream-fork-offset, \
                                stream-fork-sub-offset, stream-forked-from, stream-keep, \
-                               stream-keep-bytes, stream-seq, stream-ttl";
+                               stream-keep-bytes, stream-compact, stream-partitions, stream-seq, stream-ttl";
 
 /// The response to a CORS preflight. [`answer`] adds `Access-Control-Allow-Origin` for listed
 /// origins only; without that header, the browser blocks the request.

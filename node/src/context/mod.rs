@@ -9,6 +9,7 @@ pub(crate) mod known_streams;
 pub(crate) mod log_front;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
+pub(crate) mod recent_elections;
 pub(crate) mod snapshot_readers;
 pub(crate) mod space_state;
 pub(crate) mod staged_state;
@@ -81,6 +82,7 @@ pub(crate) struct NodeContext {
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(crate) stages: Arc<Stages>,
     pub(crate) write_times: Arc<WriteTimes>,
+    pub(crate) elections: Arc<recent_elections::RecentElections>,
     pub(crate) peer_status: Arc<PeerStatus>,
     pub(crate) zones: zones::Zones,
     pub(crate) log_activity: Arc<LogActivity>,

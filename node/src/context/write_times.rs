@@ -1,37 +1,50 @@
 //! Recent latencies of writing and syncing the log, for `graven doctor`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use graven_protocol::SyncHealth;
 
-/// Durations of the log's most recent write-and-sync rounds, in microseconds.
+/// The log's most recent write-and-sync rounds, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct WriteTimes(Mutex<VecDeque<u64>>);
+pub(crate) struct WriteTimes(Mutex<VecDeque<Round>>);
+
+#[derive(Debug)]
+struct Round {
+    ended: Instant,
+    took_us: u64,
+}
 
 /// Number of write durations kept; enough for ten samples to lie above the 99th percentile.
 const ROUNDS_KEPT: usize = 1024;
 const RECENT_ROUNDS: usize = 9;
+/// Older rounds are not reported, so that a finding ends on a quiet node too.
+const REPORTED_FOR: Duration = Duration::from_secs(300);
 
 impl WriteTimes {
     pub(crate) fn note(&self, took: Duration) {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if latest.len() == ROUNDS_KEPT {
-            latest.pop_front();
+        let mut rounds = self.rounds();
+        if rounds.len() == ROUNDS_KEPT {
+            rounds.pop_front();
         }
-        latest.push_back(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        rounds.push_back(Round { ended: Instant::now(), took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX) });
     }
 
     /// The median of the last few durations, in microseconds; 0 before the first write.
     pub(crate) fn recent_us(&self) -> u64 {
-        let latest =
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().take(RECENT_ROUNDS).copied().collect();
+        let latest = self.rounds().iter().rev().take(RECENT_ROUNDS).map(|round| round.took_us).collect();
         SyncHealth::of(latest).p50_us
     }
 
     pub(crate) fn read(&self) -> SyncHealth {
-        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
+        let now = Instant::now();
+        let is_reported = |round: &&Round| now < round.ended + REPORTED_FOR;
+        let latest = self.rounds().iter().filter(is_reported).map(|round| round.took_us).collect();
         SyncHealth::of(latest)
+    }
+
+    fn rounds(&self) -> MutexGuard<'_, VecDeque<Round>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -40,6 +40,9 @@ pub const KAFKA_ADDRESS: &str = "kafka_address";
 pub const ROUND_TRIP_MS: &str = "round_trip_ms";
 /// The name of the status field with the median duration of the last few writes to the log.
 pub(crate) const RECENT_WRITE_US: &str = "recent_write_us";
+/// The name of the status field with the unplanned elections that a node has won in the last hour.
+pub const RECENT_ELECTIONS: &str = "recent_elections";
+
 /// The name of the status field with the reason why a leader cannot commit.
 pub const COMMIT_PROBLEM: &str = "commit_problem";
 
@@ -94,6 +97,11 @@ pub const FIELDS: &[StatusField] = &[
         name: RECENT_WRITE_US,
         heading: None,
         read: |context| Some(NodeValue::Number(context.write_times.recent_us())),
+    },
+    StatusField {
+        name: RECENT_ELECTIONS,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.elections.in_last_hour())),
     },
     StatusField {
         name: "http_address",

@@ -32,6 +32,7 @@ use super::turn;
 use super::turn::TURN_INPUTS;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
+use crate::context::recent_elections::RecentElections;
 use crate::context::space_state::SpaceState;
 use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
@@ -146,6 +147,7 @@ pub(crate) struct Protocol {
     names_version: u64,
     stepping_down: Option<SteppingDown>,
     led_in: u64,
+    elections: Arc<RecentElections>,
     /// Records acknowledged in the current iteration of the protocol loop.
     answered: u64,
     /// Wakers of the client connections that have new answers. They fire at the end of the loop
@@ -249,6 +251,7 @@ impl Protocol {
             names_version: 0,
             stepping_down: None,
             led_in: 0,
+            elections: Arc::clone(&context.elections),
             answered: 0,
             answered_streams: Vec::new(),
             arrived: Vec::new(),
@@ -624,6 +627,7 @@ impl Protocol {
     }
 
     fn on_role(&mut self, role: Role, term: u64, leader: Option<NodeId>) {
+        self.elections.on_role(role);
         if role == Role::Leader && self.led_in != term {
             self.led_in = term;
             self.metrics.elections.add(1);

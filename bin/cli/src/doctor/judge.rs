@@ -45,6 +45,7 @@ mod node;
 mod space;
 mod tables;
 
+use graven_net::open_files;
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -117,7 +118,7 @@ pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     }
 }
 
-/// The write rate of a log: `bytes` were written in `ms` milliseconds.
+/// The growth of a node's data: `bytes` were added in `ms` milliseconds.
 struct Growth {
     bytes: u64,
     ms: u64,
@@ -238,7 +239,7 @@ impl Found {
             u64::try_from(hours).unwrap_or(u64::MAX)
         });
         if let Some(hours) = hours.filter(|hours| *hours < SPACE_HOURS) {
-            let what = format!("{left}, enough for {hours} hours of writing at the average rate since its start");
+            let what = format!("{left}, enough for {hours} hours of growth at the average rate since its start");
             self.add(Level::Warning, "disk_space", node, what, advice);
         } else if free < place.total_bytes / SPACE_PART {
             self.add(Level::Warning, "disk_space", node, left, advice);
@@ -246,7 +247,9 @@ impl Found {
     }
 
     fn syncs(&mut self, name: &str, syncs: &SyncHealth) {
-        if syncs.count >= SYNCS_SEEN && syncs.p99_us >= SLOW_SYNC_US {
+        let is_always_slow = syncs.count >= SYNCS_FOR_MEDIAN && syncs.p50_us >= SLOW_SYNC_US;
+        let is_often_slow = syncs.count >= SYNCS_FOR_P99 && syncs.p99_us >= SLOW_SYNC_US;
+        if is_always_slow || is_often_slow {
             let [p50, p99, max] = [syncs.p50_us, syncs.p99_us, syncs.max_us].map(|us| us as f64 / 1000.0);
             let what = format!(
                 "1 of 100 syncs takes {p99:.1} ms or longer (half of them {p50:.1} ms, the longest of {} took {max:.1} ms)",
@@ -258,9 +261,12 @@ impl Found {
     }
 
     fn open_files(&mut self, name: &str, open: Option<Usage>) {
-        let Some(open) = open.filter(|open| open.limit < FILES_MIN || open.used > open.limit / 5 * 4) else { return };
+        let is_short = |open: &Usage| open.used >= open_files::http_max(open.limit);
+        let Some(open) = open.filter(|open| open.limit < FILES_MIN || is_short(open)) else { return };
+
         let what = format!("the process has {} files open, and its limit is {}", open.used, open.limit);
-        let advice = format!("raise the limit to {FILES_WANTED} (LimitNOFILE in its unit, ulimit -n), and restart it");
+        let wanted = FILES_WANTED.max(open.limit.saturating_mul(2));
+        let advice = format!("raise the limit to {wanted} (LimitNOFILE in its unit, ulimit -n), and restart it");
         self.add(Level::Warning, "open_files", Some(name), what, advice);
     }
 }
@@ -281,8 +287,9 @@ const SPACE_PART: u64 = 20;
 /// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
 /// Slow syncs cause elections.
 const SLOW_SYNC_US: u64 = 50_000;
-/// Minimum number of measured syncs before their p99 latency is judged.
-const SYNCS_SEEN: u64 = 10;
+/// With fewer syncs than these, a single slow one would decide the median or the p99.
+const SYNCS_FOR_MEDIAN: u64 = 3;
+const SYNCS_FOR_P99: u64 = 200;
 /// An open-file limit below this causes a warning. This value is the default of most shells, and is
 /// enough for a node with a few clients.
 const FILES_MIN: u64 = 1024;

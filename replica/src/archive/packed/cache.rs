@@ -40,15 +40,18 @@ impl Cache {
             return Some(items);
         }
         let items = Arc::new(load()?);
-        self.add(key, Arc::clone(&items) as _, size_of_val(&items[..]) + more_bytes as usize);
-        Some(items)
+        let shared = self.add(key, Arc::clone(&items) as _, size_of_val(&items[..]) + more_bytes as usize);
+        Some(shared.downcast().unwrap_or(items))
     }
 
-    fn add(&self, key: Key, part: Arc<dyn Any + Send + Sync>, bytes: usize) {
+    /// Returns `part`, or the copy that a concurrent reader has added first.
+    fn add(&self, key: Key, part: Arc<dyn Any + Send + Sync>, bytes: usize) -> Arc<dyn Any + Send + Sync> {
         let mut cached = self.lock();
-        if cached.parts.insert(key, part).is_some() {
-            return;
+        if let Some(first) = cached.parts.get(&key) {
+            return Arc::clone(first);
         }
+
+        cached.parts.insert(key, Arc::clone(&part));
         cached.added.push_back((key, bytes));
         cached.bytes += bytes;
         while cached.bytes > CACHE_BYTES
@@ -57,6 +60,7 @@ impl Cache {
             cached.parts.remove(&oldest);
             cached.bytes -= bytes;
         }
+        part
     }
 
     fn lock(&self) -> MutexGuard<'_, Cached> {

@@ -30,7 +30,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     for node in &cluster.status.nodes {
         judge_status(cluster, node, now_ms, found);
         match cluster.nodes.get(&node.name) {
-            Some(facts) => judge_node(&node.name, facts, found),
+            Some(facts) => judge_node(node, facts, found),
             None if node.reachable && cluster.lacks_rights => {
                 let what = "its disk, clock and peers were not checked, because this client may not see them";
                 found.add(
@@ -398,6 +398,9 @@ fn differences(cluster: &ClusterFacts, found: &mut Found) {
         let older = older.join(", ");
         let what = format!("the feature level stays at {in_force}, because {older} does not know level {highest}");
         found.add(Level::Note, "feature_level", None, what, "upgrade these nodes; the level then rises by itself");
+    } else if in_force < highest && cluster.nodes.len() < cluster.status.nodes.len() {
+        let what = format!("the feature level is {in_force} of {highest}, and not every node has said which it knows");
+        found.add(Level::Note, "feature_level", None, what, "start the other nodes with the new version");
     } else if in_force < highest {
         let what = format!(
             "all nodes know feature level {highest}, and the cluster stays at {in_force} for an hour after the last upgrade: until then the older version can be started again"

@@ -1,19 +1,35 @@
 //! Findings about one node: from its health report, and from its files.
 
+use graven_net::client::{NodeState, NodeStatus};
+use graven_node::internals::RECENT_ELECTIONS;
+use graven_protocol::NodeValue;
+
 use super::super::facts::{Barred, CertificateIs, Damaged, FileFacts, LogIs, NodeFacts};
 use super::{Found, Growth, Level};
 use crate::out::human_size;
 
-pub(super) fn judge_node(name: &str, node: &NodeFacts, found: &mut Found) {
+pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Found) {
+    let name = status.name.as_str();
     let health = &node.health;
-    match &health.place {
-        Some(place) => found.place(name, place, Some(Growth { bytes: health.written_bytes, ms: health.uptime_ms })),
-        None => {
-            let what = "its disk did not answer within half a second";
-            let advice = "check the disk (dmesg, iostat); `graven transfer` moves the leadership to another node";
-            found.add(Level::Warning, "disk_stalled", Some(name), what, advice);
-        }
+
+    if let Some(place) = &health.place {
+        // Under retention, a node writes far more than it keeps.
+        let archived = number(status, "archive_bytes").unwrap_or(0);
+        let kept = status.bytes.map_or(u64::MAX, |log| log + archived);
+        found.place(name, place, Some(Growth { bytes: health.written_bytes.min(kept), ms: health.uptime_ms }));
     }
+
+    let stall = match status.disk_stalled_ms {
+        Some(ms @ STALLED_MS..) if status.state != Some(NodeState::DiskFull) => {
+            Some(format!("a write has been waiting for its disk for {ms} ms"))
+        }
+        _ => health.place.is_none().then(|| "its disk did not answer within half a second".to_owned()),
+    };
+    if let Some(what) = stall {
+        let advice = "check the disk (dmesg, iostat); `graven transfer` moves the leadership to another node";
+        found.add(Level::Warning, "disk_stalled", Some(name), what, advice);
+    }
+
     found.syncs(name, &health.syncs);
     found.open_files(name, health.open_files);
     let socket = &health.socket;
@@ -32,9 +48,12 @@ pub(super) fn judge_node(name: &str, node: &NodeFacts, found: &mut Found) {
         let advice = format!("sysctl -w{raise}, then restart it");
         found.add(Level::Warning, "socket_buffers", Some(name), what, advice);
     }
+
+    // Older nodes count all elections since their start, including planned transfers.
     let hours = health.uptime_ms.div_ceil(3_600_000).max(1);
-    if health.elections >= ELECTIONS_MIN && health.elections / hours >= ELECTIONS_PER_HOUR {
-        let what = format!("it won {} elections in {hours} hours", health.elections);
+    let elections = number(status, RECENT_ELECTIONS).unwrap_or(health.elections / hours);
+    if elections >= ELECTIONS_MIN {
+        let what = format!("it has won {elections} elections within an hour");
         let advice =
             "look for pauses of the hosts, disks and network of its peers; or raise raft.election_ms on all nodes";
         found.add(Level::Warning, "elections", Some(name), what, advice);
@@ -110,7 +129,11 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
     found.open_files(name, files.open_files);
 }
 
-/// A node must have won at least this many elections before unstable leadership is reported.
-/// Restarts and upgrades normally cause a few elections.
-const ELECTIONS_MIN: u64 = 5;
-const ELECTIONS_PER_HOUR: u64 = 2;
+fn number(status: &NodeStatus, field: &str) -> Option<u64> {
+    if let Some(NodeValue::Number(number)) = status.more.get(field)? { Some(*number) } else { None }
+}
+
+/// The first start of a cluster and a single crash cause fewer elections in an hour.
+const ELECTIONS_MIN: u64 = 3;
+/// The age of an unsynced write at which `/readyz` fails too.
+const STALLED_MS: u64 = 5000;

@@ -15,7 +15,8 @@ pub(super) fn judge(cluster: &ClusterFacts, found: &mut Found) {
 
     for node in &cluster.status.nodes {
         let space = NodeSpace::of(node);
-        let (Some(room), Some(owed)) = (space.room_bytes, space.owed_bytes) else { continue };
+        let Some(room) = space.room_bytes else { continue };
+        let owed = space.owed_bytes.unwrap_or(0);
         if room < owed {
             let what = format!(
                 "{} are left for new records, beside {} that are set aside for accepted work",

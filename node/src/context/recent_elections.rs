@@ -1,0 +1,38 @@
+//! The elections that this node has won after a leader fell silent, for `graven doctor`.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use graven_raft::Role;
+
+#[derive(Debug, Default)]
+pub(crate) struct RecentElections(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Whether this node's campaign began with a pre-vote, which a planned transfer skips.
+    is_unplanned: bool,
+    wins: VecDeque<Instant>,
+}
+
+impl RecentElections {
+    pub(crate) fn on_role(&self, role: Role) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if role == Role::Leader && state.is_unplanned {
+            state.wins.push_front(Instant::now());
+            state.wins.truncate(WINS_MAX);
+        }
+        if role != Role::Candidate {
+            state.is_unplanned = role == Role::PreCandidate;
+        }
+    }
+
+    pub(crate) fn in_last_hour(&self) -> u64 {
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.wins.iter().filter(|won| won.elapsed() < HOUR).count() as u64
+    }
+}
+
+const WINS_MAX: usize = 1000;
+const HOUR: Duration = Duration::from_secs(3600);
