@@ -37,6 +37,7 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
 }
 if IS_LONG:
     SCENARIOS["lossy-links"] = partial(scenarios.lossy_links, seconds=600)
+    SCENARIOS["too-distant"] = scenarios.too_distant
     SCENARIOS["slow-links-10ms"] = partial(scenarios.slow_links, round_trip_ms=10)
     for ms in (600, 300, 170, 80, 20, 1):
         for nodes in (3, 5):

@@ -122,6 +122,18 @@ def slow_links(cluster: Cluster, round_trip_ms: int) -> None:
     wait_for("the error to end", lambda: "cannot_commit" not in cluster.findings())
 
 
+def too_distant(cluster: Cluster) -> None:
+    """`doctor` tells a follower beyond the supported round trip from one at that limit."""
+    cluster.create(3)
+    cluster.network.link(cluster.hosts.values(), round_trip_ms=600)
+    cluster.start(*cluster.hosts)
+    cluster.lead("n1")
+    assert "round_trip" not in cluster.findings()
+
+    cluster.network.link([cluster.hosts["n1"], cluster.hosts["n3"]], round_trip_ms=1300)
+    wait_for("doctor's warning", lambda: cluster.findings().get("round_trip"), pause_s=1)
+
+
 def changing_path(cluster: Cluster) -> None:
     """Behind a tunnel and a NAT, appends never wait for a connection to time out, and a lock is kept."""
     cluster.create(1)
