@@ -171,3 +171,52 @@ def librdkafka_suite(work: Path) -> Path:
         f"cd librdkafka && ./configure {options} && make -j2 -C src && make -j2 -C src-cpp && make -j2 -C tests build",
     )
     return home / "librdkafka/tests"
+
+
+def go_sources(module: str) -> str:
+    """A command that copies a Go module to `source`, and downloads the dependencies of its tests."""
+    return (
+        f"go mod download {module} && rm -rf source && cp -r \"$(go list -m -f '{{{{.Dir}}}}' {module})\" source"
+        " && chmod -R u+w source && cd source && go list -mod=mod -tags functional -test -deps . >/dev/null"
+    )
+
+
+def git_sources(repository: str, tag: str) -> str:
+    """A command that clones a release to `source`, for libraries whose packages lack the tests."""
+    return f"rm -rf source && git clone -q --depth 1 --branch {tag} https://github.com/{repository} source"
+
+
+def kafka_go_suite(work: Path) -> Path:
+    download = go_sources("github.com/segmentio/kafka-go@v0.4.51")
+    return prepare(work / "kafka-go-suite", None, download, "cd source && go test -vet=off -c -o suite") / "source"
+
+
+def sarama_suite(work: Path) -> Path:
+    build = (
+        "cd source && cp ../environment_test.go ."
+        r" && sed -Ei 's/^func (existingEnvironment|setupFunctionalTest|resetProxies)\(/func _(/' functional_test.go"
+        " && sed -i 's/minRequestLatencyInMs := 10/minRequestLatencyInMs := 0/' functional_producer_test.go"
+        " && go test -vet=off -tags functional -c -o suite"
+    )
+    return prepare(work / "sarama-suite", "sarama-suite", go_sources("github.com/IBM/sarama@v1.62.0"), build) / "source"
+
+
+def aiokafka_suite(work: Path) -> Path:
+    packages = "aiokafka==0.14.0 cramjam==2.15.0 pytest==9.0.2 pytest-asyncio==1.3.0 pytest-mock==3.15.1"
+    sources = git_sources("aio-libs/aiokafka", "v0.14.0")
+    download = f"{sources} && '{sys.executable}' -m venv . && bin/pip install -q {packages}"
+    # The tests then import the installed package, which has the compiled extensions.
+    build = "rm -r source/aiokafka && mv conftest.py source/tests"
+    return prepare(work / "aiokafka-suite", "aiokafka-suite", download, build) / "source"
+
+
+def kafkajs_suite(work: Path) -> Path:
+    sources = git_sources("tulios/kafkajs", "v2.2.4")
+    download = f"{sources} && npm install --no-audit --no-fund --no-package-lock --ignore-scripts"
+    edits = "s/:9095/:9102/; s/:9098/:9112/; s|./scripts/addPartitions.sh|node ../add-partitions.js|"
+    build = (
+        f"cd source && sed -i '{edits}' testHelpers/index.js"
+        # The ids of graven's brokers begin at 1.
+        r" && sed -i 's/of \[0, 1, 2]/of [1, 2, 3]/' src/producer/__tests__/idempotentProduceMessages.spec.js"
+    )
+    return prepare(work / "kafkajs-suite", "kafkajs-suite", download, build) / "source"

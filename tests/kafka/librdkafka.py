@@ -6,23 +6,12 @@ import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import brokers
 import fetch
 from harness import PATIENCE_S, Failed, Test, equal, free_ports
 
 # Most tests wait for timeouts of their own, so several fit on one core.
 JOBS = 8
-
-
-def start_node(test: Test) -> None:
-    """Starts a cluster of one node. Many tests assume that no leader changes, also on a busy machine."""
-    if test.bootstrap:
-        return
-    graven, home, port = test.options.graven, test.home / "cluster", free_ports(4)
-    settings = ["--set=wal.segment_bytes=16M", "--set=http.plain=true", f"--node=n1=127.0.0.1:{port}"]
-    test.run("init", [graven, "init", "--dir", home, *settings])
-    node = test.spawn("n1", [graven, "start", "--config", home / "n1/graven.toml"])
-    test.wait("the node to start", lambda: "ready" in node.lines)
-    test.bootstrap = f"127.0.0.1:{port + 3}"
 
 
 def write_settings(test: Test) -> dict[str, str]:
@@ -59,7 +48,7 @@ def passes(test: Test, runner: Path, environment: dict[str, str], name: str) -> 
 
 
 def check_suite(test: Test) -> None:
-    start_node(test)
+    test.bootstrap = test.bootstrap or brokers.start_graven(test, free_ports(4))
     names = re.findall(r"^(\d\S+) +passes", Path(__file__).with_suffix(".txt").read_text(), re.MULTILINE)
     runner, environment = fetch.librdkafka_suite(test.work) / "test-runner", write_settings(test)
     with ThreadPoolExecutor(JOBS) as pool:

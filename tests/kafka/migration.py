@@ -4,6 +4,7 @@ import json
 import ssl
 from pathlib import Path
 
+import brokers
 import fetch
 import wire
 from harness import NODES, STEADY, Cluster, Test, equal, free_ports, require
@@ -135,31 +136,9 @@ def check_mirror(test: Test) -> None:
     move_with_faults(Migration(test))
 
 
-def start_broker(test: Test) -> None:
-    port, java, properties = free_ports(2), fetch.java(test.work), test.home / "broker.properties"
-    properties.write_text(f"""
-        process.roles=broker,controller
-        node.id=1
-        controller.quorum.voters=1@127.0.0.1:{port + 1}
-        controller.listener.names=CONTROLLER
-        listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{port + 1}
-        log.dirs={test.home / "broker"}
-        log.retention.check.interval.ms=86400000
-        log.initial.task.delay.ms=86400000
-        offsets.topic.num.partitions=1
-        offsets.topic.replication.factor=1
-        transaction.state.log.num.partitions=1
-        transaction.state.log.replication.factor=1
-        transaction.state.log.min.isr=1
-    """)
-    test.run("format", [*java, "kafka.tools.StorageTool", "format", "-t", "4L6g3nShT-eMCtK--X86sw", "-c", properties])
-    test.spawn("broker", [*java, "kafka.Kafka", properties])
-    test.bootstrap = f"127.0.0.1:{port}"
-
-
 def check_mirror_kafka(test: Test) -> None:
     """The same from a real broker, and a topic with transactions and with a setting that graven refuses."""
-    start_broker(test)
+    test.bootstrap = brokers.start_kafka(test, free_ports(2))
     m = Migration(test)
     move_with_faults(m)
     m.topic = wire.create(test, "orders.transactions")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 
+import client_suites
 import compaction
 import delivery
 import exactly_once
@@ -28,6 +29,8 @@ import migration
 import programs
 import protocol
 import records
+import rules
+import sequences
 import software
 import transactions
 import units
@@ -37,6 +40,9 @@ from delivery import ADAPTERS
 CHECKS = {
     "protocol": (protocol.check_protocol,),
     "mutations": (protocol.check_mutations,),
+    "rules": (rules.check_rules,),
+    "eviction": (rules.check_eviction,),
+    "sequences": (sequences.check_sequences, fetch.java),
     "pipeline": (delivery.check_pipeline,),
     "units": (units.check_units,),
     "records": (records.check_records,),
@@ -68,6 +74,10 @@ CHECKS = {
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
     "librdkafka": (librdkafka.check_suite, fetch.librdkafka_suite, fetch.java),
+    **{
+        f"suite-{name}": (partial(client_suites.check_suite, name=name), suite.download)
+        for name, suite in client_suites.SUITES.items()
+    },
     "admin": (software.check_admin, fetch.java),
     "flink": (software.check_flink, fetch.flink, fetch.kcat),
     "spark": (software.check_spark, fetch.spark),
@@ -79,7 +89,7 @@ CHECKS = {
 }
 QUICK = (
     "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
-    " transactions gaps-kcat"
+    " transactions gaps-kcat rules"
 ).split()
 
 
@@ -117,6 +127,9 @@ def main():
     parser.add_argument("--bootstrap", metavar="HOST:PORT", help="test this broker instead of graven")
     parser.add_argument("--compare", metavar="HOST:PORT", help="compare the responses of `protocol` with this Kafka's")
     parser.add_argument("--jobs", type=int, help="checks that run at once (default: 1, or 6 for the quick set)")
+    parser.add_argument("--kafka", action="store_true", help="run `suite-CLIENT` against Kafka instead of graven")
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only these tests of `suite-CLIENT`")
+    parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_intermixed_args()
     if unknown := set(options.names) - CHECKS.keys():
         parser.error(f"unknown checks: {' '.join(unknown)}")
