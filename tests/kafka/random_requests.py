@@ -237,7 +237,7 @@ class Fetches(Client):
 
 
 VALUES = {
-    "cleanup.policy": ("delete", "compact", "compact,delete", "delete, compact"),
+    "cleanup.policy": ("delete", "compact", "compact,delete", "delete,compact"),
     "compression.type": ("producer", "gzip", "GZIP", "none"),
     "compression.gzip.level": ("-1", "0", "9", "10"),
     "delete.retention.ms": ("0", "-1", "+5"),
@@ -267,8 +267,8 @@ class Settings(Client):
     def edit(self, name: str) -> Fields:
         value = self.mostly(self.pick(*VALUES[name]), None, "", "soon")
         operation = self.pick(SET, SET, SET, SET, DELETE, DELETE, APPEND, SUBTRACT)
-        if operation in (APPEND, SUBTRACT) and value is not None:
-            value = value.replace(" ", "") or None
+        if operation in (APPEND, SUBTRACT):
+            value = value or None
         return {"name": name, "value": value, "operation": operation}
 
     def next_request(self) -> Request:

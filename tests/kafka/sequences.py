@@ -6,7 +6,6 @@
 import contextlib
 import re
 import select
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,15 +13,15 @@ from typing import Any
 
 import brokers
 import wire
-from harness import LONG, SEED, Test, free_ports, require
+from harness import LONG, PATIENCE_S, SEED, Test, free_ports, require
 from probe import VARYING
 from random_requests import PARTITIONS, Client, Fetches, Fields, Groups, Offsets, Request, Settings
 
 KINDS = (Groups, Groups, Groups, Offsets, Fetches, Settings)
 SEQUENCES = 600 if LONG else 120
 STEPS = 50
-# No response shows that a broker has taken in a join that waits, or that Kafka has applied a setting. So a pause
-# follows these requests, and a difference counts only if it shows with each of these pauses.
+# No response shows that a broker has taken in a join that waits. So a pause follows such a request, and a
+# difference counts only if it shows with each of these pauses.
 PAUSES_S = (0.05, 0.3, 1.5)
 RULES = re.findall(r"^(ignore|end) +(.+)", Path(__file__).with_suffix(".txt").read_text(), re.MULTILINE)
 
@@ -110,6 +109,20 @@ def create_topic(test: Test, address: str, name: str) -> None:
     test.wait(f"the topic {name}", lambda: all(map(is_served, range(PARTITIONS))))
 
 
+def await_settings(test: Test, address: str, marker: str, step: int) -> None:
+    """Waits until Kafka has applied all changes. It applies them in order, so a change of the topic `marker` tells."""
+    connection = wire.Connection(address)
+    resource = {"name": marker, "keys": ["flush.ms"], "configs": [{"name": "flush.ms", "value": str(step)}]}
+    connection.call("CreateTopics", topics=[marker])
+    connection.call("IncrementalAlterConfigs", resources=[resource])
+
+    def is_applied() -> bool:
+        [described] = connection.call("DescribeConfigs", resources=[resource])["resources"]
+        return [config["value"] for config in described["configs"]] == [str(step)]
+
+    test.wait("Kafka to apply a setting", is_applied)
+
+
 def attempt(test: Test, addresses: list[str], number: int, pause_s: float) -> Outcome:
     name = f"{test.prefix}-{number}-{pause_s}"
     clients = {address: KINDS[number % len(KINDS)](f"{SEED} {number}", name) for address in addresses}
@@ -119,18 +132,18 @@ def attempt(test: Test, addresses: list[str], number: int, pause_s: float) -> Ou
     outcome = Outcome()
     waiting: list[list[Call]] = []
     with contextlib.ExitStack() as stack:
-        for _ in range(STEPS):
+        for step in range(STEPS):
             calls = [Call(client, address, stack) for address, client in clients.items()]
             api = calls[0].request.api
             outcome.trace.append(f"{calls[0].request!r:.900}")
 
             if api in ("JoinGroup", "SyncGroup"):
                 waiting.insert(0, calls)
-            elif not outcome.compare(calls, 20 * pause_s):
+            elif not outcome.compare(calls, PATIENCE_S):
                 return outcome
 
             if api.endswith("AlterConfigs"):
-                time.sleep(pause_s)
+                await_settings(test, addresses[-1], f"{name}-marker", step)
             for pending in list(waiting):
                 if is_any_answered(pending, pause_s if api in ("JoinGroup", "SyncGroup", "LeaveGroup") else 0):
                     waiting.remove(pending)
