@@ -236,6 +236,13 @@ impl Checkpoints {
             return false;
         }
 
+        // A second checkpoint after an unfinished transaction would free nothing, and would take
+        // the space that is set aside for the transaction's copy.
+        let is_held = self.first_staged.is_some_and(|first| self.kept.last().is_some_and(|kept| kept.index >= first));
+        if is_held && ctx.space.room_for_files() == 0 {
+            return false;
+        }
+
         // Freeing must not wait for appends, which may be refused until it has happened.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
