@@ -1,10 +1,11 @@
 """A node under a limit of 512 MiB meets the full number of callers on all ports, with the largest records."""
 
 import contextlib
-import functools
 import json
+import multiprocessing
 import os
 import re
+import signal
 import ssl
 import struct
 import subprocess
@@ -14,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodes import HTTP, KAFKA, MIB, Cluster, Skipped, shell, wait_for
+from nodes import HTTP, KAFKA, MIB, Cluster, Skipped, shell
 
 LIMIT_BYTES = 512 * MIB
 PHASE_S = 15
@@ -85,56 +86,61 @@ class Manner:
 
 
 class Crowd:
-    """Callers under one name, who stay until `end`, or until the node disconnects them."""
+    """Callers under one name, who stay until their process ends, or until the node disconnects them."""
 
     def __init__(self, cluster: Cluster, node: str, manner: Manner) -> None:
         self._cluster = cluster
         self._node = node
         self._manner = manner
-        self._ended = threading.Event()
-        self._threads: list[threading.Thread] = []
-        self._processes: list[subprocess.Popen[bytes]] = []
+
+    @contextlib.contextmanager
+    def present(self, gather: Callable[["Crowd"], None]) -> Iterator[Callable[[], bool]]:
+        """Runs the crowd in a process. Yields a function that tells whether all callers have started."""
+        forking = multiprocessing.get_context("fork")
+        gathered = forking.Event()
+
+        def run() -> None:
+            os.setpgrp()
+            # Real callers have their own hosts, so these get only the processor time that is left.
+            os.nice(19)
+            gather(self)
+            gathered.set()
+            signal.pause()
+
+        process = forking.Process(target=run, daemon=True)
+        process.start()
+        yield lambda: gathered.is_set() or not process.is_alive()
+
+        assert process.pid and process.is_alive(), "the crowd has failed"
+        os.killpg(process.pid, signal.SIGKILL)
+        process.join()
 
     def add_sockets(self, count: int, kind: int, request: bytes) -> None:
         tls = self._cluster.tls("crowd")
         data = memoryview(request)[: len(request) - self._manner.withholds]
         for _ in range(count):
-            self._spawn(functools.partial(self._call, kind, tls, data))
+            threading.Thread(target=self._call, args=(kind, tls, data)).start()
 
     def add_commands(self, count: int, command: list[str], data: bytes = b"") -> None:
+        pipe = subprocess.PIPE
         for _ in range(count):
-            pipe = subprocess.PIPE
             process = subprocess.Popen(command, bufsize=0, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL)
             assert process.stdin and process.stdout
-            self._processes.append(process)
-            self._spawn(functools.partial(self._exchange, memoryview(data), process.stdin.write, process.stdout.read))
-
-    def end(self) -> None:
-        self._ended.set()
-        for process in self._processes:
-            process.kill()
-            process.wait()
-        for thread in self._threads:
-            thread.join()
-
-    def _spawn(self, work: Callable[[], None]) -> None:
-        self._threads.append(threading.Thread(target=work, daemon=True))
-        self._threads[-1].start()
+            arguments = (memoryview(data), process.stdin.write, process.stdout.read)
+            threading.Thread(target=self._exchange, args=arguments).start()
 
     def _call(self, kind: int, tls: ssl.SSLContext, data: memoryview) -> None:
         with contextlib.suppress(OSError), self._cluster.connect(self._node, kind, tls) as connection:
-            connection.settimeout(1)
             self._exchange(data, connection.send, connection.recv)
 
     def _exchange(self, data: memoryview, send: Callable[[memoryview], int], read: Callable[[int], bytes]) -> None:
-        while not self._ended.wait(0.1):
+        while True:
+            time.sleep(0.1)
             try:
                 if data:
                     data = data[send(data[: self._manner.sends]) :]
                 elif self._manner.reads and not read(self._manner.reads):
                     return
-            except TimeoutError:
-                continue
             except OSError:
                 return
 
@@ -173,28 +179,25 @@ class Trial:
         """Renews a lock, appends and checks readiness while a crowd is there."""
         cluster = self.cluster
         session = json.loads(cluster.request(self.node, "POST /v1/locks/http?wait=1m").body)["session"]
-        crowd = Crowd(cluster, self.node, manner)
-        gathering = threading.Thread(target=gather, args=(crowd,))
-        gathering.start()
-
         peak_mib = 0
         slowest_s = 0.0
-        deadline = time.monotonic() + PHASE_S
-        while gathering.is_alive() or time.monotonic() < deadline:
-            began = time.monotonic()
-            for line in (f"PUT /v1/sessions/{session}", "GET /readyz"):
-                answer = cluster.request(self.node, line)
-                assert answer.status == 200, f"{name}: {line}: {answer}"
 
-            # A connection that arrives among the crowd's, before they have names, may be told to retry.
-            wait_for("an append", lambda: cluster.request(self.node, "POST /v1/log?stream=own", b"x").status == 200, 8)
-            cluster.must("append --stream=own", b"x")
+        with Crowd(cluster, self.node, manner).present(gather) as has_gathered:
+            deadline = time.monotonic() + PHASE_S
+            while time.monotonic() < deadline or not has_gathered():
+                began = time.monotonic()
+                if not has_gathered():
+                    deadline = began + PHASE_S
 
-            slowest_s = max(slowest_s, time.monotonic() - began)
-            peak_mib = max(peak_mib, cluster.process_number(self.node, "RssAnon") // 1024)
-            time.sleep(0.2)
+                cluster.must("append --stream=own", b"x")
+                for line in ("GET /readyz", "POST /v1/log?stream=own", f"PUT /v1/sessions/{session}"):
+                    answer = cluster.request(self.node, line, b"x" if line.startswith("POST") else b"")
+                    assert answer.status == 200, f"{name}: {line}: {answer}"
 
-        crowd.end()
+                slowest_s = max(slowest_s, time.monotonic() - began)
+                peak_mib = max(peak_mib, cluster.process_number(self.node, "RssAnon") // 1024)
+                time.sleep(0.5)
+
         cluster.request(self.node, f"DELETE /v1/sessions/{session}")
         print(f"{name}: up to {peak_mib} MiB; a renewal, a probe and two appends took up to {slowest_s:.1f} s")
 

@@ -124,6 +124,16 @@ def members(cluster: Cluster) -> None:
     doctor.finds("even_voters", "4 voters")
 
 
+def crowded_port(cluster: Cluster) -> None:
+    cluster.launch("limits.connections=4", nodes=1)
+    for _ in range(4):
+        subprocess.Popen(cluster.command("read -q --follow"), stderr=subprocess.DEVNULL)
+
+    doctor = Doctor(cluster, "--timeout=3s")
+    doctor.finds("unreachable", "reached its limit")
+    doctor.is_silent("no_leader")
+
+
 def host(cluster: Cluster) -> None:
     need("faketime", "strace", "bindfs")
     cluster.launch()
@@ -360,6 +370,7 @@ ALL = (
     slow_syncs,
     elections,
     members,
+    crowded_port,
     host,
     files,
     copied_node,

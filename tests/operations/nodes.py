@@ -85,7 +85,7 @@ class Cluster:
     def start(self, name: str, wrapper: Sequence[str] = ()) -> None:
         command = [*wrapper, str(self.program), "start", f"--config=cluster/{name}/graven.toml"]
         with Path(f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, start_new_session=True)
+            process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, process_group=0)
         assert process.stdout and process.stdout.readline() == b"ready\n", f"{name} did not start"
         self.processes[name] = process
 
@@ -186,7 +186,7 @@ class Cluster:
         """Appends records to the log meanwhile."""
         source = f"while head -c {record_bytes} /dev/zero; do sleep {pause_s}; done"
         line = f"{source} | {shlex.join(self.command(f'append -q --chunk={record_bytes}'))} >/dev/null"
-        with subprocess.Popen(line, shell=True, start_new_session=True) as writer:
+        with subprocess.Popen(line, shell=True, process_group=0) as writer:
             try:
                 yield
             finally:

@@ -31,19 +31,15 @@ def connections(cluster: Cluster) -> None:
     for connection in crowd:
         connection.recv(100)
     refusal = cluster.request("n1", "GET /v1/log", client="crowd")
-    assert refusal.status == 429 and b"three quarters" in refusal.body, refusal
+    assert refusal.status == 429 and b"limit of open files" in refusal.body, refusal
     assert cluster.request("n1", "POST /v1/log", b"record").status == 200
 
+    # These name no caller, and are more than the node has files.
     tls = cluster.tls()
     crowd += [cluster.connect("n1", HTTP, tls) for _ in range(350)]
-
-    def is_refused() -> bool:
-        # Connections that were refused above make room when they end.
-        crowd.append(cluster.connect("n1", HTTP, tls))
-        return b"limit of open files" in cluster.request("n1", "GET /v1/log").body
-
-    wait_for("the limit of open files", is_refused)
     assert cluster.request("n1", f"PUT /v1/sessions/{session}").status == 200
+    assert cluster.request("n1", "POST /v1/log", b"record").status == 200
+    assert cluster.request("n1", "GET /v1/log").status == 200
     assert cluster.request("n1", "GET /livez").status == 200
     cluster.must("append --chunk=100K", bytes(4 * MIB))
 

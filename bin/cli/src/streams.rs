@@ -9,6 +9,7 @@ use graven_node::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
 use graven_protocol::archive::IsCompacted;
+use graven_protocol::topic_work::CountPartitions;
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use serde::Serialize;
 use serde_json::json;
@@ -236,6 +237,10 @@ impl Action {
             }
             Action::Trim { name, before } => {
                 let first = client.stream(name).trim(*before).await?;
+                if let Ok(count @ 2..) = client.run(&CountPartitions(name.clone())).await {
+                    out::note(global, format_args!("this has trimmed only partition 0 of {count}"));
+                }
+
                 let done = format_args!("the first offset of {name:?} is {first}");
                 out::print_done(global, &json!({"name": name, "first_offset": first}), done)
             }

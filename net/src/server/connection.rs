@@ -36,7 +36,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     let _counted = match context.client_limits.connect(&caller.name) {
         Ok(reservation) => reservation,
         Err(limit) => {
-            let sentence = limit.sentence("client connections", "max_connections");
+            let sentence = limit.sentence("client connections", "limits.connections");
             context.log(|more| tracing::warn!(client = %caller.name, "connection refused: {sentence}{more}"));
             connection.close(CLOSE_BUSY.into(), sentence.as_bytes());
             return;

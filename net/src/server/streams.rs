@@ -152,7 +152,7 @@ pub(super) fn reserve<S>(
 ) -> Result<Reservation, Failure> {
     check_role(caller, action)?;
     context.client_limits.subscribe(&caller.name).map_err(|limit| {
-        let sentence = limit.sentence("subscriptions", "twice max_connections");
+        let sentence = limit.sentence("subscriptions", "twice limits.connections");
         Failure::refused(ErrorCode::Unavailable, sentence)
     })
 }

@@ -29,6 +29,7 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
 use super::schedule::When;
+use super::topics::{partition_warning, with_warning};
 
 pub(crate) async fn answer(
     port: &HttpPort,
@@ -54,7 +55,13 @@ pub(crate) async fn answer(
     let limit = if request.is_lines { REQUEST_LIMIT } else { one_record };
     let received = port.bodies.receive(by, parts, body, limit).await?;
     if let Some(target) = &target {
-        return Box::pin(target.append(by, &request, &received.bytes)).await;
+        let response = Box::pin(target.append(by, &request, &received.bytes)).await?;
+        let may_have_keys = !matches!(request.format, InputFormat::Raw(RecordFields { key: None, .. }));
+        let warning = match target.stream_name().filter(|_| may_have_keys) {
+            Some(name) => partition_warning(by, name).await,
+            None => None,
+        };
+        return Ok(with_warning(response, warning));
     }
     let fence = match request.lock {
         Some(fence) => Some(by.node.under_lock(fence).await?),

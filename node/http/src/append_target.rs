@@ -50,6 +50,11 @@ struct Part {
 }
 
 impl Target {
+    /// The name that the request gave as `stream`; `None` if it names a topic.
+    pub(crate) fn stream_name(&self) -> Option<&str> {
+        matches!(self.kind, Kind::Stream).then_some(&self.name)
+    }
+
     /// Removes and parses the parameters `stream`, `topic` and `partition`. Returns `None` for a
     /// plain append to the log, which names no stream or topic.
     pub(crate) fn of(query: &mut Query) -> Result<Option<Target>, HttpError> {

@@ -6,6 +6,7 @@ use graven_net::transport::FORWARDED_STREAMS_MAX;
 use graven_node::config::HttpSection;
 use graven_node::handle::{Budget, Charge, NodeHandle};
 use hyper::Version;
+
 use hyper::header::{CONNECTION, HeaderValue};
 
 use super::connections::{Peer, connections_max};
@@ -17,6 +18,8 @@ pub(crate) struct CallerLimits {
     limit: usize,
     /// The setting from which `limit` follows.
     cause: &'static str,
+    /// Whether callers have credentials. Otherwise all have one name, and there are no shares.
+    has_names: bool,
     connections: Budget,
     http2_requests: Budget,
     lock_waiters: Budget,
@@ -25,12 +28,13 @@ pub(crate) struct CallerLimits {
 impl CallerLimits {
     pub(crate) fn new(config: &HttpSection) -> CallerLimits {
         let limit = connections_max(config);
-        // Without credentials, all callers have one name.
+
         let budget = |total| if config.plain { Budget::with_share(total, total) } else { Budget::new(total) };
 
         CallerLimits {
             limit,
             cause: if limit < config.connections { "its limit of open files" } else { "http.connections" },
+            has_names: !config.plain,
             connections: budget(limit),
             http2_requests: budget(limit.max(HTTP2_REQUESTS_MIN)),
             lock_waiters: budget(LOCK_WAITERS_MAX),
@@ -40,7 +44,9 @@ impl CallerLimits {
     /// Admits a request. Returns a charge that must last until its response is sent.
     pub(crate) fn admit(&self, peer: &Peer, caller: &Arc<str>, version: Version) -> Result<Option<Charge>, HttpError> {
         let CallerLimits { limit, cause, .. } = self;
-        if peer.is_beyond_limit {
+
+        // Connections that have named no caller yet must not keep out one that is within its share.
+        if peer.is_beyond_limit && !self.has_names {
             return Err(closing(
                 format!("the node has reached its limit of {limit} HTTP connections ({cause})"),
                 version,
@@ -49,7 +55,9 @@ impl CallerLimits {
 
         if peer.charge.get().is_none() {
             let Some(charge) = self.connections.try_one(caller) else {
-                let message = format!("the caller has three quarters of the node's {limit} HTTP connections ({cause})");
+                let message = format!(
+                    "the node's {limit} HTTP connections ({cause}) are in use, or the three quarters for one caller"
+                );
                 return Err(closing(message, version));
             };
             // A concurrent request on this connection may have been faster.

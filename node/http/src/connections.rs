@@ -1,6 +1,6 @@
 //! Accepts and serves HTTP connections.
 //!
-//! Beyond the limit `http.connections` there are a few reserved connections, on which only health
+//! Beyond the limit `http.connections` there are a few reserved connections, on which health
 //! checks, metrics and renewals of sessions are served. Otherwise monitoring would report a node
 //! with many callers as dead, and holders would lose their locks.
 
@@ -39,8 +39,8 @@ use super::{HttpPort, routes};
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) certificate: Option<Verified>,
-    /// Whether the connection was accepted beyond the limit `http.connections`. It then serves only
-    /// health checks, metrics and renewals.
+    /// Whether the connection was accepted beyond the limit `http.connections`. See `caller_limits`
+    /// for what it then serves.
     pub(crate) is_beyond_limit: bool,
     /// Counts the connection against the share of its first caller.
     pub(crate) charge: OnceLock<Charge>,

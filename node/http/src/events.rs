@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::Frame as BodyFrame;
-use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
@@ -63,7 +63,10 @@ pub(crate) fn refusal(parts: &Parts, error: HttpError) -> Response<Body> {
     let text = format!("retry: {}\n\n: {}\n\n", PAUSE.as_millis(), comment.trim_end());
     let first = futures_util::stream::iter([Ok(BodyFrame::data(Bytes::from(text)))]);
     let end = futures_util::stream::once(async { tokio::time::sleep(PAUSE).await }).filter_map(async |()| None);
+    let closes = response.headers().get(CONNECTION).map(|value| (CONNECTION, value.clone()));
+
     let mut response = Response::new(StreamBody::new(first.chain(end)).boxed_unsync());
+    response.headers_mut().extend(closes);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENTS));
     response
 }

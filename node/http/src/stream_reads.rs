@@ -34,6 +34,7 @@ use super::query::Query;
 use super::read::{READ_BYTES, each_record};
 use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
 use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing};
+use super::topics::{partition_warning, with_warning};
 
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
 const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
@@ -200,6 +201,8 @@ pub(crate) async fn answer(
         may_have_gaps: Arc::default(),
     };
     reader.touch().await;
+    let warning = partition_warning(by, &name).await;
+
     let mut attempts = BEGINNING_ATTEMPTS;
     loop {
         let from = match parameters.start {
@@ -220,7 +223,7 @@ pub(crate) async fn answer(
             Live::Events => reader.clone().follow(&info, from, parameters.cursor).await,
         };
         attempts -= 1;
-        match answered {
+        match answered.map(|response| with_warning(response, warning.clone())) {
             // Retry, because the stream's first message was trimmed between the lookup of its
             // offset and the read.
             Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}

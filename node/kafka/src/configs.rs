@@ -14,7 +14,7 @@ use super::session::Session;
 use super::setting_kinds::{DEFAULTS, Kind};
 use super::settings::{
     COMPACTION_LAGS, Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE,
-    check_compaction_lags, clock, items, retention_of,
+    check_compaction_lags, clock, deletes, items, retention_of,
 };
 use super::wire::{Decoded, Reader, Writer};
 
@@ -45,6 +45,13 @@ fn settings_of(topic: &Stream) -> Settings {
         }
         return settings;
     }
+
+    let has_limit = matches!(retention.keep, Keep::For(_)) || retention.keep_bytes.is_some();
+    if has_limit && !deletes(&settings) {
+        let policy = Vec::from_iter(items(&settings[POLICY]).chain(["delete"])).join(",");
+        settings.insert(POLICY.to_owned(), policy);
+    }
+
     let ms = match retention.keep {
         // A stream with its own size limit is exempt from the log's retention.
         Keep::AsLog if retention.keep_bytes.is_none() => None,

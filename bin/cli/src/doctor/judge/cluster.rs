@@ -22,7 +22,10 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         found.add(Level::Error, "certificate_refused", None, refused.clone(), advice);
     }
     found.credentials(None, "this client", &cluster.client, now_ms, "make a new one with `graven certs client`");
-    if cluster.status.leader.is_none() && cluster.refused.is_none() {
+
+    // A node that turns this client away may well be the leader.
+    let is_turned_away = cluster.refused.is_some() || cluster.status.nodes.iter().any(is_crowded);
+    if cluster.status.leader.is_none() && !is_turned_away {
         no_leader(&cluster.status.nodes, found);
     }
     members(cluster, found);
@@ -207,6 +210,12 @@ fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     cluster
 }
 
+/// Whether a node has refused this client because of its limit on connections.
+fn is_crowded(node: &NodeStatus) -> bool {
+    !node.reachable
+        && text_of(node, NodeStatus::UNREACHABLE_REASON).is_some_and(|why| why.contains("reached its limit"))
+}
+
 fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
     let (all, up) = (nodes.len(), nodes.iter().filter(|node| node.reachable).count());
     let peers = nodes.iter().filter_map(|node| Some((&node.name, text_of(node, UNREACHABLE_PEERS)?)));
@@ -273,6 +282,12 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     if let Some(refused) = cluster.refusals.get(&node.name) {
         let advice = "make a new certificate with `graven certs`, for the side that the message names";
         found.add(Level::Error, "certificate_refused", name, refused, advice);
+        return;
+    }
+    if is_crowded(node) {
+        let what = text_of(node, NodeStatus::UNREACHABLE_REASON).unwrap_or_default();
+        let advice = "the node runs; raise limits.connections, or give applications their own certificates";
+        found.add(Level::Error, "unreachable", name, what, advice);
         return;
     }
     if !node.reachable {
