@@ -8,6 +8,9 @@
 //! - [`Node`] embeds a node with a state machine of your own (feature `node`);
 //! - the `graven` command (feature `cli`, the default).
 //!
+//! The same [`Client`] also has named streams and topics, work queues, locks and elections, keys,
+//! transactions, scheduled records and backups.
+//!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use graven::{Client, ClientConfig, Start};
