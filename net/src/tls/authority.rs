@@ -69,7 +69,8 @@ impl Authority {
     /// # Errors
     /// As [`Authority::load_one`].
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, AuthorityError> {
-        let (dir, stage) = (dir.as_ref(), Replacement::of(dir.as_ref()));
+        let dir = dir.as_ref();
+        let stage = Replacement::of(dir);
         let second = || Self::load_one(dir.join(Replacement::DIR));
         let (first, second) = match stage {
             Replacement::None => return Self::load_one(dir),
@@ -92,6 +93,7 @@ impl Authority {
             let text = text_file::decode(bytes).map_err(|(_, what)| damaged(&file, what))?;
             Ok::<_, AuthorityError>((file, text))
         };
+
         let (certificate_file, certificate_pem) = read(AUTHORITY_CERTIFICATE)?;
         let (key_file, key_pem) = read(AUTHORITY_KEY)?;
         let key = KeyPair::from_pem(&key_pem).map_err(|cause| {
@@ -101,6 +103,7 @@ impl Authority {
                 damaged(&key_file, cause.to_string())
             }
         })?;
+
         let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|cause| damaged(&certificate_file, cause.to_string()))?;
         let cluster = match Identity::of_certificate(&der) {
@@ -110,6 +113,7 @@ impl Authority {
             }
             Err(cause) => return Err(damaged(&certificate_file, cause.to_string())),
         };
+
         if !holds_key(&der, &key) {
             return Err(AuthorityError::Mismatch { certificate: certificate_file, key: key_file });
         }
@@ -170,6 +174,7 @@ impl Authority {
         if id == 0 {
             return Err(AuthorityError::NodeZero);
         }
+
         let identity = Identity::Node(NodeIdentity { cluster: self.cluster, node: id, name: name.to_owned() });
         let mut sans = vec![dns(&server_name(name))?];
         for address in addresses {
@@ -181,6 +186,7 @@ impl Authority {
                 sans.push(san);
             }
         }
+
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(name, identity.uri(), sans, usages)
     }
@@ -220,6 +226,7 @@ impl Authority {
         params.extended_key_usages = usages;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
+
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key).map_err(AuthorityError::Generate)?;
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let certificate = params.signed_by(&key, &issuer).map_err(AuthorityError::Generate)?;

@@ -48,8 +48,8 @@ impl CertReport {
     pub fn name(&self) -> Option<&str> {
         match self.identity.as_ref().ok()? {
             Identity::Authority { .. } => None,
-            Identity::Node(it) => Some(&it.name),
-            Identity::Client(it) => Some(&it.name),
+            Identity::Node(node) => Some(&node.name),
+            Identity::Client(client) => Some(&client.name),
         }
     }
 
@@ -57,7 +57,7 @@ impl CertReport {
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         match self.identity.as_ref().ok()? {
-            Identity::Client(it) => Some(it.role),
+            Identity::Client(client) => Some(client.role),
             _ => None,
         }
     }
@@ -66,7 +66,7 @@ impl CertReport {
     #[must_use]
     pub fn node(&self) -> Option<u64> {
         match self.identity.as_ref().ok()? {
-            Identity::Node(it) => Some(it.node),
+            Identity::Node(node) => Some(node.node),
             _ => None,
         }
     }
@@ -100,28 +100,38 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
         let first = found.len();
         for der in parse_certificates(file, &read_small(file)?)? {
             let identity = Identity::of_certificate(&der).map_err(|cause| cause.to_string());
-            found.push((file.to_owned(), der, identity));
+            found.push(Certificate { file: file.to_owned(), der, identity });
         }
-        if matches!(found[first].2, Ok(Identity::Authority { .. })) {
-            authorities.push(found[first..].iter().map(|(_, der, _)| der.clone()).collect::<Vec<_>>());
+        if matches!(found[first].identity, Ok(Identity::Authority { .. })) {
+            authorities.push(found[first..].iter().map(|certificate| certificate.der.clone()).collect::<Vec<_>>());
         }
     }
+
     let roots = std::sync::Arc::new(roots(authorities));
-    let judged = found.into_iter().map(|(file, der, identity)| {
-        let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
-        let Dates { not_before, not_after } = dates(&der).unwrap_or(epoch);
-        let chain = match &identity {
-            Ok(Identity::Node(_) | Identity::Client(_)) if !roots.is_empty() => {
-                // Verifies the signature as of a time within the certificate's validity period,
-                // because expiry is reported separately.
-                let moment = now.clamp(not_before, not_after.max(not_before));
-                Some(vouched(&roots, &der, identity.as_ref().map_or(0, Identity::cluster), moment))
-            }
-            _ => None,
-        };
-        CertReport { file, identity, not_before, not_after, expired: now > not_after, chain }
-    });
-    Ok(judged.collect())
+    Ok(found.into_iter().map(|certificate| report(certificate, &roots, now)).collect())
+}
+
+/// A certificate that was read from `file`, and is not verified yet.
+struct Certificate {
+    file: PathBuf,
+    der: CertificateDer<'static>,
+    identity: Result<Identity, String>,
+}
+
+fn report(certificate: Certificate, roots: &std::sync::Arc<RootCertStore>, now: UnixTime) -> CertReport {
+    let Certificate { file, der, identity } = certificate;
+    let epoch = Dates { not_before: UnixTime(0), not_after: UnixTime(0) };
+    let Dates { not_before, not_after } = dates(&der).unwrap_or(epoch);
+    let chain = match &identity {
+        Ok(Identity::Node(_) | Identity::Client(_)) if !roots.is_empty() => {
+            // Verifies the signature as of a time within the certificate's validity period,
+            // because expiry is reported separately.
+            let moment = now.clamp(not_before, not_after.max(not_before));
+            Some(vouched(roots, &der, identity.as_ref().map_or(0, Identity::cluster), moment))
+        }
+        _ => None,
+    };
+    CertReport { file, identity, not_before, not_after, expired: now > not_after, chain }
 }
 
 /// Builds the trust store from all certificates in the given CA files. If any file contains a

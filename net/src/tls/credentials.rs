@@ -111,6 +111,7 @@ impl TlsIdentity {
         if seen.contents == contents {
             return Ok(Reload::Unchanged);
         }
+
         let replaced = self.replace(&contents);
         seen.contents = contents;
         seen.invalid = replaced.as_ref().err().map(ToString::to_string);
@@ -237,9 +238,8 @@ impl Credentials {
     /// to other programs, which verify host names.
     #[must_use]
     pub fn names_host(&self, host: &str) -> bool {
-        let (Some(leaf), Ok(host)) = (self.key.cert.first(), ServerName::try_from(host.trim_end_matches('.'))) else {
-            return false;
-        };
+        let Some(leaf) = self.key.cert.first() else { return false };
+        let Ok(host) = ServerName::try_from(host.trim_end_matches('.')) else { return false };
         ParsedCertificate::try_from(leaf).is_ok_and(|leaf| verify_server_name(&leaf, &host).is_ok())
     }
 
@@ -354,6 +354,7 @@ impl Credentials {
         let leaf = chain.first().ok_or_else(|| TlsError::Empty { file: files.certificate.clone() })?;
         let identity = Identity::of_certificate(leaf)
             .map_err(|cause| TlsError::Identity { file: files.certificate.clone(), cause })?;
+
         let Dates { not_before, not_after } =
             dates(leaf).map_err(|cause| TlsError::Identity { file: files.certificate.clone(), cause })?;
         if now < not_before {
@@ -362,6 +363,7 @@ impl Credentials {
         if now > not_after {
             return Err(TlsError::Expired { file: files.certificate.clone(), identity, not_after });
         }
+
         verifier::of_clients(&roots, identity.cluster())
             .map_err(TlsError::Config)?
             .verify_client_cert(leaf, &[], now.into())
@@ -370,6 +372,7 @@ impl Credentials {
                 ca: files.ca.clone(),
                 reason: verifier::reason(&cause),
             })?;
+
         let key = PrivateKeyDer::from_pem_slice(&contents.key).map_err(|cause| {
             if is_encrypted(&contents.key) {
                 TlsError::Encrypted { file: files.key.clone() }
@@ -383,6 +386,7 @@ impl Credentials {
             }
             other => TlsError::Parse { file: files.key.clone(), what: other.to_string() },
         })?;
+
         let authorities = parse_certificates(&files.ca, &contents.ca)?;
         Ok(Self { identity, not_after, roots, authorities, key: Arc::new(key) })
     }
@@ -533,6 +537,7 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
         Ok(bytes)
     };
     let bytes = read().map_err(|cause| TlsError::Read { file: file.to_owned(), cause })?;
+
     if bytes.len() > FILE_BYTES_MAX {
         return Err(TlsError::TooLarge { file: file.to_owned() });
     }

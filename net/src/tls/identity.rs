@@ -78,8 +78,8 @@ impl Identity {
     pub fn uri(&self) -> String {
         match self {
             Self::Authority { cluster } => format!("{SCHEME}{cluster:032x}/authority"),
-            Self::Node(it) => format!("{SCHEME}{:032x}/node/{}/{}", it.cluster, it.node, it.name),
-            Self::Client(it) => format!("{SCHEME}{:032x}/client/{}/{}", it.cluster, it.name, it.role),
+            Self::Node(holder) => format!("{SCHEME}{:032x}/node/{}/{}", holder.cluster, holder.node, holder.name),
+            Self::Client(holder) => format!("{SCHEME}{:032x}/client/{}/{}", holder.cluster, holder.name, holder.role),
         }
     }
 
@@ -99,6 +99,7 @@ impl Identity {
             .subject_alternative_name()
             .map_err(|cause| IdentityError::Certificate(cause.to_string()))?
             .ok_or(IdentityError::NoUri)?;
+
         let mut uris = names.value.general_names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
             _ => None,
@@ -107,6 +108,7 @@ impl Identity {
         if uris.next().is_some() {
             return Err(IdentityError::SeveralUris);
         }
+
         let Some((holder, query)) = uri.split_once('?') else { return Ok((Self::parse(uri)?, None)) };
         match (Self::parse(holder)?, Scope::from_query(query)) {
             (client @ Self::Client(_), Some(scope)) => Ok((client, Some(scope))),
@@ -123,6 +125,7 @@ impl Identity {
             return Err(malformed());
         }
         let cluster = u128::from_str_radix(hex, 16).map_err(|_| malformed())?;
+
         let identity = match parts.get(1..).unwrap_or_default() {
             ["authority"] => Self::Authority { cluster },
             ["node", id, name] => {
@@ -136,9 +139,10 @@ impl Identity {
             }
             _ => return Err(malformed()),
         };
+
         // Accept only the canonical spelling of the URI, so that node ids such as "007" and "+7"
         // are refused. Node id 0 is not valid either.
-        if identity.uri() != uri || matches!(&identity, Self::Node(it) if it.node == 0) {
+        if identity.uri() != uri || matches!(&identity, Self::Node(holder) if holder.node == 0) {
             return Err(malformed());
         }
         Ok(identity)
@@ -149,8 +153,12 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Authority { cluster } => write!(f, "authority of cluster {cluster:032x}"),
-            Self::Node(it) => write!(f, "node {} (id {}) of cluster {:032x}", it.name, it.node, it.cluster),
-            Self::Client(it) => write!(f, "client {} (role {}) of cluster {:032x}", it.name, it.role, it.cluster),
+            Self::Node(holder) => {
+                write!(f, "node {} (id {}) of cluster {:032x}", holder.name, holder.node, holder.cluster)
+            }
+            Self::Client(holder) => {
+                write!(f, "client {} (role {}) of cluster {:032x}", holder.name, holder.role, holder.cluster)
+            }
         }
     }
 }
@@ -166,8 +174,7 @@ pub(super) fn dates(der: &CertificateDer<'_>) -> Result<Dates, IdentityError> {
     let (_, parsed) = x509_parser::certificate::X509Certificate::from_der(der)
         .map_err(|cause| IdentityError::Certificate(cause.to_string()))?;
     let found = parsed.validity();
-    let (not_before, not_after) = (found.not_before.timestamp(), found.not_after.timestamp());
-    Ok(Dates { not_before: UnixTime(not_before), not_after: UnixTime(not_after) })
+    Ok(Dates { not_before: UnixTime(found.not_before.timestamp()), not_after: UnixTime(found.not_after.timestamp()) })
 }
 
 /// Checks the name of a node or a client: 1 to 40 characters of `a-z A-Z 0-9 - _`, with a letter or

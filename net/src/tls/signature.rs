@@ -54,12 +54,14 @@ pub fn check_signature(certificate: &[u8], message: &[u8], signature: &[u8]) -> 
 /// All certificates are in DER.
 ///
 /// # Errors
-/// None of them has.
+/// No authority in the list has signed the certificate.
 pub fn check_authority(certificate: &[u8], authorities: &[Vec<u8>]) -> Result<(), SignatureError> {
-    let (certificate, mut roots) = (CertificateDer::from(certificate), RootCertStore::empty());
+    let certificate = CertificateDer::from(certificate);
+    let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities.iter().map(|der| CertificateDer::from(&der[..])));
-    let (cluster, dates) =
-        (Identity::of_certificate(&certificate).map_err(error)?.cluster(), dates(&certificate).map_err(error)?);
+
+    let cluster = Identity::of_certificate(&certificate).map_err(error)?.cluster();
+    let dates = dates(&certificate).map_err(error)?;
     vouched(&Arc::new(roots), &certificate, cluster, dates.not_after)
         .map_err(|_| error("the signer's authority is unknown"))
 }

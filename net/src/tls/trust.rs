@@ -47,14 +47,60 @@ pub enum Lapse {
 /// The clients and addresses that have connected recently.
 #[derive(Debug, Default)]
 pub(super) struct Users {
-    /// The number of open connections and the time of the last use, keyed by client name and CA
-    /// name.
-    clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
+    clients: BTreeMap<ClientKey, Usage>,
     /// For each IP address, the last time at which a caller from that address refused this node's
     /// certificate.
     refusals: BTreeMap<IpAddr, UnixTime>,
     /// Rate limit for log lines about failed handshakes.
     lines: LogLimiter,
+}
+
+/// A client, and the name of the CA that issued its certificate.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ClientKey {
+    name: String,
+    issuer: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Usage {
+    connections: usize,
+    last_used: UnixTime,
+}
+
+impl Users {
+    fn on_connect(&mut self, key: ClientKey) {
+        let now = UnixTime::now();
+        let unused = self.of_client(&key.name).filter(|(_, usage)| usage.connections == 0);
+        let outdated: Vec<_> = unused.map(|(key, _)| key.clone()).collect();
+        for key in &outdated {
+            self.clients.remove(key);
+        }
+        if self.clients.len() >= USERS_MAX {
+            self.clients.retain(|_, usage| usage.connections > 0);
+        }
+
+        let usage = self.clients.entry(key).or_insert(Usage { connections: 0, last_used: now });
+        usage.connections += 1;
+        usage.last_used = now;
+    }
+
+    fn on_disconnect(&mut self, key: &ClientKey) {
+        let Some(usage) = self.clients.get_mut(key) else { return };
+        usage.connections -= 1;
+        usage.last_used = UnixTime::now();
+
+        // A client that has switched to another CA is no longer listed under its previous CA.
+        if usage.connections == 0 && self.of_client(&key.name).any(|(_, other)| other.connections > 0) {
+            self.clients.remove(key);
+        }
+    }
+
+    /// The entries of the client `name`, one for each CA.
+    fn of_client(&self, name: &str) -> impl Iterator<Item = (&ClientKey, &Usage)> {
+        let first = ClientKey { name: name.to_owned(), issuer: Vec::new() };
+        self.clients.range(first..).take_while(move |(key, _)| key.name == name)
+    }
 }
 
 impl TlsIdentity {
@@ -66,15 +112,7 @@ impl TlsIdentity {
         let client =
             if let Ok(Identity::Client(client)) = Identity::of_certificate(&leaf) { Some(client.name) } else { None };
         if let Some(name) = &client {
-            let (clients, now) = (&mut lock(self.users()).clients, UnixTime::now());
-            let of_name = clients.range((name.clone(), Vec::new())..).take_while(|((other, _), _)| other == name);
-            let outdated: Vec<_> = of_name.filter(|(_, (open, _))| *open == 0).map(|(key, _)| key.clone()).collect();
-            outdated.iter().for_each(|key| _ = clients.remove(key));
-            if clients.len() >= USERS_MAX {
-                clients.retain(|_, (open, _)| *open > 0);
-            }
-            let (open, last) = clients.entry((name.clone(), issuer.clone())).or_insert((0, now));
-            (*open, *last) = (*open + 1, now);
+            lock(self.users()).on_connect(ClientKey { name: name.clone(), issuer: issuer.clone() });
         }
         Trusted { tls: self.clone(), changes: self.watch(), leaf, issuer, client }
     }
@@ -91,7 +129,8 @@ impl TlsIdentity {
     pub fn note_refusal(&self, address: IpAddr) {
         let current = self.current();
         if current.first_of_two().is_some_and(|first| Some(first) != issuer_of(current.certificate()).as_deref()) {
-            let (refusals, now) = (&mut lock(self.users()).refusals, UnixTime::now());
+            let refusals = &mut lock(self.users()).refusals;
+            let now = UnixTime::now();
             if refusals.len() >= USERS_MAX {
                 refusals.pop_first();
             }
@@ -111,6 +150,7 @@ impl TlsIdentity {
             }
             Some(error) => super::verifier::reason(error),
         };
+
         let Some(suppressed) = lock(self.users()).lines.allow() else { return };
         let more = if suppressed > 0 { format!(" ({suppressed} more lines were suppressed)") } else { String::new() };
         tracing::info!(%address, "{protocol} client refused: {why}{more}");
@@ -134,14 +174,18 @@ impl TlsIdentity {
     /// Describes each client that still depends on the old CA during a CA rotation.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {
-        let (current, now) = (self.current(), UnixTime::now());
+        let current = self.current();
+        let now = UnixTime::now();
         let Some(first) = current.first_of_two() else { return Vec::new() };
+
         let Users { clients, refusals, .. } = &*lock(self.users());
-        let clients =
-            clients.iter().filter(|((_, issuer), _)| issuer == first).filter_map(|((name, _), used)| match used {
-                (1.., _) => Some(format!("{name} (connected)")),
-                (0, last) => (now.0 - last.0 < USE_SECONDS).then(|| format!("{name} (last at {last})")),
-            });
+        let clients = clients.iter().filter(|(key, _)| key.issuer == first).filter_map(|(key, usage)| {
+            if usage.connections > 0 {
+                return Some(format!("{} (connected)", key.name));
+            }
+            let is_recent = now.0 - usage.last_used.0 < USE_SECONDS;
+            is_recent.then(|| format!("{} (last at {})", key.name, usage.last_used))
+        });
         let refusals = refusals.iter().filter(|(_, last)| now.0 - last.0 < REFUSAL_SECONDS);
         clients.chain(refusals.map(|(at, last)| format!("{at} (refused this node's certificate at {last})"))).collect()
     }
@@ -191,14 +235,7 @@ impl fmt::Debug for Trusted {
 impl Drop for Trusted {
     fn drop(&mut self) {
         let Some(name) = self.client.take() else { return };
-        let (clients, key) = (&mut lock(self.tls.users()).clients, (name, std::mem::take(&mut self.issuer)));
-        let Some((open, last)) = clients.get_mut(&key) else { return };
-        (*open, *last) = (*open - 1, UnixTime::now());
-        // A client that has switched to another CA is no longer listed under its previous CA.
-        let mut of_name = clients.range((key.0.clone(), Vec::new())..).take_while(|((name, _), _)| *name == key.0);
-        if clients[&key].0 == 0 && of_name.any(|(_, (open, _))| *open > 0) {
-            clients.remove(&key);
-        }
+        lock(self.tls.users()).on_disconnect(&ClientKey { name, issuer: std::mem::take(&mut self.issuer) });
     }
 }
 

@@ -86,13 +86,14 @@ pub(crate) fn sentence(reason: &str) -> String {
     let line: String = reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect();
     let line = line.strip_prefix("invalid peer certificate: ").unwrap_or(&line);
     // The closing `))` is missing if the reason was truncated to fit into a packet.
-    let unwrapped = line.strip_prefix(WRAPPED.0).map(|rest| rest.strip_suffix(WRAPPED.1).unwrap_or(rest));
+    let unwrapped = line.strip_prefix(WRAPPER_PREFIX).map(|rest| rest.strip_suffix(WRAPPER_SUFFIX).unwrap_or(rest));
     let line = unwrapped.unwrap_or(line).trim();
     if line.is_empty() { "certificate refused without a reason".to_owned() } else { line.to_owned() }
 }
 
 /// The prefix and suffix that rustls prints around the message of a custom verifier's error.
-const WRAPPED: (&str, &str) = ("Other(OtherError(", "))");
+const WRAPPER_PREFIX: &str = "Other(OtherError(";
+const WRAPPER_SUFFIX: &str = "))";
 /// Close reasons are truncated to this length. The limit is longer than this module's own messages,
 /// to leave room for messages from other software.
 const REASON_CHARS_MAX: usize = 300;
@@ -256,6 +257,7 @@ fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
         Ok(identity) => identity,
         Err(unnamed) => return refused(unnamed.to_string()),
     };
+
     let dates = dates(der).ok();
     match (kind, dates) {
         (CertificateError::Expired | CertificateError::ExpiredContext { .. }, Some(Dates { not_after, .. })) => {
