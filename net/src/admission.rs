@@ -132,16 +132,19 @@ impl Admission {
         if !proven && state.pending.len() >= self.limits.slots / 2 {
             return refusal;
         }
+
         let hash = state.hasher.hash_one(source);
-        let mine = [hash, hash >> 32].map(|half| (half % CELLS as u64) as usize);
-        let mine = mine.into_iter().find(|cell| state.cells[*cell].has_one(now));
-        let Some(mine) = mine.filter(|_| state.all.has_one(now)) else { return refusal };
+        let own_cells = [hash, hash >> 32].map(|half| (half % CELLS as u64) as usize);
+        let own_cell = own_cells.into_iter().find(|cell| state.cells[*cell].has_one(now));
+        let Some(own_cell) = own_cell.filter(|_| state.all.has_one(now)) else { return refusal };
         if state.pending.len() >= self.limits.slots && !state.evict(now) {
             return refusal;
         }
+
         state.all.take(now);
-        state.cells[mine].take(now);
-        let (number, evicted) = (state.next, Arc::new(Notify::new()));
+        state.cells[own_cell].take(now);
+        let number = state.next;
+        let evicted = Arc::new(Notify::new());
         state.next += 1;
         state.pending.push(Pending { number, source, begun: None, evicted: evicted.clone() });
         Decision::Accept(HandshakeSlot { admission: self.clone(), number, evicted })
@@ -172,13 +175,16 @@ impl State {
     /// complete under load.
     fn evict(&mut self, now: Instant) -> bool {
         let mut held = HashMap::<Source, usize>::new();
-        self.pending.iter().for_each(|pending| *held.entry(pending.source).or_default() += 1);
-        let most = held.values().copied().max().unwrap_or(0);
+        for pending in &self.pending {
+            *held.entry(pending.source).or_default() += 1;
+        }
+        let max_held = held.values().copied().max().unwrap_or(0);
+
         let had_time = |begun: Instant| now.saturating_duration_since(begun) >= HANDSHAKE_TIME;
         let found = self
             .pending
             .iter()
-            .position(|pending| pending.begun.is_some_and(had_time) && held[&pending.source] == most);
+            .position(|pending| pending.begun.is_some_and(had_time) && held[&pending.source] == max_held);
         if let Some(at) = found {
             self.pending.remove(at).evicted.notify_one();
         }
@@ -203,12 +209,14 @@ impl HandshakeSlot {
         let mut last = self.admission.queue.lock().await;
         // Yields to running handshakes, so that an overloaded thread starts fewer new ones.
         tokio::task::yield_now().await;
+
         // Sleeps only if the start time is in the future. tokio's timers have a resolution of one
         // millisecond, so even a zero sleep would delay the handshake.
         let due = last.map(|last| last + INTERVAL).filter(|due| due.elapsed() <= TIMER_SLACK);
         if let Some(due) = due.filter(|due| *due > Instant::now()) {
             tokio::time::sleep_until(due.into()).await;
         }
+
         let now = Instant::now();
         *last = Some(due.unwrap_or(now));
         self.begin(now);

@@ -137,6 +137,7 @@ impl StreamReader for TcpReader {
             self.turn_bytes = 0;
             tokio::task::yield_now().await;
         }
+
         let read = poll_fn(|context| {
             // The buffer is on the stack: one buffer for each connection would take 16 MiB for a
             // thousand connections.
@@ -147,6 +148,7 @@ impl StreamReader for TcpReader {
             ready!(polled)?;
             io::Result::Ok(Bytes::copy_from_slice(buffer.filled())).into()
         });
+
         match (read.await, parts.first_mut()) {
             (Ok(bytes), Some(part)) if !bytes.is_empty() => {
                 *part = bytes;

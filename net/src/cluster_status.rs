@@ -25,42 +25,22 @@ pub fn assemble(
     reports: BTreeMap<String, Result<NodeReport, String>>,
 ) -> BoxFuture<'_, ClusterStatus> {
     Box::pin(async move {
-        let known = |name: &str| cluster.address(name);
         let best =
             reports.values().flatten().filter(|report| report.leader.is_some()).max_by_key(|report| report.status.term);
         // Only the leader's member list is certain to be current. A removed node may not even know
         // that it was removed.
         let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
-        let is_member: Option<BTreeSet<String>> =
+        let member_names: Option<BTreeSet<String>> =
             by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
         let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
         let leader = best.and_then(|report| report.leader.clone());
-        let members: BTreeMap<_, _> = reports
-            .values()
-            .flatten()
-            .flat_map(|report| &report.members)
-            .map(|member| (member.name.clone(), member.clone()))
-            .collect();
-        let mut nodes: BTreeMap<String, NodeStatus> = BTreeMap::new();
-        for (name, member) in &members {
-            let mut status = NodeStatus::unreachable(name.clone(), member.address.clone().or_else(|| known(name)));
-            (status.id, status.peer_address) = (Some(member.id), member.peer_address.clone());
-            nodes.insert(name.clone(), status);
-        }
-        for (name, report) in reports {
-            let unreachable = || NodeStatus::unreachable(name.clone(), known(&name));
-            let status = nodes.entry(name.clone()).or_insert_with(unreachable);
-            match report {
-                Ok(report) => *status = NodeStatus { reachable: true, ..report.status },
-                Err(reason) => {
-                    _ = status.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(NodeValue::Text(reason)))
-                }
-            }
-        }
+
+        let mut nodes = node_statuses(cluster, reports);
         for node in nodes.values_mut() {
-            let is_member = is_member.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
+            let is_member = member_names.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
             node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
         }
+
         if let Some(leader) = leader.as_ref().filter(|name| nodes.get(*name).is_some_and(|node| node.reachable)) {
             for (id, behind) in followers_of(cluster, leader).await {
                 if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id)) {
@@ -68,10 +48,44 @@ pub fn assemble(
                 }
             }
         }
+
         add_stop_reasons(cluster, &mut nodes).await;
         add_last_known_zones(&mut nodes);
         ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
     })
+}
+
+/// The status of each node that was asked, or that any report lists as a member.
+fn node_statuses(
+    cluster: &dyn Nodes,
+    reports: BTreeMap<String, Result<NodeReport, String>>,
+) -> BTreeMap<String, NodeStatus> {
+    let members: BTreeMap<_, _> = reports
+        .values()
+        .flatten()
+        .flat_map(|report| &report.members)
+        .map(|member| (member.name.clone(), member.clone()))
+        .collect();
+    let mut nodes: BTreeMap<String, NodeStatus> = BTreeMap::new();
+    for (name, member) in &members {
+        let mut status =
+            NodeStatus::unreachable(name.clone(), member.address.clone().or_else(|| cluster.address(name)));
+        status.id = Some(member.id);
+        status.peer_address = member.peer_address.clone();
+        nodes.insert(name.clone(), status);
+    }
+
+    for (name, report) in reports {
+        let unreachable = || NodeStatus::unreachable(name.clone(), cluster.address(&name));
+        let status = nodes.entry(name.clone()).or_insert_with(unreachable);
+        match report {
+            Ok(report) => *status = NodeStatus { reachable: true, ..report.status },
+            Err(reason) => {
+                status.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(NodeValue::Text(reason)));
+            }
+        }
+    }
+    nodes
 }
 
 /// Asks a node for its status report, for the damaged range of its log if any, and for the status
@@ -86,6 +100,7 @@ pub fn report_of<'a>(cluster: &'a dyn Nodes, name: &'a str) -> BoxFuture<'a, Res
             Response::Failed(failure) => return Err(failure.message),
             other => return Err(Failure::unexpected(&other).message),
         };
+
         if matches!(report.status.state, Some(NodeState::Recovering | NodeState::Damaged))
             && let Ok(Response::Damage(range)) = cluster.ask(name, Request::Damage).await
         {
@@ -113,7 +128,8 @@ async fn add_stop_reasons(cluster: &dyn Nodes, nodes: &mut BTreeMap<String, Node
     if nodes.values().all(|node| node.reachable) {
         return;
     }
-    let reachable: Vec<String> = nodes.values().filter(|it| it.reachable).map(|it| it.name.clone()).collect();
+
+    let reachable: Vec<String> = nodes.values().filter(|node| node.reachable).map(|node| node.name.clone()).collect();
     for name in reachable {
         let Ok(Response::Stopped(stopped)) = cluster.ask(&name, Request::Stopped).await else { continue };
         for (id, reason) in stopped {

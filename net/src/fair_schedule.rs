@@ -30,9 +30,8 @@ pub(crate) struct FairSchedule(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     permit: Permit,
-    /// The id and waker of each task that waits for the permit. Each connection has at most one
-    /// entry.
-    waiting: VecDeque<(u64, Waker)>,
+    /// The tasks that wait for the permit. Each connection has at most one entry.
+    waiting: VecDeque<WaitingTask>,
     last_number: u64,
 }
 
@@ -46,6 +45,12 @@ enum Permit {
     Given(u64),
 }
 
+#[derive(Debug)]
+struct WaitingTask {
+    number: u64,
+    waker: Waker,
+}
+
 impl FairSchedule {
     /// Acquires the permit for task `number`, or registers the task's waker and returns `false`.
     fn acquire(&self, number: u64, waker: &Waker) -> bool {
@@ -54,9 +59,9 @@ impl FairSchedule {
             state.permit = Permit::Taken;
             return true;
         }
-        match state.waiting.iter_mut().find(|(waiting, _)| *waiting == number) {
-            Some((_, old)) => old.clone_from(waker),
-            None => state.waiting.push_back((number, waker.clone())),
+        match state.waiting.iter_mut().find(|task| task.number == number) {
+            Some(task) => task.waker.clone_from(waker),
+            None => state.waiting.push_back(WaitingTask { number, waker: waker.clone() }),
         }
         false
     }
@@ -65,16 +70,16 @@ impl FairSchedule {
     fn release(&self) {
         let mut state = lock(&self.0);
         let next = state.waiting.pop_front();
-        state.permit = next.as_ref().map_or(Permit::Free, |(number, _)| Permit::Given(*number));
+        state.permit = next.as_ref().map_or(Permit::Free, |task| Permit::Given(task.number));
         drop(state);
-        if let Some((_, waker)) = next {
-            waker.wake();
+        if let Some(task) = next {
+            task.waker.wake();
         }
     }
 
     fn forget(&self, number: u64) {
         let mut state = lock(&self.0);
-        state.waiting.retain(|(waiting, _)| *waiting != number);
+        state.waiting.retain(|task| task.number != number);
         let was_given = state.permit == Permit::Given(number);
         drop(state);
         if was_given {
@@ -118,11 +123,12 @@ impl Future for FairTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let in_turn = self.long_polls & 1 != 0 && self.long_polls & 0b1110 != 0;
-        if in_turn && !self.schedule.acquire(self.number, context.waker()) {
+        let needs_permit = self.long_polls & 1 != 0 && self.long_polls & 0b1110 != 0;
+        if needs_permit && !self.schedule.acquire(self.number, context.waker()) {
             return Poll::Pending;
         }
-        if in_turn {
+
+        if needs_permit {
             // Schedule the release of the permit. `permit` is a waker that releases the permit when
             // woken. `yield_now` wakes it after all other ready tasks have run and the socket was
             // polled. This is done before the task is polled, so that a panic cannot leak the
@@ -130,6 +136,7 @@ impl Future for FairTask {
             let permit = Waker::from(self.schedule.clone());
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&permit));
         }
+
         let begun = Instant::now();
         let polled = self.task.as_mut().poll(context);
         let is_long = begun.elapsed() > LONG;

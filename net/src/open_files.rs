@@ -31,5 +31,6 @@ pub fn is_reserved(connection: &impl AsRawFd) -> bool {
     u64::try_from(connection.as_raw_fd()).is_ok_and(|number| number >= callers_max(limit()))
 }
 
-/// Up to 64 archive files, 128 requests to the bucket, 64 health checks, and a wide margin.
+/// Number of reserved descriptors: up to 64 archive files, 128 requests to the bucket, 64 health
+/// checks, and a wide margin.
 const RESERVED: u64 = 512;

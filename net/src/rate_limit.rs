@@ -24,10 +24,14 @@ impl TokenBucket {
     /// Refills the bucket for the time that has passed, and returns whether the bucket now holds a
     /// token.
     pub(crate) fn has_one(&mut self, now: Instant) -> bool {
+        self.refill(now);
+        self.level >= 1.0
+    }
+
+    fn refill(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
         self.level = (self.level + passed * self.per_second).min(self.burst);
         self.at = self.at.max(now);
-        self.level >= 1.0
     }
 
     pub(crate) fn take(&mut self, now: Instant) -> bool {
@@ -42,12 +46,12 @@ impl TokenBucket {
     /// The balance may go negative, but by at most one second's worth of tokens, because all users
     /// of the bucket must wait until it is positive again.
     pub(crate) fn force_take(&mut self, count: u32, now: Instant) {
-        self.has_one(now);
+        self.refill(now);
         self.level = (self.level - f64::from(count)).max(-self.per_second);
     }
 
     pub(crate) fn is_half_full(&mut self, now: Instant) -> bool {
-        self.has_one(now);
+        self.refill(now);
         self.level >= self.burst / 2.0
     }
 
@@ -115,11 +119,21 @@ const COST_MAX: Duration = Duration::from_secs(60);
 /// Rate limit for log lines that remote hosts can cause. It allows an initial burst, then one line
 /// a second.
 #[derive(Debug)]
-pub(crate) struct LogLimiter(Mutex<(TokenBucket, u64)>);
+pub(crate) struct LogLimiter {
+    state: Mutex<LogState>,
+}
+
+#[derive(Debug)]
+struct LogState {
+    bucket: TokenBucket,
+    /// Number of lines suppressed since the last logged line.
+    suppressed: u64,
+}
 
 impl Default for LogLimiter {
     fn default() -> LogLimiter {
-        LogLimiter(Mutex::new((TokenBucket::new(LINES_PER_SECOND, LINES_AT_ONCE, Instant::now()), 0)))
+        let bucket = TokenBucket::new(LINES_PER_SECOND, LINES_AT_ONCE, Instant::now());
+        LogLimiter { state: Mutex::new(LogState { bucket, suppressed: 0 }) }
     }
 }
 
@@ -127,7 +141,7 @@ impl LogLimiter {
     /// Returns `None` if the log line must be suppressed. Otherwise returns the number of lines
     /// suppressed since the last logged line.
     pub(crate) fn allow(&self) -> Option<u64> {
-        let (bucket, suppressed) = &mut *lock(&self.0);
+        let LogState { bucket, suppressed } = &mut *lock(&self.state);
         if bucket.take(Instant::now()) {
             return Some(std::mem::take(suppressed));
         }
@@ -160,7 +174,7 @@ mod tests {
         let limiter = LogLimiter::default();
         let written = (0..100).filter(|_| limiter.allow().is_some()).count();
         assert!((20..25).contains(&written), "{written}");
-        limiter.0.lock().unwrap().0.level = 1.0;
+        limiter.state.lock().unwrap().bucket.level = 1.0;
         assert_eq!(limiter.allow(), Some(100 - written as u64));
     }
 

@@ -55,7 +55,8 @@ impl RawSettings {
             Lane::Client => Profile::client(self.window_bytes),
         };
         let mut profile = Profile { mtu: self.mtu, ..profile };
-        (profile.streams.bidirectional, profile.streams.unidirectional) = (4, 0);
+        profile.streams.bidirectional = 4;
+        profile.streams.unidirectional = 0;
         profile
     }
 }
@@ -75,6 +76,7 @@ impl RawListener {
         let crypto = tls.current().quic_server(ALPN_RAW).map_err(io::Error::other)?;
         let mut config = quinn::ServerConfig::with_crypto(crypto);
         config.transport_config(settings.profile().build_bulk(Ipv4Addr::LOCALHOST.into()));
+
         let bound = transport::bind((Ipv4Addr::LOCALHOST, 0).into(), transport::SOCKET_BUFFER_BYTES)?;
         let runtime = Arc::new(crate::runtime::EndpointRuntime::default());
         let endpoint =
@@ -162,6 +164,7 @@ async fn answer(mut send: SendStream, mut recv: RecvStream) -> Option<()> {
     recv.read_exact(&mut head).await.ok()?;
     let [what, count @ ..] = head;
     let count = u64::from_le_bytes(count);
+
     match what {
         ECHO => echo(&mut send, &mut recv, usize::try_from(count).ok().filter(|len| *len <= ECHO_BYTES_MAX)?).await,
         DISCARD => {

@@ -18,7 +18,7 @@ use crate::lock::lock;
 /// Resolves `HOST:PORT`. The lookup continues if the future is dropped, and serves later calls.
 ///
 /// # Errors
-/// Why the name has not been resolved, neither now nor earlier.
+/// The lookup failed, and no earlier answer is remembered.
 pub async fn lookup(address: &str) -> Result<Vec<SocketAddr>, String> {
     match address.parse() {
         Ok(numeric) => Ok(vec![numeric]),
@@ -35,7 +35,7 @@ struct Resolver {
 struct Name {
     /// The last successful answer, or the last error if there was none.
     answer: Answer,
-    /// When the running lookup began. A name has at most one.
+    /// When the running lookup began. At most one lookup runs for each name.
     asked_at: Option<Instant>,
 }
 

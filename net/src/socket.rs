@@ -61,6 +61,7 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
         if is_ipv6_wildcard(address) {
             socket.set_only_v6(false)?;
         }
+
         // Errors are ignored, because the granted sizes are read back afterwards. If the requested
         // size is too large, Linux silently grants its maximum, and other systems return an error.
         let _refused_receive = socket.set_recv_buffer_size(buffer_bytes);
@@ -69,6 +70,7 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
         Ok(socket)
     })?;
     socket.set_nonblocking(true)?;
+
     let buffers = SocketBuffers {
         wanted: buffer_bytes,
         receive: receive_buffer(&socket)?,
@@ -186,22 +188,24 @@ impl AsyncUdpSocket for QuicSocket {
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.io.poll_recv_ready(cx))?;
-            let mut last = 0;
+            let mut final_count = 0;
             let read = self.io.try_io(Interest::READABLE, || {
                 let count = self.state.recv((&self.io).into(), buffers, metas)?;
                 let is_burst = metas[..count].iter().map(|meta| meta.len).sum::<usize>() >= BURST_BYTES;
                 if count == buffers.len().min(BATCH_SIZE) || is_burst || !cfg!(target_os = "linux") {
                     return Ok(count);
                 }
+
                 // On Linux, a read that does not fill all its packet buffers has emptied the
                 // socket. Report `WouldBlock`, so that tokio waits for readiness instead of reading
                 // again. A socket error could also cut a read short, but unconnected sockets report
                 // none.
-                last = count;
+                final_count = count;
                 Err(ErrorKind::WouldBlock.into())
             });
+
             match read {
-                Err(_) if last > 0 => return Poll::Ready(Ok(last)),
+                Err(_) if final_count > 0 => return Poll::Ready(Ok(final_count)),
                 Err(cause) if cause.kind() == ErrorKind::WouldBlock => {}
                 read => return Poll::Ready(read),
             }

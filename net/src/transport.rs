@@ -34,11 +34,11 @@ pub enum Mtu {
 }
 
 impl Mtu {
-    /// The limit in bytes of UDP payload. `most` is the limit for `Auto`, and also caps `AtMost`.
-    fn bytes(self, most: u16) -> u16 {
+    /// The limit in bytes of UDP payload. `max_bytes` is the limit for `Auto`, and caps `AtMost`.
+    fn bytes(self, max_bytes: u16) -> u16 {
         match self {
-            Self::Auto => most,
-            Self::AtMost(bytes) => bytes.clamp(MTU_MIN, most),
+            Self::Auto => max_bytes,
+            Self::AtMost(bytes) => bytes.clamp(MTU_MIN, max_bytes),
         }
     }
 }
@@ -162,6 +162,7 @@ impl Profile {
         let window = self.window_bytes.max(WINDOW_MIN);
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(mtu);
+
         config
             .send_window(self.send_window_bytes())
             .stream_receive_window(var_int(window.saturating_add(RECEIVE_RESERVE)))
@@ -177,6 +178,7 @@ impl Profile {
             .mtu_discovery_config(Some(discovery))
             .congestion_controller_factory(Arc::new(CubicFactory::new(INITIAL_CONGESTION_WINDOW, self.distant_window)))
             .datagram_receive_buffer_size(None);
+
         let mut frequency = AckFrequencyConfig::default();
         frequency
             .ack_eliciting_threshold(VarInt::from_u32(ACK_EVERY))
@@ -255,6 +257,7 @@ pub fn endpoint(buffers: SocketBuffers, reset_key: Option<&ResetKey>) -> Endpoin
         }
         None => EndpointConfig::default(),
     };
+
     let largest = datagram_max(buffers.receive);
     if config.max_udp_payload_size(largest).is_err() {
         // quinn refuses only datagram sizes below 1200, so this error should not occur.

@@ -108,10 +108,11 @@ impl BulkClient {
     /// # Cancel safety
     /// Dropping the future closes the connection.
     pub async fn connect(config: BulkConfig, tls: &TlsIdentity) -> Result<BulkClient, BulkError> {
-        let failed = |reason: String| Dial::Unreachable(reason).named(&config);
+        let failed = |reason: String| DialError::Unreachable(reason).named(&config);
         // Fails before dialling if this node's own certificate cannot be used.
         crypto(tls).map_err(|cause| cause.named(&config))?;
         let addresses = resolve::lookup(&config.address).await.map_err(failed)?;
+
         let mut last = failed("its host name has no address".to_owned());
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             match dial_with_fitting_window(&config, tls, address).await {
@@ -151,6 +152,7 @@ impl BulkClient {
     pub async fn checkpoint(&self, resume: Option<(&[u8], u64)>) -> Result<CheckpointStream, BulkError> {
         let (meta, at) = resume.unwrap_or((&[], 0));
         let mut blocks = self.request(&Request::Checkpoint { meta: meta.to_vec(), at }).await?;
+
         let Some((Tag::Checkpoint, bytes)) = blocks.next().await? else {
             return Err(blocks.malformed("a checkpoint without its head"));
         };
@@ -193,6 +195,7 @@ impl BulkClient {
         let (begun, chunk) = resume.map_or((Bytes::new(), 0), |resume| (resume.head, resume.chunk));
         let request = Request::Snapshot { wanted, head: begun.to_vec(), chunk, max_chunks };
         let mut blocks = self.request(&request).await?;
+
         let Some((Tag::Snapshot, bytes)) = blocks.next().await? else {
             return Err(blocks.malformed("a snapshot without its head"));
         };
@@ -201,6 +204,7 @@ impl BulkClient {
         if head.chunk > head.chunks || (head.chunk != 0 && (head.chunk != chunk || head.head != begun)) {
             return Err(blocks.malformed("a snapshot from another chunk than requested"));
         }
+
         let end = head.chunks.min(head.chunk.saturating_add(max_chunks));
         Ok(SnapshotStream { blocks, head: head.head.into(), chunks: head.chunks, next: head.chunk, end })
     }
@@ -235,6 +239,7 @@ impl BulkClient {
         let opened = opened.map_err(|_| lost("it accepts no request".to_owned()))?;
         let (mut send, receive) = opened.map_err(|cause| lost(cause.to_string()))?;
         write_message::<REQUEST_BYTES_MAX>(&mut send, request).await.map_err(|cause| lost(cause.to_string()))?;
+
         Ok(Blocks {
             name: self.name.clone(),
             address: self.address.clone(),
@@ -293,11 +298,13 @@ impl FrameStream {
             Ok(frame)
         });
         let frame = parsed.map_err(|cause| self.blocks.malformed(&cause.to_string()))?;
+
         let index = frame.header().index;
         if index != self.next || index > self.last {
-            let words = format!("entry {index}, expected entry {} of at most {}", self.next, self.last);
-            return Err(self.blocks.malformed(&words));
+            let reason = format!("entry {index}, expected entry {} of at most {}", self.next, self.last);
+            return Err(self.blocks.malformed(&reason));
         }
+
         self.next += 1;
         self.chain = Some(frame.header().chain);
         Ok(frame)
@@ -434,7 +441,7 @@ impl Blocks {
         loop {
             let head = self.buffer.first_chunk::<BLOCK_HEAD_BYTES>().copied();
             if let Some(head) = head {
-                let (tag, len) = decode_block_head(head).map_err(|words| self.malformed(&words))?;
+                let (tag, len) = decode_block_head(head).map_err(|reason| self.malformed(&reason))?;
                 if self.buffer.len() >= BLOCK_HEAD_BYTES + len {
                     let block = self.buffer.split_to(BLOCK_HEAD_BYTES + len).freeze();
                     return self.take(tag, block.slice(BLOCK_HEAD_BYTES..));
@@ -469,6 +476,7 @@ impl Blocks {
             self.rate_limit.pass(self.unpaced).await;
             self.unpaced = 0;
         }
+
         let mut chunks: [Bytes; READ_CHUNKS] = std::array::from_fn(|_| Bytes::new());
         match tokio::time::timeout(self.stall_timeout, self.receive.read_chunks(&mut chunks)).await {
             Ok(Ok(Some(count))) => {
@@ -498,35 +506,36 @@ impl Blocks {
     }
 }
 
-enum Dial {
+enum DialError {
     Unreachable(String),
     Unwelcome(String),
 }
 
-impl Dial {
+impl DialError {
     fn named(self, config: &BulkConfig) -> BulkError {
-        let (name, address) = (config.name.clone(), config.address.clone());
+        let name = config.name.clone();
+        let address = config.address.clone();
         match self {
-            Dial::Unreachable(reason) => BulkError::Unreachable { name, address, reason },
-            Dial::Unwelcome(reason) => BulkError::Unwelcome { name, address, reason },
+            DialError::Unreachable(reason) => BulkError::Unreachable { name, address, reason },
+            DialError::Unwelcome(reason) => BulkError::Unwelcome { name, address, reason },
         }
     }
 
-    fn of(cause: &ConnectionError) -> Dial {
+    fn of(cause: &ConnectionError) -> DialError {
         if let ConnectionError::ApplicationClosed(close) = cause
             && close.error_code == CLOSE_UNAUTHENTICATED.into()
         {
-            return Dial::Unwelcome(String::from_utf8_lossy(&close.reason).into_owned());
+            return DialError::Unwelcome(String::from_utf8_lossy(&close.reason).into_owned());
         }
         match Alert::of(cause).filter(Alert::is_about_certificate) {
-            Some(alert) => Dial::Unwelcome(alert.sentence),
-            None => Dial::Unreachable(cause.to_string()),
+            Some(alert) => DialError::Unwelcome(alert.sentence),
+            None => DialError::Unreachable(cause.to_string()),
         }
     }
 }
 
-fn crypto(tls: &TlsIdentity) -> Result<Arc<QuicClientConfig>, Dial> {
-    tls.current().quic_client(ALPN_BULK).map_err(|cause| Dial::Unwelcome(cause.to_string()))
+fn crypto(tls: &TlsIdentity) -> Result<Arc<QuicClientConfig>, DialError> {
+    tls.current().quic_client(ALPN_BULK).map_err(|cause| DialError::Unwelcome(cause.to_string()))
 }
 
 /// Builds the QUIC settings for fetching. `window` is the flow-control window of each stream, in
@@ -536,12 +545,14 @@ fn quic_config(
     tls: &TlsIdentity,
     window: u64,
     remote: IpAddr,
-) -> Result<quinn::ClientConfig, Dial> {
+) -> Result<quinn::ClientConfig, DialError> {
     let mut quic = quinn::ClientConfig::new(crypto(tls)?);
     let mut profile = Profile::peer_append(REQUEST_WINDOW_BYTES);
     profile.mtu = config.mtu;
     // The serving node opens no streams.
-    (profile.streams.bidirectional, profile.streams.unidirectional) = (0, 0);
+    profile.streams.bidirectional = 0;
+    profile.streams.unidirectional = 0;
+
     let mut transport = profile.build(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
         // The connection's receive window is the sum of all stream windows, so that an unread
@@ -561,16 +572,17 @@ async fn dial_with_fitting_window(
     config: &BulkConfig,
     tls: &TlsIdentity,
     address: SocketAddr,
-) -> Result<(quinn::Endpoint, quinn::Connection), Dial> {
-    let endpoint = transport::dialling(address).map_err(|cause| Dial::Unreachable(cause.to_string()))?;
+) -> Result<(quinn::Endpoint, quinn::Connection), DialError> {
+    let endpoint = transport::dialling(address).map_err(|cause| DialError::Unreachable(cause.to_string()))?;
     let near = dial(config, &endpoint, quic_config(config, tls, STREAM_WINDOW_BYTES, address.ip())?, address);
-    let silent = |_| Dial::Unreachable(format!("no answer within {} ms", config.dial_timeout.as_millis()));
+    let silent = |_| DialError::Unreachable(format!("no answer within {} ms", config.dial_timeout.as_millis()));
     let near = tokio::time::timeout(config.dial_timeout, near).await.map_err(silent)??;
 
     let window = bandwidth_delay_bytes(near.min_rtt());
     if window < LONG_PATH_BYTES {
         return Ok((endpoint, near));
     }
+
     let far = dial(config, &endpoint, quic_config(config, tls, window, address.ip())?, address);
     // If the second connection, with larger windows, fails, keep the first one (`near`). It works,
     // only more slowly.
@@ -586,23 +598,26 @@ async fn dial(
     endpoint: &quinn::Endpoint,
     quic: quinn::ClientConfig,
     address: SocketAddr,
-) -> Result<quinn::Connection, Dial> {
+) -> Result<quinn::Connection, DialError> {
     let connecting = endpoint.connect_with(quic, address, &server_name(&config.name));
-    let connection =
-        connecting.map_err(|cause| Dial::Unreachable(cause.to_string()))?.await.map_err(|cause| Dial::of(&cause))?;
+    let connection = connecting
+        .map_err(|cause| DialError::Unreachable(cause.to_string()))?
+        .await
+        .map_err(|cause| DialError::of(&cause))?;
+
     match exchange_hellos(config, &connection).await {
         Ok(Reply::Welcome(welcome)) if welcome.node == config.node => Ok(connection),
         Ok(Reply::Welcome(welcome)) => {
-            Err(Dial::Unwelcome(format!("it is node {}, expected node {}", welcome.node, config.node)))
+            Err(DialError::Unwelcome(format!("it is node {}, expected node {}", welcome.node, config.node)))
         }
-        Ok(Reply::Refused(peer::Refusal::Malformed(words))) => Err(Dial::Unreachable(words)),
-        Ok(Reply::Refused(refusal)) => Err(Dial::Unwelcome(refusal.to_string())),
+        Ok(Reply::Refused(peer::Refusal::Malformed(reason))) => Err(DialError::Unreachable(reason)),
+        Ok(Reply::Refused(refusal)) => Err(DialError::Unwelcome(refusal.to_string())),
         // In TLS 1.3 the dialling side completes its handshake before the other side has verified
         // the certificate. A refused certificate then appears as the close reason of the
         // connection.
-        Err(cause) => {
-            Err(connection.close_reason().map_or(Dial::Unreachable(cause.to_string()), |cause| Dial::of(&cause)))
-        }
+        Err(cause) => Err(connection
+            .close_reason()
+            .map_or(DialError::Unreachable(cause.to_string()), |cause| DialError::of(&cause))),
     }
 }
 

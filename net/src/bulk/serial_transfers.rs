@@ -61,7 +61,9 @@ impl Transfer<'_> {
         } else if self.active.is_none() {
             self.active = timeout(self.all.wait_max, self.all.active.lock()).await.ok();
         }
-        let (begun, mut send) = (Instant::now(), pin!(send));
+
+        let begun = Instant::now();
+        let mut send = pin!(send);
         let sent = match timeout(self.all.stall, &mut send).await {
             Ok(sent) => sent,
             Err(_) => {
@@ -69,6 +71,7 @@ impl Transfer<'_> {
                 send.await
             }
         };
+
         self.chunks += 1;
         self.took += begun.elapsed();
         sent

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use graven_protocol::{CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED};
 use graven_raft::NodeId;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::serial_transfers::SerialTransfers;
@@ -69,6 +69,7 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
             return;
         }
     };
+
     match tokio::time::timeout(bulk.handshake_timeout, answer_hello(&bulk, &connection, &verified)).await {
         Ok(Ok(())) => {}
         Ok(Err(sentence)) => {
@@ -84,6 +85,7 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
             return;
         }
     }
+
     tracing::debug!(from = %verified.identity, "node connected for a fetch");
     bulk.source.congestion().apply_to(&connection);
 
@@ -91,6 +93,7 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
     // chunk against the window until the whole chunk is acknowledged.
     let path = bandwidth_delay_bytes(connection.min_rtt());
     connection.set_send_window(SEND_WINDOW_BYTES.max(path + path / 4));
+
     let mut draining = bulk.draining.clone();
     tokio::select! {
         () = accept_streams(&bulk, &connection) => {}
@@ -115,6 +118,7 @@ async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified)
     let hello = PREAMBLE.read::<Hello>(&mut receive).await.map_err(|cause| cause.to_string())?;
     let local = bulk.source.local();
     let admitted = hello.and_then(|hello| admit(&hello, verified, local, &bulk.source.roster()));
+
     let reply = match &admitted {
         Ok(()) => {
             Reply::Welcome(Welcome { version: PREAMBLE.newest, node: local.node, incarnation: local.incarnation })
@@ -146,26 +150,30 @@ async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
     loop {
         tokio::select! {
             accepted = connection.accept_bi() => {
-                let Ok((mut send, receive)) = accepted else { return };
-                let (bulk, slot) = (bulk.clone(), slots.clone().try_acquire_owned());
-                streams.spawn(boxed(async move {
-                    let ended = match slot {
-                        Ok(_slot) => answer(&bulk, &mut send, receive).await,
-                        Err(_) => write(&mut send, refusal_block(&Refusal::Busy).into()).await,
-                    };
-                    match ended {
-                        Ok(()) => {
-                            let _ = send.finish();
-                            let _ = tokio::time::timeout(WRITE_STALL, send.stopped()).await;
-                        }
-                        Err(sentence) => {
-                            tracing::debug!("fetch ended: {sentence}");
-                            let _ = send.reset(CLOSE_PROTOCOL.into());
-                        }
-                    }
-                }));
+                let Ok((send, receive)) = accepted else { return };
+                let slot = slots.clone().try_acquire_owned().ok();
+                streams.spawn(boxed(serve_stream(bulk.clone(), slot, send, receive)));
             }
             Some(_) = streams.join_next() => {}
+        }
+    }
+}
+
+/// Answers one request, or refuses it if it has no `slot`. Then ends the stream.
+async fn serve_stream(bulk: Arc<Bulk>, slot: Option<OwnedSemaphorePermit>, mut send: SendStream, receive: RecvStream) {
+    let ended = match slot {
+        Some(_slot) => answer(&bulk, &mut send, receive).await,
+        None => write(&mut send, refusal_block(&Refusal::Busy).into()).await,
+    };
+
+    match ended {
+        Ok(()) => {
+            let _ = send.finish();
+            let _ = tokio::time::timeout(WRITE_STALL, send.stopped()).await;
+        }
+        Err(sentence) => {
+            tracing::debug!("fetch ended: {sentence}");
+            let _ = send.reset(CLOSE_PROTOCOL.into());
         }
     }
 }
@@ -177,6 +185,7 @@ async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> 
         Ok(Err(cause)) => return write(send, refusal_block(&Refusal::Malformed(cause.to_string())).into()).await,
         Err(_) => return Err("no request in time".to_owned()),
     };
+
     let refused = match request {
         Request::Frames { wanted, max_bytes } => send_frames(bulk, send, wanted, max_bytes).await?,
         Request::Checkpoint { meta, at } => send_checkpoint(bulk, send, &meta, at).await?,
@@ -193,6 +202,7 @@ async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> 
             None
         }
     };
+
     match refused {
         Some(refusal) => write(send, refusal_block(&refusal).into()).await,
         None => write(send, block(Tag::End, &[]).into()).await,
@@ -210,15 +220,19 @@ async fn send_frames(
     if wanted.first == 0 || wanted.last < wanted.first {
         return Ok(Some(Refusal::Malformed(format!("entries {} to {}", wanted.first, wanted.last))));
     }
-    let (mut sent, mut buffer) = (0, ChunkBuffer::default());
+
+    let mut sent = 0;
+    let mut buffer = ChunkBuffer::default();
     while wanted.first <= wanted.last && (sent == 0 || sent < max_bytes) {
-        let (source, range) = (bulk.source.clone(), wanted);
+        let source = bulk.source.clone();
+        let range = wanted;
         let room = usize::try_from(max_bytes - sent.min(max_bytes)).unwrap_or(usize::MAX).min(BATCH_BYTES);
         let frames = match blocking(move || source.frames(range, room)).await? {
             Ok(frames) if frames.is_empty() => return Ok(Some(Refusal::NotYet { last: wanted.first - 1 })),
             Ok(frames) => frames,
             Err(refusal) => return Ok(Some(refusal)),
         };
+
         for frame in &frames {
             sent += frame.encoded_len() as u64;
             wanted.first = frame.header().index + 1;
@@ -234,16 +248,19 @@ async fn send_frames(
 }
 
 async fn send_checkpoint(bulk: &Bulk, send: &mut SendStream, meta: &[u8], at: u64) -> Result<Option<Refusal>, String> {
-    let (source, place) = (bulk.source.clone(), meta.to_vec());
+    let source = bulk.source.clone();
+    let place = meta.to_vec();
     let reader = match blocking(move || source.checkpoint_from(&place)).await? {
         Ok(reader) => reader,
         Err(refusal) => return Ok(Some(refusal)),
     };
+
     let size = reader.size();
     let mut at = if reader.meta() == meta && at <= size { at } else { 0 };
     let head = CheckpointHead { meta: reader.meta().to_vec(), size, at };
     let head = wire::encode::<CHECKPOINT_HEAD_BYTES_MAX>(&head).map_err(|cause| cause.to_string())?;
     write(send, block(Tag::Checkpoint, &head).into()).await?;
+
     let reader = Arc::new(Mutex::new(reader));
     while at < size {
         let len = usize::try_from(size - at).unwrap_or(usize::MAX).min(BATCH_BYTES);
@@ -283,16 +300,19 @@ async fn send_snapshot(
     chunk: u64,
     max_chunks: u64,
 ) -> Result<Option<Refusal>, String> {
-    let (source, begun) = (bulk.source.clone(), head.clone());
+    let source = bulk.source.clone();
+    let begun = head.clone();
     let reader = match blocking(move || source.snapshot(wanted, &begun)).await? {
         Ok(reader) => reader,
         Err(refusal) => return Ok(Some(refusal)),
     };
+
     let chunks = reader.chunks();
     let first = if reader.head() == head && chunk <= chunks { chunk } else { 0 };
     let head = SnapshotHead { head: reader.head().to_vec(), chunks, chunk: first };
     let head = wire::encode::<SNAPSHOT_BLOCK_BYTES_MAX>(&head).map_err(|cause| cause.to_string())?;
     write(send, block(Tag::Snapshot, &head).into()).await?;
+
     let reader = Arc::new(Mutex::new(reader));
     let end = chunks.min(first.saturating_add(max_chunks));
     // Reads run one chunk ahead, so that reading from the disk overlaps with sending.
@@ -305,6 +325,7 @@ async fn send_snapshot(
             Err(refusal) => return Ok(Some(refusal)),
         };
         next = (number + 1 < end).then(|| read_chunk(&reader, number + 1));
+
         let sending = async {
             write(send, Bytes::copy_from_slice(&block_head(Tag::Chunk, chunk.len()))).await?;
             write(send, chunk).await

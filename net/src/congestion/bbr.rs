@@ -78,8 +78,8 @@ impl Bbr {
         let Some(bandwidth) = self.rates.iter().copied().reduce(f64::max) else { return };
 
         let window = if phase >= CYCLE_ROUNDS - DRAIN_ROUNDS {
-            // The latest rate, because the maximum would leave a queue on a path that has just
-            // become slower, and that queue would count as its round trip.
+            // Uses the latest rate. The maximum would leave a queue on a path that has just become
+            // slower, and that queue would count towards the path's round trip.
             self.rates[0] * self.min_rtt.as_secs_f64() * DRAIN_GAIN
         } else {
             bandwidth * self.min_rtt.mul_f64(GAIN).max(self.min_rtt + ACK_DELAY).as_secs_f64()
