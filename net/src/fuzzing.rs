@@ -34,7 +34,7 @@ use serde::de::DeserializeOwned;
 
 use crate::chunk_queue::{ChunkQueue, body_for};
 use crate::client::Records;
-use crate::peer::append::{encode_head, read_append};
+use crate::peer::append::{ReceivedAppend, encode_head, read_append};
 use crate::peer::chunk_reader::{ChunkReader, ChunkSource};
 use crate::peer::hello::{
     HELLO_BYTES_MAX, Hello as PeerHello, LocalNode, PREAMBLE, PREAMBLE_BYTES, Reply, Welcome as PeerWelcome,
@@ -78,10 +78,12 @@ fn groups(rest: &[u8], cut: u8) {
     let mut chunks = ChunkQueue::default();
     pieces(rest, cut).into_iter().for_each(|piece| chunks.push(piece));
     assert_eq!(chunks.len(), rest.len(), "a byte was lost");
+
     while let Some(prefix) = chunks.take_array::<GROUP_PREFIX_BYTES>() {
         let Some((len, crc)) = decode_prefix(prefix) else { return };
         assert!(len <= MAX_GROUP_BYTES, "the length of a group exceeds its limit");
         let Some(parts) = chunks.take(len) else { return };
+
         let joined = parts.concat();
         let whole = parse(vec![Bytes::from(joined.clone())], crc);
         let Ok(group) = parse(parts, crc) else {
@@ -91,6 +93,7 @@ fn groups(rest: &[u8], cut: u8) {
             let _ = parse(vec![Bytes::from(joined.clone())], crc32fast::hash(&joined));
             return;
         };
+
         assert_eq!(group.records().count(), group.header().count as usize, "the header has another number of records");
         let largest = group.records().map(|record| record.payload_len()).max().unwrap_or(0);
         assert!(group.has_large_meta() || too_large(&group, 10).is_some() == (largest > 10));
@@ -149,7 +152,7 @@ pub fn peer_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     let mut reader = ChunkReader::new(Memory(pieces(rest, *cut)));
     block_on(async {
-        while let Ok(Some((head, frames, size))) = read_append(&mut reader).await {
+        while let Ok(Some(ReceivedAppend { head, frames, bytes: size })) = read_append(&mut reader).await {
             assert!(
                 size <= rest.len() && size <= APPEND_BYTES_MAX + HELLO_BYTES_MAX,
                 "an append is longer than its input"
@@ -398,7 +401,8 @@ fn append_on_lane(request: u64, frames: u64) -> Vec<u8> {
 }
 
 fn node_answers() -> Vec<Vec<u8>> {
-    let (view, failure) = (messages::view(), messages::failure());
+    let view = messages::view();
+    let failure = messages::failure();
     let results = [
         Ok(Ack { first: 5, last: 7, records: 3, term: 2, timestamp: 11 }),
         Err(Rejection::NotLeader(view.clone())),
@@ -409,6 +413,7 @@ fn node_answers() -> Vec<Vec<u8>> {
     for result in results {
         encode_answer(&Answer { session: 5, sequence: 1, result }, &mut answers);
     }
+
     let frame = records_frame(2);
     let feed = [
         &[1][..],
@@ -420,6 +425,7 @@ fn node_answers() -> Vec<Vec<u8>> {
         &ItemHead::Done.encode(),
     ]
     .concat();
+
     let welcome = Welcome {
         version: 1,
         feature_level: 1,
@@ -435,6 +441,7 @@ fn node_answers() -> Vec<Vec<u8>> {
         [message_block(&encoded(&GetAnswer::Begin(messages::snapshot()))), chunk_head(b"state"), b"state"[..].into()];
     let head = BackupHead { cluster: 7, first: 2, last: 9, first_offset: 1, next_offset: 5, checkpoint_bytes: 300 };
     let replies = [BackupReply::Accepted(head), BackupReply::Refused(failure.clone())];
+
     let others = [
         answers.to_vec(),
         feed,
@@ -444,6 +451,7 @@ fn node_answers() -> Vec<Vec<u8>> {
         tagged(6, &put.concat()),
         tagged(7, &[&get.concat()[..], &end_block(5, 9)].concat()),
     ];
+
     let responses = messages::responses();
     let responses = responses.iter().map(|response| tagged(3, &encoded(response)));
     let replies = replies.iter().map(|reply| tagged(8, &prefixed(&encoded(reply))));

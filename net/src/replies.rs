@@ -17,18 +17,21 @@ use crate::wire::{self, ReadMessageError};
 /// # Errors
 /// The stream was lost, or the reply is malformed. The node may have executed the request.
 pub(crate) async fn exchange(
-    (mut send, mut recv): (quinn::SendStream, RecvStream),
+    mut send: quinn::SendStream,
+    mut recv: RecvStream,
     request: Bytes,
 ) -> Result<(CallReply, Bytes), String> {
     let mut chunks = [Bytes::copy_from_slice(&(request.len() as u32).to_le_bytes()), request];
     send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
     send.finish().map_err(|cause| cause.to_string())?;
+
     let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, CallReply>(&mut recv).await;
     let reply = reply.map_err(|cause| cause.to_string())?;
     let len = if let CallReply::Answered { bytes } = reply { bytes as usize } else { 0 };
     if len > OPERATION_BYTES_MAX {
         return Err(format!("the answer has {len} bytes, more than allowed"));
     }
+
     let mut answer = vec![0; len];
     recv.read_exact(&mut answer).await.map_err(|cause| cause.to_string())?;
     Ok((reply, answer.into()))
@@ -50,6 +53,7 @@ pub(crate) async fn read_reply(recv: &mut RecvStream) -> Result<Received, String
     let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, KeyReply>(recv).await;
     let reply = reply.map_err(|cause: ReadMessageError| cause.to_string())?;
     let KeyReply::Item { key, revision, value_bytes } = reply else { return Ok(Received::Other(reply)) };
+
     let value = match value_bytes {
         Some(len) if len as usize > VALUE_BYTES_MAX => return Err(format!("a value of {len} bytes")),
         Some(len) => {

@@ -101,6 +101,7 @@ impl Inner {
         if !is_large || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL {
             return Ok(());
         }
+
         let level = match self.pool.ask_leader(&Request::NodeStatus).await {
             Ok(Response::NodeStatus(report)) => report.status.feature_level.unwrap_or(0),
             Ok(other) => return Err(unexpected(&other)),
@@ -122,11 +123,13 @@ impl Inner {
             self.sessions.remove(session);
             shared.session = None;
         }
-        if let Some((at, failure)) = &shared.failed
-            && *at > called
+
+        if let Some((failed_at, failure)) = &shared.failed
+            && *failed_at > called
         {
             return Err(failure.clone());
         }
+
         match self.open_session().await {
             Ok(session) => Ok(shared.session.insert(session).clone()),
             Err(failure) => {
@@ -147,18 +150,20 @@ impl Inner {
         let answer = {
             let mut shared = shared.lock().await;
             self.check_meta(&batch, conditions).await?;
+
             let (mut waiter, answer) = waiter();
             loop {
                 let session = self.shared_session(&mut shared, called).await?;
                 // `push` fails if another call's failure closed the session while this call waited.
                 // The batch was not sent then, so it is retried in a new session.
-                let Ok(announce) = session.push(&mut batch, conditions, &mut waiter).await else { continue };
-                if announce {
+                let Ok(must_announce) = session.push(&mut batch, conditions, &mut waiter).await else { continue };
+                if must_announce {
                     self.sessions.announce(&session);
                 }
                 break answer;
             }
         };
+
         answer.await.unwrap_or_else(|_| Err(closed()))
     }
 
@@ -176,6 +181,7 @@ impl Inner {
         if options != AppendOptions::default() {
             return self.append_alone(batch, conditions).await;
         }
+
         match self.append_together(&self.of_streams, batch.copy(), conditions).await {
             // The refusal may be caused by an earlier append to another stream, which closed the
             // shared session. This append is retried alone, to learn whether it is refused itself.
@@ -193,11 +199,13 @@ impl Inner {
         let mut shared = self.conditional.lock().await;
         self.check_meta(&batch, conditions).await?;
         let session = self.shared_session(&mut shared, called).await?;
+
         let (mut waiter, answer) = waiter();
         let sequence = session.next_sequence();
         if session.push(&mut batch, conditions, &mut waiter).await? {
             self.sessions.announce(&session);
         }
+
         let answer = answer.await.unwrap_or_else(|_| Err(closed()));
         if let Err(failure) = &answer
             && is_log_condition(failure.code)

@@ -157,6 +157,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     // node.
     let mut over_tcp = None;
     let mut tcp_from = Instant::now();
+
     loop {
         // The previous append stream, if any, is gone. All unanswered appends must be resent on the
         // next stream.
@@ -164,6 +165,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
         while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
             sessions.work.notified().await;
         }
+
         if let Some(failure) = pool.fatal_leader_failure() {
             sessions.abort(&failure);
             continue;
@@ -176,24 +178,24 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             }
             continue;
         };
+
         let mut has_lost_tcp = false;
-        let end = match over_tcp.take().filter(|(of, _)| Arc::ptr_eq(of, &link)) {
+        let end = match over_tcp.take().filter(|(quic_link, _)| Arc::ptr_eq(quic_link, &link)) {
             Some((_, (send, recv))) => {
                 let began = Instant::now();
-                let end = serve(pool, sessions, &link, (send, recv), Transport::Tcp).await;
+                let end = serve(pool, sessions, &link, send, recv, Transport::Tcp).await;
                 has_lost_tcp = matches!(end, End::Lost);
                 if has_lost_tcp {
-                    let earlier =
-                        if began.elapsed() > TCP_DELAY_MAX { 0 } else { link.tcp_losses.load(Ordering::Relaxed) };
-                    link.tcp_losses.store(earlier.saturating_add(1), Ordering::Relaxed);
+                    count_tcp_loss(&link, began.elapsed());
                 }
                 end
             }
             None => match link.open(StreamKind::Append).await {
-                Ok(stream) => serve(pool, sessions, &link, stream, Transport::Quic { tcp_from }).await,
+                Ok((send, recv)) => serve(pool, sessions, &link, send, recv, Transport::Quic { tcp_from }).await,
                 Err(_) => End::Lost,
             },
         };
+
         match end {
             End::SwitchToTcp(stream) => over_tcp = Some((link, *stream)),
             End::Superseded => {}
@@ -252,8 +254,10 @@ async fn connect_tcp(pool: &ConnectionPool, link: &Link, progress: &Progress) ->
         // unlikely to work.
         return std::future::pending().await;
     }
+
     progress.sustained().await;
     tokio::time::sleep(TCP_SPREAD.mul_f64(rand::random_range(0.0..1.0))).await;
+
     let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
     loop {
         if !wait.is_zero() {
@@ -265,6 +269,12 @@ async fn connect_tcp(pool: &ConnectionPool, link: &Link, progress: &Progress) ->
         }
         wait = (2 * wait).clamp(TCP_DELAY, TCP_DELAY_MAX);
     }
+}
+
+/// Counts a lost TCP connection. A connection with a long `lifetime` restarts the count.
+fn count_tcp_loss(link: &Link, lifetime: Duration) {
+    let earlier = if lifetime > TCP_DELAY_MAX { 0 } else { link.tcp_losses.load(Ordering::Relaxed) };
+    link.tcp_losses.store(earlier.saturating_add(1), Ordering::Relaxed);
 }
 
 /// Backoff before dialling TCP, after `losses` TCP connections in a row were lost: none, 800 ms,
@@ -283,11 +293,13 @@ async fn serve(
     pool: &ConnectionPool,
     sessions: &Sessions,
     link: &Link,
-    (mut send, recv): (impl StreamWriter, impl StreamReader),
+    mut send: impl StreamWriter,
+    recv: impl StreamReader,
     transport: Transport,
 ) -> End {
     let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
+
     let switch = async {
         let Transport::Quic { tcp_from } = transport else { return std::future::pending().await };
         if tcp_from > Instant::now() {
@@ -295,25 +307,10 @@ async fn serve(
         }
 
         let stream = connect_tcp(pool, link, &progress).await;
-        let answered = async || {
-            while sessions.has_sent() {
-                progress.arrived.notified().await;
-            }
-        };
-        let mut wait = TCP_DELAY;
-        loop {
-            is_leaving.store(true, Ordering::Relaxed);
-            if tokio::time::timeout(SWITCH_TIMEOUT + link.slack(), answered()).await.is_ok() {
-                return End::SwitchToTcp(Box::new(stream));
-            }
-            // The outstanding answers are late: the disks are slow, or there is no majority.
-            // Postpones the switch to TCP, and resumes sending on the old stream.
-            is_leaving.store(false, Ordering::Relaxed);
-            sessions.work.notify_one();
-            tokio::time::sleep(wait).await;
-            wait = (2 * wait).min(TCP_DELAY_MAX);
-        }
+        drain_for_switch(sessions, &progress, link, &is_leaving).await;
+        End::SwitchToTcp(Box::new(stream))
     };
+
     let end = tokio::select! {
         () = write(sessions, &progress, &mut send, &is_leaving) => End::Lost,
         end = read(sessions, &progress, recv) => end,
@@ -324,9 +321,34 @@ async fn serve(
         () = pool.leader_reachable(link) => End::Superseded,
         () = link.closed_here() => End::Superseded,
     };
+
     // A reset makes the node discard a partially written append.
     send.reset();
     end
+}
+
+/// Stops sending by setting `is_leaving`, and resolves when all sent appends are answered.
+async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link, is_leaving: &AtomicBool) {
+    let answered = async || {
+        while sessions.has_sent() {
+            progress.arrived.notified().await;
+        }
+    };
+
+    let mut wait = TCP_DELAY;
+    loop {
+        is_leaving.store(true, Ordering::Relaxed);
+        if tokio::time::timeout(SWITCH_TIMEOUT + link.slack(), answered()).await.is_ok() {
+            return;
+        }
+
+        // The outstanding answers are late: the disks are slow, or there is no majority.
+        // Postpones the switch to TCP, and resumes sending on the old stream.
+        is_leaving.store(false, Ordering::Relaxed);
+        sessions.work.notify_one();
+        tokio::time::sleep(wait).await;
+        wait = (2 * wait).min(TCP_DELAY_MAX);
+    }
 }
 
 async fn write(sessions: &Sessions, progress: &Progress, send: &mut impl StreamWriter, is_leaving: &AtomicBool) {
@@ -340,6 +362,7 @@ async fn write(sessions: &Sessions, progress: &Progress, send: &mut impl StreamW
             sessions.work.notified().await;
             continue;
         }
+
         progress.sent.notify_one();
         if !send.write(&mut chunks).await {
             return;
@@ -351,6 +374,7 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
     let mut bytes = BytesMut::new();
     let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
     let mut answers = Vec::new();
+
     loop {
         match recv.read(&mut parts).await {
             0 => return End::Lost,
@@ -358,6 +382,7 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
             // allocated.
             count => parts[..count].iter_mut().for_each(|part| bytes.extend_from_slice(&std::mem::take(part))),
         }
+
         loop {
             match decode_answer(&mut bytes) {
                 Ok(Some(answer)) => answers.push(answer),
@@ -365,6 +390,7 @@ async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamRea
                 Err(sentence) => return End::Refused(Failure::refused(ErrorCode::Internal, sentence)),
             }
         }
+
         let count = answers.len();
         if let Some(end) = deliver(sessions, &mut answers) {
             return end;
@@ -384,6 +410,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
             // An answer for an unknown session is ignored: the user has dropped that session.
             (None, _) => Verdict::Continue,
         };
+
         match verdict {
             Verdict::Continue => {}
             Verdict::NotLeader(view) => end = Some(End::NotLeader(view)),
@@ -411,18 +438,22 @@ async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
 /// Probes the node of `link` whenever its answers are overdue, so that the client notices a dead
 /// leader and finds the new one. Never resolves.
 async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Progress, link: &Link) {
-    let (mut since, mut doubts_left) = (Instant::now(), standby::doubts_allowed());
+    let mut since = Instant::now();
+    let mut doubts_left = standby::doubts_allowed();
     loop {
         if !sessions.has_sent() {
             progress.sent.notified().await;
             since = Instant::now();
         }
+
         tokio::time::sleep_until(since + SILENT_LEADER_TIMEOUT + link.slack()).await;
         let answered_at = progress.answers().last_at;
         if answered_at > since {
-            (since, doubts_left) = (answered_at, standby::doubts_allowed());
+            since = answered_at;
+            doubts_left = standby::doubts_allowed();
             continue;
         }
+
         // Any answer to an append resets the count of inconclusive liveness probes, so a slow but
         // responsive leader is not abandoned.
         if sessions.has_sent() && pool.is_in_doubt(link).await {
@@ -446,7 +477,7 @@ async fn stalled(sessions: &Sessions, progress: &Progress, link: &Link) {
     }
 }
 
-/// What has happened on an append stream so far.
+/// The activity on one append stream: writes of appends, and arrivals of answers.
 #[derive(Debug)]
 struct Progress {
     answers: Mutex<Answers>,

@@ -72,6 +72,7 @@ impl Client {
             last_error: None,
             notices: Vec::new(),
         };
+
         (stream.head, stream.checkpoint) = stream.connect(BackupRequest::Begin).await?;
         stream.next = stream.head.first;
         stream.prev = (stream.head.first == 1).then_some(Chain::START);
@@ -113,7 +114,9 @@ impl BackupStream {
             );
             return Err(self.end(Failure::refused(ErrorCode::Trimmed, message)));
         }
-        (self.next, self.prev, self.reader) = (next, Some(prev), None);
+        self.next = next;
+        self.prev = Some(prev);
+        self.reader = None;
         Ok(())
     }
 
@@ -132,6 +135,7 @@ impl BackupStream {
         let begun = self.connect(BackupRequest::Begin).await;
         self.reader = None;
         self.progress = Instant::now();
+
         match begun {
             Ok((head, _)) if head.cluster == self.head.cluster => {
                 // The backup's last index never decreases. A node that could not confirm its commit
@@ -160,6 +164,7 @@ impl BackupStream {
             if self.next > self.head.last {
                 return None;
             }
+
             let Some(reader) = &mut self.reader else {
                 // Gives up after the timeout, even if nodes keep accepting the request and then
                 // send nothing.
@@ -168,15 +173,18 @@ impl BackupStream {
                 {
                     return Some(Err(self.end(failure)));
                 }
+
                 let request = BackupRequest::Resume { first: self.next, last: self.head.last };
                 match self.connect(request).await {
                     Ok(_) => continue,
                     Err(failure) => return Some(Err(self.end(failure))),
                 }
             };
-            let (link, next) = (reader.link.clone(), frame(reader, self.next, self.prev));
-            let next = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), next).await;
-            match next.unwrap_or_else(|cause| Err(End::Lost(cause))) {
+
+            let link = reader.link.clone();
+            let reading = frame(reader, self.next, self.prev);
+            let received = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), reading).await;
+            match received.unwrap_or_else(|cause| Err(End::Lost(cause))) {
                 Ok(frame) => {
                     self.progress = Instant::now();
                     self.next += 1;
@@ -248,6 +256,7 @@ impl BackupStream {
             _ => End::Failed(failure),
         })?;
         self.avoid = Some(link.name.clone());
+
         let opened = async {
             let link = pool.link_for_transfer(link.clone()).await;
             let mut reader = Reader::begin(link, StreamKind::Backup, &request).await?;
@@ -258,7 +267,8 @@ impl BackupStream {
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT.max(pool.timeout), opened).await;
         let (mut reader, head) =
             opened.unwrap_or_else(|_| Err(End::Lost("the request was not answered".to_owned())))?;
-        let makes_sense = match request {
+
+        let matches_request = match request {
             BackupRequest::Begin => {
                 head.first > 0 && head.first <= head.last && head.checkpoint_bytes <= CHECKPOINT_BYTES_MAX
             }
@@ -266,20 +276,23 @@ impl BackupStream {
                 (head.first, head.last, head.cluster, head.checkpoint_bytes) == (first, last, self.head.cluster, 0)
             }
         };
-        if !makes_sense {
-            return Err(reader_says_nonsense(&reader));
+        if !matches_request {
+            return Err(unexpected_backup(&reader));
         }
+
         // The cast is lossless: `checkpoint_bytes` was checked to be at most
         // `CHECKPOINT_BYTES_MAX`.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
+
         // This node has accepted the backup and retains the log entries that the backup needs, so a
         // reconnect should not avoid this node.
-        (self.source, self.reader) = (self.avoid.take(), Some(reader));
+        self.source = self.avoid.take();
+        self.reader = Some(reader);
         Ok((head, checkpoint))
     }
 }
 
-fn reader_says_nonsense(reader: &Reader) -> End {
+fn unexpected_backup(reader: &Reader) -> End {
     End::Lost(format!("node {} announced another backup than the requested one", reader.link.name))
 }
 
@@ -290,6 +303,7 @@ async fn reply(reader: &mut Reader) -> Result<BackupHead, End> {
     if len > MAX_MESSAGE_BYTES {
         return Err(malformed(format!("{len} bytes")));
     }
+
     let bytes = reader.bytes(len).await?;
     match wire::decode::<MAX_MESSAGE_BYTES, BackupReply>(&bytes) {
         Ok(BackupReply::Accepted(head)) => Ok(head),
@@ -307,18 +321,20 @@ async fn frame(reader: &mut Reader, next: u64, prev: Option<Chain>) -> Result<Fr
         _ => return Err(End::Lost("the stream ended before the last entry".to_owned())),
     };
     let (head, body) = reader.frame(len).await?;
+
     // `End::Damaged` makes the caller retry at another node, whose log may be intact.
-    let wrong = |what: String| {
+    let damaged = |what: String| {
         let message = format!("node {} sent a damaged entry {next}: {what}", reader.link.name);
         End::Damaged(Failure::refused(ErrorCode::Damaged, message))
     };
-    let header = graven_frame::decode_header(&head).map_err(|cause| wrong(cause.to_string()))?;
+    let header = graven_frame::decode_header(&head).map_err(|cause| damaged(cause.to_string()))?;
     if header.frame_len() != len || header.index != next {
-        return Err(wrong(format!("its header says entry {} with {} bytes", header.index, header.frame_len())));
+        return Err(damaged(format!("its header says entry {} with {} bytes", header.index, header.frame_len())));
     }
+
     let frame =
-        Frame::from_parts(&head, body_for(body, header.count as usize)).map_err(|cause| wrong(cause.to_string()))?;
-    frame.verify(prev).and_then(|()| frame.check_groups()).map_err(|cause| wrong(cause.to_string()))?;
+        Frame::from_parts(&head, body_for(body, header.count as usize)).map_err(|cause| damaged(cause.to_string()))?;
+    frame.verify(prev).and_then(|()| frame.check_groups()).map_err(|cause| damaged(cause.to_string()))?;
     Ok(frame)
 }
 

@@ -30,8 +30,7 @@ impl Batch {
         Batch::default()
     }
 
-    /// Whether the first record's metadata has room for `bytes` more, which the header of a named
-    /// stream needs.
+    /// Whether the batch has room for `bytes` more, which the header of a named stream needs.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES
     }
@@ -65,8 +64,10 @@ impl Batch {
     /// # Errors
     /// As [`Batch::push`].
     pub fn push_with_meta(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) -> Result<(), RecordError> {
-        let (meta, payload) = (meta.as_ref(), payload.as_ref());
+        let meta = meta.as_ref();
+        let payload = payload.as_ref();
         self.builder.push(meta, payload)?;
+
         if self.builder.count() == 1 {
             self.first_meta = meta.len();
         }
@@ -102,6 +103,7 @@ impl Batch {
         if self.is_empty() {
             return Err(Failure::refused(ErrorCode::Usage, "a batch needs at least one record"));
         }
+
         if self.largest > max_record_bytes {
             let group = self.builder.finish(GroupHeaderSpec::default());
             let sizes = group.records().map(|record| limited_bytes(record.meta_len(), record.payload_len()));
@@ -123,21 +125,24 @@ impl Batch {
 
     /// Copies the records out of an encoded append, so that they can be resent in another session.
     pub(super) fn of_group(group: &Group) -> Batch {
-        group.records().fold(Batch::new(), |mut batch, record| {
-            batch.note(record.meta(), record.payload());
-            batch
-        })
+        let mut batch = Batch::new();
+        for record in group.records() {
+            batch.push_deferring_error(record.meta(), record.payload());
+        }
+        batch
     }
 
     fn of_slice<T: AsRecord>(records: &[T]) -> Batch {
         let mut batch = Batch::new();
-        records.iter().map(T::as_record).for_each(|(meta, payload)| batch.note(meta, payload));
+        for (meta, payload) in records.iter().map(T::as_record) {
+            batch.push_deferring_error(meta, payload);
+        }
         batch
     }
 
     /// Adds a record. If the record does not fit, the error is saved and reported when the batch is
     /// appended.
-    pub(super) fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
+    pub(super) fn push_deferring_error(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)
         {
@@ -206,7 +211,7 @@ impl<T: AsRecord> FromIterator<T> for Batch {
         let mut batch = Batch::new();
         for record in records {
             let (meta, payload) = record.as_record();
-            batch.note(meta, payload);
+            batch.push_deferring_error(meta, payload);
         }
         batch
     }

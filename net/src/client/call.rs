@@ -35,7 +35,9 @@ impl Client {
     /// The operation's own failure; `usage` for an unknown node; `unavailable`; `forbidden`.
     #[doc(hidden)]
     pub async fn run_at<O: Operation>(&self, node: &str, operation: &O) -> Result<O::Reply, RequestError> {
-        let (link, envelope) = (self.inner.pool.link_to(node).await?, operation::seal(operation)?);
+        let link = self.inner.pool.link_to(node).await?;
+        let envelope = operation::seal(operation)?;
+
         let lost = |cause: String| Failure::refused(ErrorCode::Unavailable, link.lost(&cause));
         let answer =
             tokio::time::timeout(self.inner.pool.timeout, exchange(link.clone(), StreamKind::Operation, envelope));
@@ -83,6 +85,7 @@ impl Client {
             let message = format!("the request has {} bytes, the limit is {CALL_BYTES_MAX}", request.len());
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());
         }
+
         let unknown = |cause: &str| {
             Failure::unknown(ErrorCode::Unavailable, format!("the call may or may not have taken effect: {cause}"))
         };
@@ -108,12 +111,14 @@ impl Inner {
                     format!("the request may or may not have taken effect: {cause}"),
                 )
             };
+
             let mut outcome = Outcome::Refused;
             loop {
                 let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
                     Ok(reply) => return Ok(reply),
                     Err(failure) => failure,
                 };
+
                 if failure.outcome == Outcome::Unknown && semantics != Semantics::Read {
                     outcome = Outcome::Unknown;
                 }
@@ -131,7 +136,8 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
     Box::pin(async move {
         // The node's feature level is checked before sending, because an older node closes the
         // connection when it sees an unknown kind of stream.
-        if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
+        let needed_level = if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL };
+        if link.feature_level < needed_level {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
             // For an operation, the error code is not `unavailable`, because that code would be
             // retried until the timeout. The caller may have a fallback for old nodes, and should
@@ -139,11 +145,12 @@ fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'sta
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }
-        let stream = match link.open(kind).await {
+
+        let (send, recv) = match link.open(kind).await {
             Ok(stream) => stream,
             Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
         };
-        Ok(match replies::exchange(stream, request).await? {
+        Ok(match replies::exchange(send, recv, request).await? {
             (CallReply::Answered { .. }, answer) => Reply::Done(answer),
             (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
             (CallReply::Failed(failure), _) => Reply::Failed(failure),

@@ -66,12 +66,14 @@ impl ClientConfig {
             let before = cause.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             malformed((before.matches('\n').count() + 1, cause.message().to_owned()))
         })?;
+
         for (key, value) in [("ca", &file.ca), ("certificate", &file.certificate), ("key", &file.key)] {
             if value.to_str().is_some_and(looks_like_key) {
                 let message = format!("{key} is a private key itself; write it to a file and name that");
                 return Err(ConfigError::Parse { path: path.to_owned(), line: 1, message });
             }
         }
+
         let wrong = |what: String| ConfigError::Endpoint { path: path.to_owned(), what };
         if file.endpoints.is_empty() {
             return Err(wrong("it names no node".to_owned()));
@@ -83,6 +85,7 @@ impl ClientConfig {
                 return Err(wrong(format!("{name} = {address:?} is not HOST:PORT")));
             }
         }
+
         let dir = file.directory(path);
         Ok(ClientConfig::new(file.endpoints, dir.join(file.ca), dir.join(file.certificate), dir.join(file.key)))
     }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::ClientConfig;
 use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
-use super::known_nodes::{KnownNodes, Node};
+use super::known_nodes::{CertificateFailures, KnownNodes, Node};
 use super::standby::Standby;
 use crate::append_io::{TcpReader, TcpWriter};
 use crate::lock::lock;
@@ -53,8 +53,10 @@ impl ConnectionPool {
         let files =
             TlsFiles { ca: config.ca.clone(), certificate: config.certificate.clone(), key: config.key.clone() };
         let tls = TlsIdentity::load(files).map_err(tls_failure)?;
+
         let mut nodes = KnownNodes::default();
         config.endpoints.iter().for_each(|(name, address)| nodes.configure(name, address));
+
         let pool = ConnectionPool {
             endpoint: open_endpoint()?,
             tls,
@@ -112,8 +114,8 @@ impl ConnectionPool {
 
     /// Updates the known leader from a node's announcement, unless the announcement is outdated.
     pub(super) fn merge_view(&self, seen: &LeaderView) {
-        let (Some(leader), address) = (&seen.leader, &seen.address) else { return };
-        if let Some(address) = address {
+        let Some(leader) = &seen.leader else { return };
+        if let Some(address) = &seen.address {
             self.discover(leader, address);
         }
         self.view.send_if_modified(|view| {
@@ -149,6 +151,7 @@ impl ConnectionPool {
                 let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
                 Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
             };
+
             let dialling = {
                 let nodes = lock(&self.nodes);
                 let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
@@ -157,7 +160,8 @@ impl ConnectionPool {
                     None => node.dialling.clone(),
                 }
             };
-            let _one = dialling.lock().await;
+
+            let _dial_guard = dialling.lock().await;
             let address = {
                 let mut nodes = lock(&self.nodes);
                 let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
@@ -167,44 +171,43 @@ impl ConnectionPool {
                     _ => node.begin_dial(),
                 }
             };
+
             // Lets a long-running client use renewed certificates. If the new files are unusable,
             // the old certificate stays in use.
             self.reload_certificate();
             let begun = Instant::now();
-            let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
+            let dialled = dial(&self.endpoint, &self.tls, self.mtu, name, &address, CONNECTION_WINDOW_BYTES).await;
+
             let mut nodes = lock(&self.nodes);
             // The mutex was released during the dial, so the node may have been evicted from the
             // known nodes meanwhile.
             let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
             node.is_silent = false;
+
             match dialled {
                 Ok(link) => {
                     self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
                     let link = Arc::new(link);
-                    (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
+                    node.link = Some(link.clone());
+                    node.failure = None;
+                    node.failures = 0;
+                    node.refused = None;
+
                     // The wait for the node's leader announcement is extended by the dial's
                     // duration, because a node that was slow to connect is also slow to announce
                     // the leader.
                     let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
-                    (node.attempts, node.announcement_due) = (0, Instant::now() + wait);
+                    node.attempts = 0;
+                    node.announcement_due = Instant::now() + wait;
                     drop(nodes);
+
                     self.standby.reset();
                     task::spawn(follow(Arc::downgrade(self), link.clone()));
                     self.changed.notify_one();
                     Ok(link)
                 }
                 Err(failure) => {
-                    // No backoff if the next attempt uses the node's alternative address: the node
-                    // may have moved to that address.
-                    let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
-                    let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
-                    node.next_try = Instant::now() + wait;
-                    node.failures += 1;
-                    node.refused = (failure.code == ErrorCode::Unauthenticated).then(|| {
-                        let (since, times) = node.refused.unwrap_or((Instant::now(), 0));
-                        (since, times.saturating_add(1))
-                    });
-                    node.failure = Some(failure.clone());
+                    record_failed_dial(node, &failure);
                     Err(failure)
                 }
             }
@@ -223,7 +226,7 @@ impl ConnectionPool {
     pub(super) fn dedicated_link<'a>(&'a self, link: &'a Link) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
-            let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, (&link.name, &link.address), window).await?;
+            let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, &link.name, &link.address, window).await?;
             // The new `Link` shares the original link's `view` of the leader, because nobody reads
             // leader announcements on the new connection.
             Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
@@ -257,6 +260,7 @@ impl ConnectionPool {
                     }
                     return Err(Failure::refused(ErrorCode::Unavailable, "no leader is known"));
                 };
+
                 let link = async {
                     if self.is_failing(&leader)
                         && let Some(link) = self.link_through_follower(&leader).await
@@ -322,6 +326,7 @@ impl ConnectionPool {
         if let Some(link) = best.filter(|link| !avoid(&link.name)) {
             return Ok(link);
         }
+
         let mut names = self.names();
         names.sort_by_key(|name| (avoid(name), leader.as_ref() != Some(name)));
         self.link_to_first(names).await
@@ -356,16 +361,17 @@ impl ConnectionPool {
     }
 
     /// Returns the last error from dialling the leader, if all of the leader's addresses have
-    /// failed with certificate errors for at least `least`.
-    fn leader_refused(&self, least: Duration) -> Option<Failure> {
+    /// failed with certificate errors for at least `min_duration`.
+    fn leader_refused(&self, min_duration: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
         let node = nodes.get(&leader).filter(|node| node.live().is_none())?;
-        let (since, times) = node.refused?;
-        let ways = 1 + u32::from(node.alternative.is_some());
-        if times < ways || since.elapsed() < least {
+        let refused = node.refused?;
+        let addresses = 1 + u32::from(node.alternative.is_some());
+        if refused.count < addresses || refused.since.elapsed() < min_duration {
             return None;
         }
+
         let failure = node.failure.clone()?;
         Some(Failure { message: format!("{leader} leads and cannot be used: {}", failure.message), ..failure })
     }
@@ -374,7 +380,7 @@ impl ConnectionPool {
     /// failure of each disconnected node, and the leader that each connected node announces.
     pub(super) fn connection_errors(&self) -> String {
         let nodes = lock(&self.nodes);
-        let told = nodes.iter().filter_map(|(name, node)| match node.live() {
+        let reasons = nodes.iter().filter_map(|(name, node)| match node.live() {
             None if node.failure.is_none() && node.is_silent => {
                 Some(format!("node {name} at {} cannot be reached: no answer", node.address))
             }
@@ -385,8 +391,8 @@ impl ConnectionPool {
                 Some(leader) => format!("node {name} at {} says that {leader} leads", link.address),
             }),
         });
-        let told: Vec<String> = told.collect();
-        if told.is_empty() { "no node says that it leads".to_owned() } else { told.join("; ") }
+        let reasons: Vec<String> = reasons.collect();
+        if reasons.is_empty() { "no node says that it leads".to_owned() } else { reasons.join("; ") }
     }
 
     /// Sends a request to the leader, with retries across leader changes, until it is answered or
@@ -400,16 +406,18 @@ impl ConnectionPool {
             // Whether a node received the request without answering, which makes the outcome
             // unknown.
             let mut asked = false;
-            let told = |failure: Failure, asked| Failure {
+            let with_outcome = |failure: Failure, asked| Failure {
                 outcome: if asked { Outcome::Unknown } else { failure.outcome },
                 ..failure
             };
             let mut last_failure = None;
+
             loop {
                 if let Some(failure) = self.fatal_leader_failure() {
-                    return Err(told(failure, asked));
+                    return Err(with_outcome(failure, asked));
                 }
-                let before = asked;
+
+                let asked_before = asked;
                 let attempt = async {
                     let link = self.leader_link().await.ok()?;
                     asked = true;
@@ -420,8 +428,9 @@ impl ConnectionPool {
                 };
                 let answer = tokio::time::timeout_at(deadline, attempt).await;
                 if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
-                    asked = before;
+                    asked = asked_before;
                 }
+
                 match answer {
                     Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
                     // `unavailable` is temporary, so the request is retried.
@@ -429,12 +438,15 @@ impl ConnectionPool {
                         asked |= failure.outcome == Outcome::Unknown;
                         last_failure = Some(failure)
                     }
-                    Ok(Some(Response::Failed(failure))) => return Err(told(failure, asked)),
+                    Ok(Some(Response::Failed(failure))) => return Err(with_outcome(failure, asked)),
                     Ok(Some(response)) => return Ok(response),
                     Ok(None) | Err(_) => {}
                 }
+
                 if Instant::now() >= deadline {
-                    return Err(last_failure.map_or_else(|| self.timed_out(asked), |failure| told(failure, asked)));
+                    return Err(
+                        last_failure.map_or_else(|| self.timed_out(asked), |failure| with_outcome(failure, asked))
+                    );
                 }
                 self.pause().await;
             }
@@ -552,13 +564,14 @@ impl ConnectionPool {
     /// Reloads the certificate files if they have changed. Existing connections then get no new
     /// requests, and are closed after a grace period for requests in flight.
     fn reload_certificate(&self) {
-        let known = self.tls.reload_error();
+        let previous_error = self.tls.reload_error();
         match self.tls.reload_if_changed() {
             Ok(Reload::Unchanged) => return,
             Ok(Reload::Replaced) => {}
-            Err(cause) if known == Some(cause.to_string()) => return,
+            Err(cause) if previous_error == Some(cause.to_string()) => return,
             Err(cause) => return tracing::warn!("certificate files changed and cannot be used: {cause}"),
         }
+
         let outdated = lock(&self.nodes).take_links();
         let grace = self.timeout.min(RELOAD_INTERVAL);
         task::spawn(async move {
@@ -576,11 +589,11 @@ impl ConnectionPool {
             views.borrow_and_update();
             let satisfied = self.connect_enough().await;
             let retry = Duration::from_millis(rand::random_range(100..300));
-            let again = if satisfied { self.standby.time_left() } else { retry };
+            let delay = if satisfied { self.standby.time_left() } else { retry };
             tokio::select! {
                 _ = views.changed() => {}
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(again) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
@@ -589,19 +602,22 @@ impl ConnectionPool {
     /// it needs.
     async fn connect_enough(self: &Arc<Self>) -> bool {
         let LeaderView { leader, term, .. } = self.view.borrow().clone();
-        let (current, mut dead) = (self.links_in_term(term), self.disconnected());
+        let current_links = self.links_in_term(term);
+        let mut disconnected = self.disconnected();
+
         // A connection to the leader suffices only if the leader itself confirms that it leads.
         // Otherwise all nodes are dialled, because the connected nodes may be outdated,
         // partitioned, or no longer members.
-        let is_sure = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
-        let needs_standby = self.standby.update(current);
-        let is_enough = dead.is_empty() || (is_sure && !needs_standby);
+        let is_leader_confirmed = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
+        let needs_standby = self.standby.update(current_links);
+        let is_enough = disconnected.is_empty() || (is_leader_confirmed && !needs_standby);
         if is_enough || self.awaits_announcement() {
-            return is_sure && is_enough;
+            return is_leader_confirmed && is_enough;
         }
-        dead.sort_by_key(|name| leader.as_ref() != Some(name));
+
+        disconnected.sort_by_key(|name| leader.as_ref() != Some(name));
         // One new connection is enough for now: the caller tries again if more are needed.
-        let _ = self.link_to_first(dead).await;
+        let _ = self.link_to_first(disconnected).await;
         false
     }
 
@@ -648,19 +664,22 @@ async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
         if StreamKind::from_u8(kind[0]) != Some(StreamKind::Leader) {
             return None;
         }
+
         loop {
             let view = wire::read_prefixed::<MAX_MESSAGE_BYTES, LeaderView>(&mut recv).await.ok()?;
             link.view.send_replace(view.clone());
-            let known = pool.upgrade()?;
-            known.merge_view(&view);
+
+            let live_pool = pool.upgrade()?;
+            live_pool.merge_view(&view);
             // Wakes the `maintain` task, which dials more nodes if the leader has stepped down.
-            known.changed.notify_one();
+            live_pool.changed.notify_one();
             // Nodes also send a leader announcement after each membership change, so the member
             // list is refreshed now.
             task::spawn(discover_members(pool.clone(), link.clone()));
         }
     };
     let _: Option<()> = views.await;
+
     let reason = link.connection.closed().await;
     tracing::debug!("{}", link.lost(&reason.to_string()));
     if let Some(pool) = pool.upgrade() {
@@ -677,11 +696,13 @@ async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>
         return;
     }
     tokio::time::sleep(Duration::from_millis(rand::random_range(20..200))).await;
+
     // The flag is cleared before the member list is requested. If the membership changes while that
     // request is in flight, a second request is then sent.
     link.asking_members.store(false, Ordering::Release);
     let answer = tokio::time::timeout(MEMBERS_TIMEOUT + link.slack(), link.unary(&Request::NodeStatus)).await;
-    let (Some(pool), Ok(Ok(Response::NodeStatus(report)))) = (pool.upgrade(), answer) else { return };
+    let Some(pool) = pool.upgrade() else { return };
+    let Ok(Ok(Response::NodeStatus(report))) = answer else { return };
     pool.discover_members(&report);
 }
 
@@ -698,6 +719,22 @@ fn open_endpoint() -> Result<quinn::Endpoint, Failure> {
     let bound = bound.map_err(failed)?;
     let config = transport::endpoint(bound.buffers, None);
     quinn::Endpoint::new(config, None, bound.socket, Arc::new(EndpointRuntime::default())).map_err(failed)
+}
+
+/// Records a failed dial of `node`, which starts a backoff.
+fn record_failed_dial(node: &mut Node, failure: &Failure) {
+    // No backoff if the next attempt uses the node's alternative address: the node may have moved
+    // to that address.
+    let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
+    let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
+    node.next_try = Instant::now() + wait;
+    node.failures += 1;
+
+    node.refused = (failure.code == ErrorCode::Unauthenticated).then(|| {
+        let earlier = node.refused.unwrap_or(CertificateFailures { since: Instant::now(), count: 0 });
+        CertificateFailures { count: earlier.count.saturating_add(1), ..earlier }
+    });
+    node.failure = Some(failure.clone());
 }
 
 /// Exponential backoff after this many failed attempts, with jitter so that clients do not

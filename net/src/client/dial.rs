@@ -150,7 +150,8 @@ pub(super) async fn dial(
     endpoint: &quinn::Endpoint,
     tls: &TlsIdentity,
     mtu: Mtu,
-    (name, address): (&str, &str),
+    name: &str,
+    address: &str,
     window_bytes: u64,
 ) -> Result<Link, Failure> {
     let unavailable = |cause: &str| {
@@ -159,12 +160,14 @@ pub(super) async fn dial(
     };
     let config = quinn::ClientConfig::new(tls.current().quic_client(ALPN).map_err(tls_failure)?);
     let addresses = resolve::lookup(address).await.map_err(|cause| unavailable(&cause))?;
+
     let mut attempts = JoinSet::new();
     for socket in addresses.into_iter().take(ADDRESSES_MAX) {
         let mut config = config.clone();
         config.transport_config(transport_config(mtu, window_bytes, socket.ip()));
         attempts.spawn(greet(endpoint.clone(), config, socket, name.to_owned()));
     }
+
     let mut failure = unavailable("its host name has no address");
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap_or_else(|cause| Err(DialError::Other(cause.to_string()))) {
@@ -231,6 +234,7 @@ fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::T
     // The node may open only one stream: the unidirectional one for leader announcements.
     profile.streams.bidirectional = 0;
     profile.streams.unidirectional = 1;
+
     let mut transport = profile.build(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
         // No connection-wide receive limit: with one, two unread subscriptions would block all
@@ -251,6 +255,7 @@ async fn greet(
             .connect_with(config, address, &server_name(&name))
             .map_err(|cause| DialError::Other(cause.to_string()))?;
         let connection = connecting.await.map_err(|cause| DialError::of(&cause))?;
+
         let hello = Hello {
             oldest: OLDEST_VERSION,
             newest: VERSION,
@@ -263,6 +268,7 @@ async fn greet(
             send.write_all(&[StreamKind::Hello as u8]).await.map_err(|cause| cause.to_string())?;
             exchange(send, recv, hello).await
         };
+
         match answer.await {
             Ok(HelloReply::Welcome(welcome)) => Ok((connection, welcome)),
             Ok(HelloReply::Refused(failure)) => Err(DialError::Refused(failure)),
@@ -272,23 +278,29 @@ async fn greet(
             Err(cause) => Err(connection.close_reason().map_or(DialError::Other(cause), |cause| DialError::of(&cause))),
         }
     };
-    let patience = async {
-        tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
 
-        let until = tokio::time::Instant::now() + PROBE_TIME;
-        let address = address.to_string();
-        if tokio::time::timeout_at(until, probe::answers_either(&address, PROBE_TIME / 2)).await == Ok(true) {
-            tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
-            return BUSY_DIAL_TIMEOUT;
-        }
-
-        tokio::time::sleep_until(until).await;
-        DIAL_TIMEOUT
-    };
     tokio::select! {
         greeted = greet => greeted,
-        waited = patience => Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis()))),
+        waited = dial_timeout(address) => {
+            Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis())))
+        }
     }
+}
+
+/// Resolves when a dial of `address` should be given up, and returns the timeout that applied. A
+/// node that answers a liveness probe gets more time.
+async fn dial_timeout(address: SocketAddr) -> Duration {
+    tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
+
+    let until = tokio::time::Instant::now() + PROBE_TIME;
+    let address = address.to_string();
+    if tokio::time::timeout_at(until, probe::answers_either(&address, PROBE_TIME / 2)).await == Ok(true) {
+        tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
+        return BUSY_DIAL_TIMEOUT;
+    }
+
+    tokio::time::sleep_until(until).await;
+    DIAL_TIMEOUT
 }
 
 impl DialError {
@@ -320,6 +332,7 @@ pub(super) async fn exchange<T: serde::de::DeserializeOwned>(
     send.0.write_chunk(message.into()).await.map_err(|cause| cause.to_string())?;
     // Fails only if the node has stopped the stream. Reading the answer then reveals why.
     let _ = send.0.finish();
+
     let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
     wire::decode::<MAX_MESSAGE_BYTES, T>(&answer).map_err(|cause| cause.to_string())
 }

@@ -189,6 +189,7 @@ impl Inner {
                 let message = format!("the value has {} bytes, the limit is {VALUE_BYTES_MAX}", value.len());
                 return Err(Failure::refused(ErrorCode::TooLarge, message));
             }
+
             let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
             let deadline = Instant::now() + self.pool.timeout;
             send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
@@ -208,6 +209,7 @@ impl Inner {
                     avoid = Some(link.name.clone());
                     list
                 };
+
                 let failure = match timeout_at(deadline, read).await {
                     Ok(Ok(list)) => return Ok(list),
                     Ok(Err(failure)) if failure.code != ErrorCode::Unavailable => return Err(failure),
@@ -231,15 +233,10 @@ fn unavailable(cause: String) -> Failure {
 
 /// Writes an encoded key request and its value, and finishes the stream. Call `check_level` first:
 /// a node too old for keys would close the connection.
-async fn send(
-    (mut send, recv): (quinn::SendStream, quinn::RecvStream),
-    head: &[u8],
-    value: &Bytes,
-) -> Result<quinn::RecvStream, String> {
+async fn write_request(mut stream: quinn::SendStream, head: &[u8], value: &Bytes) -> Result<(), String> {
     let mut chunks = [Bytes::copy_from_slice(head), value.clone()];
-    send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
-    send.finish().map_err(|cause| cause.to_string())?;
-    Ok(recv)
+    stream.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
+    stream.finish().map_err(|cause| cause.to_string())
 }
 
 fn check_level(link: &Link) -> Result<(), Failure> {
@@ -253,11 +250,14 @@ async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u6
     if let Err(failure) = check_level(&link) {
         return Ok(Reply::Failed(failure));
     }
-    let stream = match link.open(StreamKind::Keys).await {
+
+    let (send, mut recv) = match link.open(StreamKind::Keys).await {
         Ok(stream) => stream,
         Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
     };
-    match read_reply(&mut send(stream, &head, &value).await?).await? {
+    write_request(send, &head, &value).await?;
+
+    match read_reply(&mut recv).await? {
         Received::Other(KeyReply::Changed { revision }) => Ok(Reply::Done(revision)),
         Received::Other(KeyReply::NotLeader(view)) => Ok(Reply::NotLeader(view)),
         Received::Other(KeyReply::Failed(failure)) => Ok(Reply::Failed(failure)),
@@ -268,13 +268,19 @@ async fn change(link: Arc<Link>, head: Vec<u8>, value: Bytes) -> Result<Reply<u6
 async fn begin_read(link: &Link, range: KeyRange) -> Result<quinn::RecvStream, Failure> {
     check_level(link)?;
     let head = KeyRequest::Read(range).encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-    let sent = async { send(link.open(StreamKind::Keys).await?, &head, &Bytes::new()).await };
+
+    let sent = async {
+        let (send, recv) = link.open(StreamKind::Keys).await?;
+        write_request(send, &head, &Bytes::new()).await?;
+        Ok::<_, String>(recv)
+    };
     sent.await.map_err(|cause| unavailable(link.lost(&cause)))
 }
 
 async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
     let mut recv = begin_read(link, range).await?;
-    let (mut keys, mut first) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut first_revision = None;
     loop {
         match next_reply(pool, link, &mut recv).await? {
             Received::Item(change) => keys.push(change),
@@ -282,7 +288,7 @@ async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result
                 // Keeps the first page's revision, because later pages are at least that new. A
                 // watch from this revision may repeat changes that later pages already show, but
                 // misses no change.
-                let revision = *first.get_or_insert(revision);
+                let revision = *first_revision.get_or_insert(revision);
                 if !more {
                     return Ok(KeyList { keys, revision });
                 }
@@ -347,10 +353,14 @@ struct Position {
     avoid: Option<String>,
 }
 
-type Connected = (Arc<Link>, quinn::RecvStream);
+/// The stream of a key watch, and the connection that carries the stream.
+struct WatchStream {
+    link: Arc<Link>,
+    recv: quinn::RecvStream,
+}
 
 impl Position {
-    async fn connect(&mut self, inner: &Inner) -> Result<Connected, Failure> {
+    async fn connect(&mut self, inner: &Inner) -> Result<WatchStream, Failure> {
         let deadline = Instant::now() + inner.pool.timeout;
         loop {
             let range = KeyRange::Changes { prefix: self.prefix.clone(), after: self.after };
@@ -359,8 +369,9 @@ impl Position {
                 let link = inner.pool.any_link(avoid.as_deref()).await?;
                 self.avoid = Some(link.name.clone());
                 let recv = begin_read(&link, range).await?;
-                Ok::<Connected, Failure>((link, recv))
+                Ok::<_, Failure>(WatchStream { link, recv })
             };
+
             let cause = match timeout_at(deadline, attempt).await {
                 Ok(Ok(connected)) => return Ok(connected),
                 Ok(Err(failure)) => Some(failure.message),
@@ -373,11 +384,11 @@ impl Position {
     async fn run(
         mut self,
         inner: Arc<Inner>,
-        (mut link, mut recv): Connected,
+        mut stream: WatchStream,
         changes: mpsc::Sender<Result<KeyChange, RequestError>>,
     ) {
         loop {
-            let failure = match next_reply(&inner.pool, &link, &mut recv).await {
+            let failure = match next_reply(&inner.pool, &stream.link, &mut stream.recv).await {
                 Ok(Received::Item(change)) => {
                     self.after = change.revision;
                     if changes.send(Ok(change)).await.is_err() {
@@ -392,10 +403,11 @@ impl Position {
                 Ok(Received::Other(other)) => unavailable(format!("unexpected {other:?} in a watch")),
                 Err(failure) => failure,
             };
-            let is_passing = matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout);
-            let connected = if is_passing { self.connect(&inner).await } else { Err(failure) };
+
+            let is_temporary = matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout);
+            let connected = if is_temporary { self.connect(&inner).await } else { Err(failure) };
             match connected {
-                Ok(connected) => (link, recv) = connected,
+                Ok(connected) => stream = connected,
                 Err(failure) => return drop(changes.send(Err(failure.into())).await),
             }
         }

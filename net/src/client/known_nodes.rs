@@ -43,12 +43,18 @@ pub(super) struct Node {
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// Set while dials keep failing with certificate errors. Holds the time of the first failure,
-    /// and the number of failures.
-    pub(super) refused: Option<(Instant, u32)>,
+    /// Set while dials keep failing with certificate errors.
+    pub(super) refused: Option<CertificateFailures>,
     /// The value of [`KnownNodes::clock`] when another node last reported this node. `None` for a
     /// configured node, which is never evicted.
     reported_at: Option<u64>,
+}
+
+/// Consecutive dials of one node that failed with certificate errors.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CertificateFailures {
+    pub(super) since: Instant,
+    pub(super) count: u32,
 }
 
 impl KnownNodes {
@@ -71,11 +77,13 @@ impl KnownNodes {
                 // If dials have been failing, the node may have moved. The next dial tries the new
                 // address, without backoff.
                 if node.attempts > 0 {
-                    (node.attempts, node.next_try) = (1, Instant::now());
+                    node.attempts = 1;
+                    node.next_try = Instant::now();
                 }
             }
             return false;
         }
+
         let discovered = self.nodes.iter().filter_map(|(name, node)| Some((node.reported_at?, name)));
         if discovered.clone().count() >= DISCOVERED_MAX
             && let Some((_, oldest)) = discovered.min()
@@ -83,6 +91,7 @@ impl KnownNodes {
             let oldest = oldest.clone();
             self.nodes.remove(&oldest);
         }
+
         self.nodes.insert(name.to_owned(), Node::new(address, Some(self.clock)));
         true
     }

@@ -135,6 +135,7 @@ pub(super) enum LeaseJob {
 pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u64) {
     let request = Request::ReleaseLock { lease: lease.id, number };
     lock(&lease.releasing).insert(number, since_boot());
+
     let confirmed = async {
         // Retries after every kind of failure: even a reachable leader cannot commit while disks
         // are full.
@@ -169,6 +170,7 @@ pub(super) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: mpsc::Unbo
             Ok(None) => return,
             Err(_) => {}
         }
+
         // Checks for due renewals after every job, not only when the timer fires, so that a stream
         // of jobs cannot starve the renewals.
         if since_boot() >= next_check {
@@ -207,12 +209,13 @@ async fn renew(pool: &Arc<ConnectionPool>, leases: &BTreeMap<u64, Weak<Lease>>) 
     let now = since_boot();
     let due = leases.values().filter_map(Weak::upgrade).filter(|lease| lease.wants_renewal(now));
     let due: Vec<Arc<Lease>> = due.collect();
-    for some in due.chunks(RENEWED_MAX) {
-        let request = Request::RenewLeases { leases: some.iter().map(|lease| lease.id).collect() };
+
+    for batch in due.chunks(RENEWED_MAX) {
+        let request = Request::RenewLeases { leases: batch.iter().map(|lease| lease.id).collect() };
         let sent = since_boot();
         // A failure is ignored: the leases stay due, so the next periodic check retries them.
         if let Ok(Response::LeasesRenewed { ended }) = pool.ask_leader(&request).await {
-            some.iter().for_each(|lease| lease.renewed(sent, ended.contains(&lease.id)));
+            batch.iter().for_each(|lease| lease.renewed(sent, ended.contains(&lease.id)));
         }
     }
 }

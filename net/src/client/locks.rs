@@ -39,7 +39,7 @@ pub struct Held {
     session: Session,
     number: u64,
     fence: u64,
-    is_over: bool,
+    is_released: bool,
 }
 
 /// The client that currently leads an election, as [`Client::observe`] reports it.
@@ -79,6 +79,7 @@ impl Client {
             Response::LeaseOpened { lease } => Arc::new(Lease::new(lease, ttl, sent)),
             other => return Err(unexpected(&other).into()),
         };
+
         self.inner.queue_lease_job(LeaseJob::Keep(Arc::downgrade(&lease)));
         Ok(Session { handle: Arc::new(Handle { lease, inner: self.inner.clone() }) })
     }
@@ -129,7 +130,8 @@ impl Client {
     /// # Errors
     /// `unavailable` or `timeout` when the cluster has no leader; `forbidden`.
     pub async fn locks(&self, kind: LockKind) -> Result<Vec<LockHolder>, RequestError> {
-        let (mut all, mut after) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut after = String::new();
         loop {
             match self.inner.ask(None, &Request::Locks { kind, after }).await? {
                 Response::Locks { holders, more } => {
@@ -260,18 +262,21 @@ impl Session {
         *last += 1;
         let lock = LockName { kind, name: name.to_owned() };
         let claim = LockClaim { lease: lease.id, number: *last, lock, value: value.to_owned() };
+
         // `held` is created before the lock is requested. If this future is cancelled, dropping
         // `held` withdraws the request.
-        let mut held = Held { session: self.clone(), number: *last, fence: 0, is_over: false };
+        let mut held = Held { session: self.clone(), number: *last, fence: 0, is_released: false };
         let request = Request::ClaimLock(claim);
         let mut fence = self.ask_claim(&request).await?;
         drop(last);
+
         while fence.is_none() {
             let _permit = self.handle.inner.blocking_requests.acquire().await;
             fence = self.ask_claim(&request).await?;
         }
+
         if !lease.is_live() {
-            return Err(over().into());
+            return Err(session_expired().into());
         }
         held.fence = fence.unwrap_or_default();
         Ok(held)
@@ -293,9 +298,10 @@ impl Session {
                 }
             }
         };
+
         tokio::select! {
             answer = answered => answer,
-            () = self.lost() => Err(over()),
+            () = self.lost() => Err(session_expired()),
         }
     }
 }
@@ -321,8 +327,10 @@ impl Held {
     /// Dropping the future stops the waiting, not the release.
     pub async fn release(mut self) {
         let Handle { lease, inner } = &*self.session.handle;
-        let (pool, lease, number) = (inner.pool.clone(), lease.clone(), self.number);
-        self.is_over = true;
+        let pool = inner.pool.clone();
+        let lease = lease.clone();
+        let number = self.number;
+        self.is_released = true;
         // Fails only when the runtime shuts down.
         let _ = task::spawn(async move { lease::release(&pool, &lease, number).await }).await;
     }
@@ -331,7 +339,7 @@ impl Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let Handle { lease, inner } = &*self.session.handle;
-        if !self.is_over && lease.is_live() {
+        if !self.is_released && lease.is_live() {
             inner.queue_lease_job(LeaseJob::Release(lease.clone(), self.number));
         }
     }
@@ -383,6 +391,7 @@ async fn follow(
                 return;
             }
         }
+
         let known = fence(&last);
         let _permit = inner.blocking_requests.acquire().await;
         match inner.holder(&lock, Some(known)).await {
@@ -402,7 +411,7 @@ async fn follow(
     }
 }
 
-fn over() -> Failure {
+fn session_expired() -> Failure {
     Failure::refused(
         ErrorCode::SessionExpired,
         "the session is over, and holds nothing any more; begin another one, with a longer ttl if renewals are slow",

@@ -36,7 +36,7 @@
 //! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
 //! | `streams`, `topic_writer`, `record` | named streams, appends to topics, keys and headers |
 //! | `transactions` | transactions and their sessions |
-//! | `snapshot`, `cursor` | named snapshots and cursors |
+//! | `snapshots`, `cursors` | named snapshots and cursors |
 //! | `tokens`, `status` | access tokens, status reports |
 
 use std::sync::Arc;
@@ -211,6 +211,7 @@ impl Client {
         let pool = ConnectionPool::new(&config)?;
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
+
         // Unlike the client's other tasks, the lease task outlives the client, because it must
         // still end the client's leases.
         task::spawn(lease::renew_leases(pool.clone(), jobs));
@@ -218,6 +219,7 @@ impl Client {
             task::spawn(pool.clone().maintain()).abort_handle(),
             task::spawn(append_stream::run(pool.clone(), sessions.clone())).abort_handle(),
         ];
+
         let inner = Inner {
             pool,
             sessions,
@@ -418,8 +420,11 @@ impl Inner {
         Box::pin(async move {
             let pool = &self.pool;
             let deadline = Instant::now() + pool.timeout;
-            let (mut asked, mut avoid, mut last_failure) = (false, None, None);
+            let mut asked = false;
+            let mut avoid = None;
+            let mut last_failure = None;
             let mut answer_timeout = ANSWER_TIMEOUT;
+
             loop {
                 let attempt = async {
                     let link = match node {
@@ -427,6 +432,7 @@ impl Inner {
                         None => pool.any_link(avoid.as_deref()).await?,
                     };
                     asked = true;
+
                     // A dead node's connection still looks open, so only a timeout shows that the
                     // node is dead. The timeout is short if another node can be asked instead.
                     let timeout = if node.is_some() { pool.timeout } else { answer_timeout + 2 * link.slack() };
@@ -435,7 +441,7 @@ impl Inner {
                             answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
                         }
                         () = tokio::time::sleep(timeout) => {
-                            // The nodes may be far from each other, however near this one is.
+                            // Even a nearby node may have to wait for distant peers.
                             answer_timeout *= 2;
                             Err(link.lost("no answer"))
                         }
@@ -445,6 +451,7 @@ impl Inner {
                         Failure::refused(ErrorCode::Unavailable, sentence)
                     })
                 };
+
                 let failure = match tokio::time::timeout_at(deadline, attempt).await {
                     Ok(Ok(Response::Failed(failure)) | Err(failure)) => Some(failure),
                     Ok(Ok(Response::NotLeader(view))) => {
@@ -464,6 +471,7 @@ impl Inner {
                     Some(failure) => return Err(failure),
                     None => {}
                 }
+
                 pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(asked))).await?;
             }
         })

@@ -1,6 +1,8 @@
 //! Tracks a subscription's position in the log, and checks that no record is skipped or delivered
 //! twice.
 
+use std::ops::Range;
+
 use graven_frame::{Frame, Kind};
 
 #[derive(Debug)]
@@ -11,7 +13,7 @@ pub(super) struct Position {
     pub(super) until: Option<u64>,
     /// The offset at which the next log entry must start, which is the end of the previous entry.
     /// `None` after a reconnect or a trimmed range.
-    pub(super) stream: Option<u64>,
+    pub(super) next_entry_offset: Option<u64>,
     /// Whether offsets may have gaps, as in a subscription to a set of streams.
     pub(super) has_gaps: bool,
 }
@@ -21,7 +23,7 @@ impl Position {
     /// the position: if a node later resumes at a higher offset, it must report the skipped records
     /// as trimmed.
     pub(super) fn begin(&mut self, from: u64) {
-        self.stream = None;
+        self.next_entry_offset = None;
         self.next.get_or_insert(from);
     }
 
@@ -32,19 +34,24 @@ impl Position {
     /// Checks that the log entry `frame` follows the previous entry without a gap, and advances the
     /// position. Returns the range of offsets to deliver, or `None` if the entry has no record to
     /// deliver.
-    pub(super) fn frame(&mut self, frame: &Frame) -> Result<Option<(u64, u64)>, String> {
+    pub(super) fn frame(&mut self, frame: &Frame) -> Result<Option<Range<u64>>, String> {
         let header = frame.header();
-        let (base, end) = (header.base_offset, header.next_offset());
-        if let Some(expected) = self.stream.replace(end)
+        let base = header.base_offset;
+        let end = header.next_offset();
+
+        let previous_end = self.next_entry_offset.replace(end);
+        if let Some(expected) = previous_end
             && (base < expected || base > expected && !self.has_gaps)
         {
             return Err(format!("a frame starts at offset {base}, the one before it ended at {expected}"));
         }
+
         self.maybe_pass(base);
         let next = self.next.unwrap_or(base);
         if base > next {
             return Err(format!("offsets {next} to {} are missing", base - 1));
         }
+
         if header.kind != Kind::Records {
             return Ok(None);
         }
@@ -52,8 +59,9 @@ impl Position {
         if to <= next {
             return Ok(None);
         }
+
         self.next = Some(to);
-        Ok(Some((next, to)))
+        Ok(Some(next..to))
     }
 
     /// Advances the position to `offset`, if the subscription allows gaps.
@@ -65,8 +73,8 @@ impl Position {
 
     /// Advances the position past a trimmed range. Returns the part of that range that the
     /// subscriber has not received.
-    pub(super) fn trimmed(&mut self, from: u64, to: u64) -> Option<(u64, u64)> {
-        self.stream = None;
+    pub(super) fn trimmed(&mut self, from: u64, to: u64) -> Option<Range<u64>> {
+        self.next_entry_offset = None;
         let next = self.next.unwrap_or(from);
         if to <= next {
             return None;
@@ -74,6 +82,6 @@ impl Position {
         // The trimmed range reported to the user starts at `next`, even if `from` is higher, so
         // that no offset is skipped silently.
         self.next = Some(to);
-        Some((next, to))
+        Some(next..to)
     }
 }

@@ -41,12 +41,14 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         Ok(false) => true,
         Err(_) => false,
     };
+
     let late = async {
         // A second probe is sent in case the first was lost.
         if is_closed || first_true(vec![first, boxed(answers(address))]).await.is_none() {
             pending::<()>().await;
         }
     };
+
     let alternative = async {
         let begun = Instant::now();
         let probes = alternatives.iter().map(|address| boxed(answers(address))).collect();
@@ -60,6 +62,7 @@ pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[St
         }
         Finding::Alternative(at)
     };
+
     tokio::select! {
         biased;
         () = late => Finding::Alive,
@@ -108,6 +111,7 @@ async fn exchange(remote: SocketAddr) -> io::Result<()> {
     let any: IpAddr = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(remote).await?;
+
     let mut packet = vec![0; PACKET_BYTES];
     packet[..HEADER.len()].copy_from_slice(&HEADER);
     socket.send(&packet).await?;

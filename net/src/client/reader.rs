@@ -125,7 +125,7 @@ impl Reader {
     }
 
     async fn fill(&mut self) -> Result<(), End> {
-        let mut parts = [const { Bytes::new() }; CHUNKS_A_READ];
+        let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
         match self.recv.read_chunks(&mut parts).await {
             Ok(Some(count)) => {
                 parts.into_iter().take(count).for_each(|part| self.chunks.push(part));
@@ -148,7 +148,7 @@ impl Reader {
 
 /// Maximum number of chunks per read from a QUIC stream. On most systems, one read of the socket
 /// returns at most this many packets.
-const CHUNKS_A_READ: usize = 32;
+const CHUNKS_PER_READ: usize = 32;
 /// A node that sends nothing on a subscription for this long is considered lost. Healthy nodes send
 /// a heartbeat every second.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,5 @@
-//! Keeps a subscription to compacted streams from ending in a table that never existed.
+//! Consistency checks for subscriptions to compacted streams. The last values that a subscriber
+//! reads must form a table that existed at some time.
 //!
 //! A node fails a subscription if it removes a tombstone that it has not sent. The client covers
 //! the time between two connections, and moves the end if compaction has overtaken the read.
@@ -30,7 +31,7 @@ impl Replay {
         }
 
         let source = match (&options.stream, &options.set) {
-            (Some((name, _)), _) => DescribeCompacted::Stream(name.clone()),
+            (Some(stream), _) => DescribeCompacted::Stream(stream.name.clone()),
             (_, Some(StreamSet::Topic { name, .. })) => DescribeCompacted::Topic(name.clone()),
             (_, Some(StreamSet::Prefix(prefix))) => DescribeCompacted::Prefix(prefix.clone()),
             (None, None) => {
@@ -52,14 +53,16 @@ impl Replay {
         }))
     }
 
-    /// Call this before the first subscription. A lagging node may still have the values whose
-    /// tombstones the leader has removed, so the baseline must come from the node that is read.
+    /// Records the tombstones that `node` has removed, before the first subscription. A lagging
+    /// node may still have the values whose tombstones the leader has removed, so the baseline must
+    /// come from the node that is read.
     pub(super) async fn take_baseline(&mut self, node: &str) -> Result<(), Failure> {
         self.checked = self.removed_at(node).await?;
         Ok(())
     }
 
-    /// Call this after `node` has accepted a subscription at the offset `next`.
+    /// Fails if `node` has removed an unread tombstone since the last check. Call this after `node`
+    /// has accepted a subscription at the offset `next`.
     pub(super) async fn check_tombstones(&mut self, node: &str, next: u64) -> Result<(), Failure> {
         let removed = self.removed_at(node).await?;
         removed.check_since(self.checked, next)?;
@@ -69,7 +72,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Call this when the subscription has reached `end`. Returns the new end, if it must go on.
+    /// Returns a later end if the subscription, which has reached `end`, must continue.
     pub(super) async fn next_end(&mut self, end: u64) -> Result<Option<u64>, Failure> {
         let compacted = default_if_unknown(self.client.run(&self.source).await)?;
         let next_end = compacted.unwrap_or_default().next_end(end, self.moves)?;

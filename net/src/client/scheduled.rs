@@ -64,7 +64,9 @@ impl Client {
     ) -> Result<u64, AppendError> {
         let batch = batch.check(self.max_record_bytes())?;
         let count = batch.len() as u64;
-        let transaction = Transaction::new().schedule_batch(name, when, batch).under_lock(lock);
+        let (placement, due) = when;
+        let transaction = Transaction::new().schedule_batch(name, placement, due, batch).under_lock(lock);
+
         let mut answer = self.inner.transact(transaction.clone()).await;
         if let Err(Failure { code: ErrorCode::NotFound, outcome: Outcome::Refused, .. }) = answer {
             // The request is reported as refused: no records were scheduled, even though the stream

@@ -23,23 +23,29 @@ impl ConnectionPool {
     pub(super) fn link_to_first(self: &Arc<Self>, mut names: Vec<String>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
         Box::pin(async move {
             let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
-            let (mut attempts, mut next) = (JoinSet::new(), Some(0));
-            let (mut newest, mut address) = (String::new(), String::new());
+            let mut attempts = JoinSet::new();
+            let mut next = Some(0);
+            let mut newest = String::new();
+            let mut address = String::new();
+
             loop {
-                if let Some(at) = next.take().filter(|at| *at < names.len()) {
-                    newest = names.remove(at);
+                if let Some(index) = next.take().filter(|index| *index < names.len()) {
+                    newest = names.remove(index);
                     address = self.next_address(&newest);
-                    let (pool, name) = (self.clone(), newest.clone());
+                    let pool = self.clone();
+                    let name = newest.clone();
                     attempts.spawn(async move { (pool.link_to(&name).await, name) });
                 }
+
                 let attempt = tokio::select! {
                     biased;
                     attempt = attempts.join_next() => attempt,
-                    at = self.better_node((&newest, &address), &names), if !names.is_empty() => {
-                        next = Some(at);
+                    index = self.better_node(&newest, &address, &names), if !names.is_empty() => {
+                        next = Some(index);
                         continue;
                     }
                 };
+
                 match attempt {
                     None => return Err(failure),
                     Some(Ok((Ok(link), _))) => {
@@ -62,7 +68,7 @@ impl ConnectionPool {
 
     /// Resolves when one of the nodes in `others` answers a liveness probe and the node being
     /// dialled does not. Returns the answering node's index.
-    async fn better_node(&self, (name, address): (&str, &str), others: &[String]) -> usize {
+    async fn better_node(&self, name: &str, address: &str, others: &[String]) -> usize {
         sleep(PROBE_DELAY).await;
         let mut patience = if self.is_announced(name) { LONG_PATIENCE } else { probe::PATIENCE };
         let mut backoff = BACKOFF_MIN;

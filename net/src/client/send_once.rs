@@ -42,6 +42,7 @@ impl ConnectionPool {
         Box::pin(async move {
             let unencoded = |cause: wire::WireError| Failure::refused(ErrorCode::Usage, cause.to_string());
             let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(unencoded)?;
+
             let ask = async |link: Arc<Link>| {
                 let (send, recv) = match link.open(StreamKind::Unary).await {
                     Ok(stream) => stream,
@@ -53,6 +54,7 @@ impl ConnectionPool {
                     response => Reply::Done(response),
                 })
             };
+
             let unknown = |cause: &str| {
                 let message =
                     format!("the request may or may not have been executed, check before you retry it: {cause}");
@@ -83,6 +85,7 @@ where
         if let Some(failure) = pool.fatal_leader_failure() {
             return Err(failure);
         }
+
         if let Ok(Ok(link)) = timeout_at(deadline, pool.leader_link()).await {
             let answer = async {
                 tokio::select! {
@@ -103,9 +106,11 @@ where
                 Err(_) => return Err(pool.timed_out(true)),
             }
         }
+
         if Instant::now() < deadline {
             pool.pause().await;
         }
+
         // Skips a retry that would run into the deadline: its timeout error would replace the
         // leader's more useful refusal.
         let margin = if refused.is_some() { LAST_ATTEMPT } else { Duration::ZERO };

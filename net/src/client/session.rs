@@ -63,10 +63,9 @@ struct State {
     queued: bool,
     progress: Instant,
     failure: Option<Failure>,
-    /// Sequence number and failure of the first permanently refused append. The failure is held
-    /// back until all earlier appends are answered. The refused append and later ones are not
-    /// resent.
-    rejected: Option<(u64, Failure)>,
+    /// The first permanently refused append. Its failure is held back until all earlier appends are
+    /// answered. The refused append and later ones are not resent.
+    rejected: Option<Rejected>,
     /// Whether `next_ack` has already returned the session's failure. It returns the failure only
     /// once.
     failure_returned: bool,
@@ -81,6 +80,13 @@ struct State {
     /// How many times in a row the session has expired and been replaced, since the last
     /// acknowledgement.
     renewals: u32,
+}
+
+/// An append that a node has refused permanently.
+#[derive(Debug, Clone)]
+struct Rejected {
+    sequence: u64,
+    failure: Failure,
 }
 
 /// What happens when the buffer of unread acknowledgements is full.
@@ -107,15 +113,16 @@ impl<'a> Conditions<'a> {
 
     /// The size of the stream header that [`Conditions::mark`] adds.
     pub(super) fn head_bytes(&self) -> usize {
-        self.stream.map_or(0, |stream| stream.seal(None).1.len())
+        self.stream.map_or(0, |stream| stream.head(None).len())
     }
 
     /// If the append goes to a named stream, sets the stream's id in `group` and prepends the
     /// stream header to the first record's metadata. Other appends are returned unchanged.
     fn mark(&self, group: Group) -> Group {
-        let Some((fence, mut head)) = self.stream.map(|stream| stream.seal(self.fence)) else { return group };
+        let Some(stream) = self.stream else { return group };
+        let mut head = stream.head(self.fence);
         head.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
-        group.with_first_meta(&head, Some(fence))
+        group.with_first_meta(&head, Some(stream.fence_field()))
     }
 }
 
@@ -136,6 +143,13 @@ struct InFlight {
     waiter: Option<Waiter>,
 }
 
+impl InFlight {
+    /// Whether a node may have this append, from the current stream or from an earlier stream.
+    fn may_have_arrived(&self) -> bool {
+        self.sent || self.maybe_stored
+    }
+}
+
 /// What the sending task must do with the append stream after a node has answered an append.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -149,7 +163,7 @@ pub(super) enum Verdict {
     Renew,
 }
 
-/// An append gets the client's timeout once more for each this many bytes. With the default
+/// Bytes of an append that extend its deadline by one more client timeout. With the default
 /// timeout, that allows for links of 4 Mbit/s.
 const BYTES_PER_TIMEOUT: usize = 4 << 20;
 
@@ -199,6 +213,7 @@ impl Session {
             };
             flight.group = Batch::of_group(&flight.group).seal(spec);
         }
+
         state.id = id;
         state.bytes = state.in_flight.iter().map(|flight| flight.group.body().len()).sum();
         state.next_sequence = state.in_flight.len() as u64 + 1;
@@ -225,6 +240,7 @@ impl Session {
                 if let Some(failure) = state.closed_by() {
                     return Err(refused_after(failure));
                 }
+
                 if state.has_room(batch.len_bytes(), self.window_bytes) {
                     let spec = GroupHeaderSpec {
                         session: Some(state.id),
@@ -233,10 +249,11 @@ impl Session {
                         fence: conditions.fence.filter(|_| conditions.stream.is_none()),
                     };
                     let group = conditions.mark(batch.seal(spec));
+
                     // Computes and caches the checksum in the caller's task, to keep that work off
                     // the sending task, which all sessions share.
                     let _ = group.crc();
-                    return Ok(state.launch(InFlight {
+                    return Ok(state.enqueue(InFlight {
                         group,
                         sent: false,
                         maybe_stored: false,
@@ -245,6 +262,7 @@ impl Session {
                     }));
                 }
             }
+
             self.room.notified().await;
         }
     }
@@ -265,6 +283,7 @@ impl Session {
             flight.group.body().chunks().iter().for_each(|chunk| out.push(chunk));
             state.next_unsent += 1;
         }
+
         let more = state.next_unsent < end;
         state.queued = more;
         more
@@ -275,11 +294,12 @@ impl Session {
     pub(super) fn on_answer(&self, sequence: u64, result: Result<Ack, Rejection>) -> Verdict {
         let mut state = lock(&self.state);
         let Some(at) = state.position(sequence).filter(|_| !state.renewing) else { return Verdict::Continue };
-        if state.rejected.as_ref().is_some_and(|(rejected, _)| sequence > *rejected) {
+        if state.rejected.as_ref().is_some_and(|rejected| sequence > rejected.sequence) {
             // The answer is ignored: an earlier append was refused permanently, and the node
             // refuses all later appends.
             return Verdict::Continue;
         }
+
         let rejection = match result {
             Ok(ack) => {
                 state.in_flight[at].ack = Some(ack);
@@ -293,6 +313,7 @@ impl Session {
             }
             Err(rejection) => rejection,
         };
+
         match rejection {
             Rejection::NotLeader(view) => {
                 state.mark_not_stored(at);
@@ -314,6 +335,7 @@ impl Session {
                 if !is_log_condition(failure.code) && state.in_flight[at].maybe_stored {
                     failure.outcome = Outcome::Unknown;
                 }
+
                 state.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
                 state.reject(sequence, failure);
                 drop(state);
@@ -334,6 +356,7 @@ impl Session {
             flight.maybe_stored |= flight.sent;
             flight.sent = false;
         }
+
         state.next_unsent = 0;
         state.queued = !state.in_flight.is_empty();
         state.queued
@@ -345,13 +368,13 @@ impl Session {
         let Some(oldest) = state.in_flight.front() else { return };
 
         // A large append shows no progress until all of it has reached a majority.
-        let sent_bytes = if oldest.sent || oldest.maybe_stored { oldest.group.body().len() } else { 0 };
+        let sent_bytes = if oldest.may_have_arrived() { oldest.group.body().len() } else { 0 };
         let timeout = timeout.saturating_mul(1 + (sent_bytes / BYTES_PER_TIMEOUT) as u32);
         if now.duration_since(state.progress) < timeout {
             return;
         }
 
-        if let Some((sequence, failure)) = state.rejected.take() {
+        if let Some(Rejected { sequence, failure }) = state.rejected.take() {
             // An append was refused, but earlier appends were never answered. Their outcome is
             // therefore unknown.
             let at = state.position(sequence).unwrap_or(0);
@@ -359,8 +382,9 @@ impl Session {
             drop(state);
             return self.wake();
         }
+
         let waited = timeout.as_secs_f32();
-        let failure = if state.in_flight.iter().any(|flight| flight.sent || flight.maybe_stored) {
+        let failure = if state.in_flight.iter().any(InFlight::may_have_arrived) {
             let message = format!("append was not acknowledged within {waited} s; it may have happened");
             Failure::unknown(ErrorCode::Timeout, message)
         } else {
@@ -376,7 +400,7 @@ impl Session {
     /// appends was sent.
     pub(super) fn abort(&self, failure: Failure) {
         let mut state = lock(&self.state);
-        let failure = if state.in_flight.iter().any(|flight| flight.sent || flight.maybe_stored) {
+        let failure = if state.in_flight.iter().any(InFlight::may_have_arrived) {
             Failure { outcome: Outcome::Unknown, ..failure }
         } else {
             failure
@@ -391,9 +415,11 @@ impl Session {
     /// Returns whether the session is usable.
     pub(super) fn reopen(&self, sequence: u64) -> bool {
         let mut state = lock(&self.state);
-        let clean = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
-        if clean && state.in_flight.is_empty() && state.next_sequence == sequence + 1 {
-            (state.failure, state.rejected, state.next_sequence) = (None, None, sequence);
+        let was_refused = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
+        if was_refused && state.in_flight.is_empty() && state.next_sequence == sequence + 1 {
+            state.failure = None;
+            state.rejected = None;
+            state.next_sequence = sequence;
         }
         state.failure.is_none()
     }
@@ -481,12 +507,15 @@ impl Session {
 
 impl State {
     fn has_room(&self, bytes: usize, window_bytes: usize) -> bool {
-        let unread = self.unread == Unread::DropOldest || self.acks.len() < UNREAD_ACKS;
+        let has_room_for_ack = self.unread == Unread::DropOldest || self.acks.len() < UNREAD_ACKS;
         // A batch larger than `window_bytes` is allowed when nothing else is in flight.
-        unread && self.in_flight.len() < WINDOW_GROUPS && (self.bytes == 0 || self.bytes + bytes <= window_bytes)
+        has_room_for_ack
+            && self.in_flight.len() < WINDOW_GROUPS
+            && (self.bytes == 0 || self.bytes + bytes <= window_bytes)
     }
 
-    fn launch(&mut self, flight: InFlight) -> bool {
+    /// Adds an append. Returns whether the session must be added to the sending task's queue.
+    fn enqueue(&mut self, flight: InFlight) -> bool {
         if self.in_flight.is_empty() {
             self.progress = Instant::now();
         }
@@ -498,7 +527,7 @@ impl State {
 
     /// The failure that keeps the session from accepting more batches, if there is one.
     fn closed_by(&self) -> Option<&Failure> {
-        self.failure.as_ref().or(self.rejected.as_ref().map(|(_, failure)| failure))
+        self.failure.as_ref().or(self.rejected.as_ref().map(|rejected| &rejected.failure))
     }
 
     /// Whether the appends of an expired session may move to a new session. They may not if a node
@@ -514,22 +543,22 @@ impl State {
         if self.renewing {
             return 0;
         }
-        let rejected = self.rejected.as_ref().and_then(|(sequence, _)| self.position(*sequence));
+        let rejected = self.rejected.as_ref().and_then(|rejected| self.position(rejected.sequence));
         rejected.unwrap_or(self.in_flight.len())
     }
 
     /// Records that the append `sequence` was refused permanently. Only the earliest refusal is
     /// kept.
     fn reject(&mut self, sequence: u64, failure: Failure) {
-        if self.rejected.as_ref().is_none_or(|(rejected, _)| sequence < *rejected) {
-            self.rejected = Some((sequence, failure));
+        if self.rejected.as_ref().is_none_or(|rejected| sequence < rejected.sequence) {
+            self.rejected = Some(Rejected { sequence, failure });
         }
         self.maybe_fail();
     }
 
     /// Fails the session if an append was refused permanently and all earlier ones are answered.
     fn maybe_fail(&mut self) {
-        if let Some((sequence, failure)) = self.rejected.clone()
+        if let Some(Rejected { sequence, failure }) = self.rejected.clone()
             && self.position(sequence).is_none_or(|at| at == 0)
         {
             self.fail(0, failure);
@@ -546,9 +575,9 @@ impl State {
     /// earlier attempt may have stored `in_flight[at]`, the outcome of the later appends remains
     /// unknown.
     fn mark_not_stored(&mut self, at: usize) {
-        let sure = !self.in_flight[at].maybe_stored;
+        let was_never_stored = !self.in_flight[at].maybe_stored;
         self.in_flight[at].sent = false;
-        if sure {
+        if was_never_stored {
             self.in_flight.range_mut(at..).for_each(|flight| flight.sent = false);
         }
     }
@@ -560,6 +589,7 @@ impl State {
             self.bytes -= flight.group.body().len();
             self.next_unsent = self.next_unsent.saturating_sub(1);
             self.last_ack = Some(ack);
+
             match flight.waiter {
                 // The send fails only if the `append` call was cancelled.
                 Some(waiter) => drop(waiter.send(Ok(ack))),
@@ -578,7 +608,7 @@ impl State {
     /// was ever sent.
     fn fail(&mut self, at: usize, failure: Failure) {
         for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
-            let unknown = flight.sent || flight.maybe_stored;
+            let unknown = flight.may_have_arrived();
             // A node stores a session's appends in order, so it stores no append that follows a
             // refused append.
             let outcome = match failure.outcome {
@@ -591,7 +621,9 @@ impl State {
                 drop(waiter.send(flight.ack.ok_or_else(lost)));
             }
         }
-        (self.bytes, self.next_unsent) = (0, 0);
+
+        self.bytes = 0;
+        self.next_unsent = 0;
         self.failure.get_or_insert(failure);
     }
 }

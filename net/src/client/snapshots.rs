@@ -144,6 +144,7 @@ impl Client {
             Response::Snapshots(list) => list,
             other => return Err(unexpected(&other).into()),
         };
+
         if let Ok(Some(mut holders)) = tokio::time::timeout(HOLDERS_TIMEOUT, self.snapshot_holders()).await {
             holders.sort_unstable();
             for entry in &mut list {
@@ -206,6 +207,7 @@ impl Incoming {
         let mut head = [0; BLOCK_BYTES];
         self.recv.read_exact(&mut head).await.map_err(|cause| lost(&cause))?;
         let head = BlockHead::decode(head).map_err(|cause| lost(&cause))?;
+
         let mut bytes = vec![0; head.len()];
         self.recv.read_exact(&mut bytes).await.map_err(|cause| lost(&cause))?;
         if !head.holds(&bytes) {
@@ -248,10 +250,12 @@ impl Upload {
         let message = message_block(&encode(request)?);
         let deadline = Instant::now() + pool.timeout;
         let mut last_failure = None;
+
         loop {
             if let Some(failure) = pool.fatal_leader_failure() {
                 return Err(failure);
             }
+
             let attempt = async {
                 let link = pool.leader_link().await.map_err(|failure| failure.message)?;
                 let link = tokio::select! {
@@ -260,6 +264,7 @@ impl Upload {
                     link = pool.dedicated_link(&link) => link.map_err(|failure| failure.message)?,
                     () = pool.superseded(&link) => return Err("another node leads now".to_owned()),
                 };
+
                 let (send, mut incoming) = open(link.clone(), StreamKind::PutSnapshot, &message).await?;
                 let answer = tokio::select! {
                     answer = incoming.message::<PutAnswer>() => answer?,
@@ -267,6 +272,7 @@ impl Upload {
                 };
                 Ok((Upload { send, incoming }, answer))
             };
+
             match tokio::time::timeout_at(deadline, attempt).await {
                 Ok(Ok((upload, PutAnswer::Go))) => return Ok(upload),
                 Ok(Ok((_, PutAnswer::NotLeader(view)))) => pool.merge_view(&view),
@@ -278,6 +284,7 @@ impl Upload {
                 Ok(Err(sentence)) => last_failure = Some(unavailable(sentence)),
                 Err(_) => {}
             }
+
             if Instant::now() >= deadline {
                 return Err(last_failure.unwrap_or_else(|| pool.timed_out(false)));
             }
@@ -298,6 +305,7 @@ impl Upload {
         // The node's answer is polled while the data is sent, because the node may refuse the
         // upload at any point.
         let mut answer = Box::pin(async move { incoming.message::<PutAnswer>().await });
+
         let mut digest = BodyDigest::default();
         loop {
             let chunk = tokio::select! {
@@ -309,6 +317,7 @@ impl Upload {
                 let message = format!("the snapshot's source cannot be read: {cause}; nothing was stored");
                 Failure::refused(ErrorCode::Usage, message)
             })?;
+
             digest.update(&chunk);
             let (total, value) = digest.value();
             let is_end = chunk.is_empty();
@@ -316,6 +325,7 @@ impl Upload {
                 let message = format!("the snapshot has {total} bytes or more, {} were announced", bytes.unwrap_or(0));
                 return Err(Failure::refused(ErrorCode::Usage, message));
             }
+
             let head = if is_end { end_block(total, value) } else { chunk_head(&chunk) };
             let write = async {
                 for bytes in std::iter::once(head).chain(split(chunk)) {
@@ -323,6 +333,7 @@ impl Upload {
                 }
                 Ok::<_, quinn::WriteError>(())
             };
+
             // Also waits for the node's answer: if the node has stopped reading, the write blocks,
             // and the answer says why.
             let written = tokio::select! {
@@ -340,6 +351,7 @@ impl Upload {
                 }
             }
         }
+
         // Fails only if the node has stopped the stream. The node's answer, which is awaited next,
         // gives the reason.
         let _ = send.finish();
@@ -353,21 +365,24 @@ impl Upload {
             );
             return Err(Failure::unknown(ErrorCode::Timeout, message));
         };
-        match answer {
-            Ok(PutAnswer::Done(info)) => Ok(info),
-            Ok(PutAnswer::Failed(failure)) => Err(failure),
-            Ok(PutAnswer::NotLeader(_)) => Err(unavailable(format!(
-                "node {} was not the leader any more at the end of the upload; put it again",
-                link.name
-            ))),
-            Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
-            Err(lost) => Err(Failure::unknown(
-                ErrorCode::Unavailable,
-                format!(
-                    "{lost}; the snapshot may be stored: see `graven snapshot list`, or put it again, which is safe"
-                ),
-            )),
-        }
+        upload_result(answer, &link)
+    }
+}
+
+/// The result of an upload whose data was sent completely.
+fn upload_result(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
+    match answer {
+        Ok(PutAnswer::Done(info)) => Ok(info),
+        Ok(PutAnswer::Failed(failure)) => Err(failure),
+        Ok(PutAnswer::NotLeader(_)) => Err(unavailable(format!(
+            "node {} was not the leader any more at the end of the upload; put it again",
+            link.name
+        ))),
+        Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
+        Err(lost) => Err(Failure::unknown(
+            ErrorCode::Unavailable,
+            format!("{lost}; the snapshot may be stored: see `graven snapshot list`, or put it again, which is safe"),
+        )),
     }
 }
 
@@ -434,6 +449,7 @@ impl Download {
                 "the name of a snapshot is empty; `graven snapshot list` shows them",
             ));
         }
+
         let request = GetRequest { name: name.to_owned(), id: None, chunk: 0 };
         let deadline = Instant::now() + inner.pool.timeout;
         let (info, incoming) = connect(inner, None, &request, &mut Vec::new(), deadline).await?;
@@ -443,11 +459,12 @@ impl Download {
     /// Opens the saved state of an embedded state machine: see [`Client::own_state`]. All nodes are
     /// asked concurrently, because a node that was down may have only an old saved state, or no
     /// saved state.
-    async fn open_own(inner: &Arc<Inner>, node: Option<&str>, least: u64) -> Result<Option<Download>, Failure> {
+    async fn open_own(inner: &Arc<Inner>, node: Option<&str>, min_offset: u64) -> Result<Option<Download>, Failure> {
         let names = node.map_or_else(|| inner.pool.names(), |node| vec![node.to_owned()]);
         let count = names.len();
         let is_known = node.is_none_or(|node| inner.pool.address(node).is_some());
         let deadline = Instant::now() + inner.pool.timeout.min(ACCEPT_TIMEOUT);
+
         let mut asked = JoinSet::new();
         for name in names {
             let inner = inner.clone();
@@ -456,10 +473,13 @@ impl Download {
                 connect(&inner, Some(&name), &request, &mut Vec::new(), deadline).await
             });
         }
-        let (mut have_none, mut has_older, mut last_error) = (0, false, None);
+
+        let mut without_state = 0;
+        let mut has_older = false;
+        let mut last_error = None;
         while let Some(answer) = asked.join_next().await {
             match answer {
-                Ok(Ok((info, incoming))) if info.offset >= least => {
+                Ok(Ok((info, incoming))) if info.offset >= min_offset => {
                     let unopened = Download::unopened(inner.clone(), info);
                     return Ok(Some(Download { node: node.map(str::to_owned), incoming: Some(incoming), ..unopened }));
                 }
@@ -470,19 +490,22 @@ impl Download {
                     if failure.number(STATE_MACHINES) == Some(0) {
                         return Ok(None);
                     }
-                    have_none += 1;
+                    without_state += 1;
                 }
                 // Nodes of earlier versions refuse the empty name as invalid.
-                Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => have_none += 1,
+                Ok(Err(failure)) if failure.code == ErrorCode::Usage && is_known => without_state += 1,
                 Ok(Err(failure)) => last_error = Some(failure),
                 Err(cause) => last_error = Some(unavailable(cause.to_string())),
             }
         }
+
         match last_error {
             // Some node could not be asked for its saved state. That is acceptable if nothing was
-            // trimmed (`least` is 0). It is also acceptable if a majority has no saved state,
+            // trimmed (`min_offset` is 0). It is also acceptable if a majority has no saved state,
             // because the log is trimmed only up to a state that a majority has saved.
-            Some(failure) if has_older || have_none == 0 || (least > 0 && have_none * 2 <= count) => Err(failure),
+            Some(failure) if has_older || without_state == 0 || (min_offset > 0 && without_state * 2 <= count) => {
+                Err(failure)
+            }
             _ => Ok(None),
         }
     }
@@ -503,17 +526,17 @@ impl Download {
         loop {
             // Reserves buffer space before fetching, so that the download advances only as the user
             // reads.
-            let Ok(place) = chunks.reserve().await else { return };
+            let Ok(permit) = chunks.reserve().await else { return };
             match self.next().await {
-                Ok(Piece::Chunk(bytes)) => place.send(Ok(bytes)),
+                Ok(Piece::Chunk(bytes)) => permit.send(Ok(bytes)),
                 Ok(Piece::End) => {
                     // An empty chunk tells the reader that the download is complete. If the channel
                     // closes without an empty chunk, the download was aborted.
-                    place.send(Ok(Bytes::new()));
+                    permit.send(Ok(Bytes::new()));
                     return;
                 }
                 Err(failure) => {
-                    place.send(Err(failure));
+                    permit.send(Err(failure));
                     return;
                 }
             }
@@ -527,24 +550,15 @@ impl Download {
         loop {
             let mut incoming = match self.incoming.take() {
                 Some(incoming) => incoming,
-                None => {
-                    let (name, id) = (self.info.name.clone(), Some(self.info.id));
-                    let request = GetRequest { name, id, chunk: self.chunk };
-                    let node = self.node.as_deref();
-                    let (info, incoming) = connect(&self.inner, node, &request, &mut self.avoid, deadline).await?;
-                    if (info.id, info.bytes, info.digest) != (self.info.id, self.info.bytes, self.info.digest) {
-                        let message =
-                            format!("node {} sent another snapshot than the requested one", incoming.link.name);
-                        return Err(Failure::refused(ErrorCode::Internal, message));
-                    }
-                    incoming
-                }
+                None => self.resume(deadline).await?,
             };
+
             let silent = incoming.link.lost("it stopped sending the snapshot");
             let link = incoming.link.clone();
             let block = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), incoming.next());
             let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
             let block = block.unwrap_or(Err(silent));
+
             let lost = match block {
                 Ok((BlockHead::Chunk { .. }, bytes)) => {
                     self.digest.update(&bytes);
@@ -562,6 +576,7 @@ impl Download {
                 },
                 Err(lost) => lost,
             };
+
             tracing::debug!("{lost}; continuing with chunk {}", self.chunk);
             self.avoid.push(incoming.link.name.clone());
             if Instant::now() >= deadline {
@@ -570,14 +585,28 @@ impl Download {
         }
     }
 
+    /// Requests the rest of the snapshot, starting at the first missing chunk.
+    async fn resume(&mut self, deadline: Instant) -> Result<Incoming, Failure> {
+        let request = GetRequest { name: self.info.name.clone(), id: Some(self.info.id), chunk: self.chunk };
+        let node = self.node.as_deref();
+        let (info, incoming) = connect(&self.inner, node, &request, &mut self.avoid, deadline).await?;
+        if (info.id, info.bytes, info.digest) != (self.info.id, self.info.bytes, self.info.digest) {
+            let message = format!("node {} sent another snapshot than the requested one", incoming.link.name);
+            return Err(Failure::refused(ErrorCode::Internal, message));
+        }
+        Ok(incoming)
+    }
+
     fn end(&self, bytes: &[u8]) -> Result<Piece, Failure> {
         let received = bytes.first_chunk::<END_BYTES>().copied().map(decode_end);
-        let (info, have) = (&self.info, self.digest.value());
-        if received == Some(have) && have == (info.bytes, info.digest) {
+        let info = &self.info;
+        let (total, digest) = self.digest.value();
+        if received == Some((total, digest)) && total == info.bytes && digest == info.digest {
             return Ok(Piece::End);
         }
+
         let message =
-            format!("the snapshot {} does not match its digest after {} bytes; download it again", info.name, have.0);
+            format!("the snapshot {} does not match its digest after {total} bytes; download it again", info.name);
         Err(Failure::refused(ErrorCode::Damaged, message))
     }
 }
@@ -602,6 +631,7 @@ fn connect<'a>(
         let pool = &inner.pool;
         let message = encode(request)?;
         let mut last_failure = None;
+
         loop {
             let mut asked = None;
             let attempt = async {
@@ -610,12 +640,14 @@ fn connect<'a>(
                     None => pool.any_link_except(|name| avoid.iter().any(|other| other == name)).await?,
                 };
                 asked = Some(link.name.clone());
+
                 let link = pool.dedicated_link(&link).await?;
                 let (mut send, mut incoming) =
                     open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
                 // Fails only if the node has stopped the stream. The node's answer, which is read
                 // next, gives the reason.
                 let _ = send.finish();
+
                 match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
                     Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
                     Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
@@ -624,12 +656,14 @@ fn connect<'a>(
                     Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
                 }
             };
+
             match tokio::time::timeout_at(deadline, attempt).await {
                 Ok(Ok(opened)) => return Ok(opened),
                 Ok(Err(failure)) if may_succeed_elsewhere(&failure) => last_failure = Some(failure),
                 Ok(Err(failure)) => return Err(failure),
                 Err(_) => {}
             }
+
             if let Some(name) = asked {
                 avoid.push(name);
                 if pool.names().iter().all(|name| avoid.contains(name)) {
@@ -672,9 +706,10 @@ impl AsyncRead for SnapshotReader {
                 None => return Poll::Ready(Err(io_error(unavailable("the download was aborted")))),
             }
         }
-        let some = self.chunk.len().min(buf.remaining());
-        buf.put_slice(&self.chunk[..some]);
-        self.chunk.advance(some);
+
+        let len = self.chunk.len().min(buf.remaining());
+        buf.put_slice(&self.chunk[..len]);
+        self.chunk.advance(len);
         Poll::Ready(Ok(()))
     }
 }
@@ -711,7 +746,8 @@ pub struct SnapshotItem {
 
 impl SnapshotItem {
     pub(super) fn new(download: Download) -> SnapshotItem {
-        let (info, inner) = (download.info.clone(), download.inner.clone());
+        let info = download.info.clone();
+        let inner = download.inner.clone();
         let opened = Arc::new(Mutex::new(Some(download)));
         SnapshotItem { name: info.name.clone(), offset: info.offset, info, inner, opened }
     }

@@ -25,7 +25,9 @@ use super::probe::{self, Finding};
 use crate::lock::lock;
 
 #[derive(Debug, Default)]
-pub(super) struct Standby(Mutex<State>);
+pub(super) struct Standby {
+    state: Mutex<State>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -42,7 +44,8 @@ impl Standby {
     /// standby connection should be dialled now. The delay restarts when the standby connection or
     /// all connections are lost, so that clients do not all dial at once.
     pub(super) fn update(&self, links: usize) -> bool {
-        let (mut state, now) = (lock(&self.0), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
         if links != 1 {
             state.due = None;
         } else if state.due.is_none() {
@@ -55,19 +58,20 @@ impl Standby {
     /// Postpones the standby connection after a successful dial. A client that has just connected
     /// to a new leader does not need a standby connection right away.
     pub(super) fn reset(&self) {
-        lock(&self.0).due = None;
+        lock(&self.state).due = None;
     }
 
     /// The time until the standby connection is dialled; `Duration::MAX` if no dial is scheduled,
     /// or if the dial is already due.
     pub(super) fn time_left(&self) -> Duration {
-        lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
+        lock(&self.state).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
     }
 
     /// Whether to send a liveness probe now. True if it is not yet time to dial the standby
     /// connection, and no probe was sent recently.
     fn begin_probe(&self) -> bool {
-        let (mut state, now) = (lock(&self.0), Instant::now());
+        let mut state = lock(&self.state);
+        let now = Instant::now();
         let is_recent = state.probed_at.is_some_and(|at| now - at < SILENT_LEADER_TIMEOUT);
         if is_recent || state.due.is_none_or(|due| due <= now) {
             return false;
@@ -107,6 +111,7 @@ impl ConnectionPool {
         if others.is_empty() {
             return false;
         }
+
         let patience = probe::PATIENCE + 2 * link.slack();
         match Box::pin(probe::survey(&link.remote().to_string(), patience, &others)).await {
             Finding::Alive | Finding::Silent => true,
@@ -119,7 +124,7 @@ impl ConnectionPool {
     }
 
     pub(super) fn count_doubt(&self) {
-        let mut state = lock(&self.standby.0);
+        let mut state = lock(&self.standby.state);
         let was_last = state.doubts_left == 1;
         state.doubts_left = state.doubts_left.saturating_sub(1);
         drop(state);
@@ -129,7 +134,7 @@ impl ConnectionPool {
     }
 
     pub(super) fn want_standby(&self) {
-        lock(&self.standby.0).due = Some(Instant::now());
+        lock(&self.standby.state).due = Some(Instant::now());
         self.changed.notify_one();
     }
 }
@@ -157,7 +162,7 @@ mod tests {
         for between in [0, 2] {
             assert!(!standby.update(1));
             assert!((DELAY / 4..2 * DELAY).contains(&standby.time_left()));
-            lock(&standby.0).due = Some(Instant::now());
+            lock(&standby.state).due = Some(Instant::now());
             assert!(standby.update(1));
             assert!(!standby.update(between));
         }

@@ -30,11 +30,13 @@ impl Client {
                 let inner = self.inner.clone();
                 asked.spawn(async move { (inner.report_of(&name).await, name) });
             }
+
             while let Some(answer) = asked.join_next().await {
                 let Ok((report, name)) = answer else { continue };
                 reports.insert(name, report);
             }
         }
+
         cluster_status::assemble(&*self.inner, reports).await
     }
 

@@ -19,6 +19,7 @@ use tokio::sync::OnceCell;
 
 use super::batch::{Batch, IntoBatch};
 use super::call::if_supported;
+use super::subscribe_options::SubscribedStream;
 use super::{
     AppendError, AppendOptions, Appender, Client, Consistency, Inner, RequestError, StreamCursor, SubscribeError,
     SubscribeOptions, Subscription, Work, WorkOptions, subscription, unexpected,
@@ -57,20 +58,22 @@ impl StreamMark {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";
             return Err(Failure::refused(ErrorCode::Usage, message));
         }
-        if !batch.has_room(self.seal(None).1.len()) {
+        if !batch.has_room(self.head(None).len()) {
             let message = "the batch has no room for the stream's header; append fewer records, or less metadata";
             return Err(Failure::refused(ErrorCode::TooLarge, message));
         }
         Ok(())
     }
 
-    /// Returns the two things that mark an append as part of this stream: the value of its `fence`
-    /// field, and the encoded stream header. If the argument `fence` holds a lock's fencing token,
-    /// the token is put into the header.
-    pub(super) fn seal(&self, fence: Option<u64>) -> (u64, Vec<u8>) {
+    /// The value of an append's `fence` field that marks the append as part of this stream.
+    pub(super) fn fence_field(&self) -> u64 {
+        self.id | STREAM_BIT
+    }
+
+    /// Encodes the stream header. If `fence` is a lock's fencing token, the header includes it.
+    pub(super) fn head(&self, fence: Option<u64>) -> Vec<u8> {
         let lock = fence.filter(|fence| fence & LOCK_BIT != 0).map_or(0, |fence| fence & !LOCK_BIT);
-        let head = StreamHead { name: self.name.to_string(), lock, ..StreamHead::default() };
-        (self.id | STREAM_BIT, head.encode())
+        StreamHead { name: self.name.to_string(), lock, ..StreamHead::default() }.encode()
     }
 }
 
@@ -98,7 +101,8 @@ impl Client {
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader; `forbidden`.
     pub async fn streams(&self, prefix: &str) -> Result<Vec<StreamInfo>, RequestError> {
-        let (mut all, mut after) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut after = String::new();
         loop {
             match self.inner.ask(None, &Request::Streams { prefix: prefix.to_owned(), after }).await? {
                 Response::Streams { streams, more } => {
@@ -413,11 +417,12 @@ impl NamedStream {
             )
             .into());
         }
+
         let id = match options.stream_id {
             Some(id) => id,
             None => self.id_to_read(options.node.as_deref()).await.map_err(RequestError::into_failure)?,
         };
-        options.stream = Some((self.shared.name.clone(), id));
+        options.stream = Some(SubscribedStream { name: self.shared.name.clone(), id });
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
 
@@ -441,10 +446,9 @@ impl NamedStream {
 /// for several elections.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Converts `start` into the equivalent start position within a named stream. `stream` is that
-/// stream's name and id.
-pub(super) fn start_in(stream: &(String, u64), start: &Start) -> Start {
-    Start::Stream { name: stream.0.clone(), id: stream.1, start: stream_start(start) }
+/// Converts `start` into the equivalent start position within a named stream.
+pub(super) fn start_in(stream: &SubscribedStream, start: &Start) -> Start {
+    Start::Stream { name: stream.name.clone(), id: stream.id, start: stream_start(start) }
 }
 
 pub(super) fn stream_start(start: &Start) -> StreamStart {

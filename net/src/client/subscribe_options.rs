@@ -37,10 +37,17 @@ pub struct SubscribeOptions {
     /// that stream was dropped, the subscription fails with `not_found`, even if a new stream has
     /// the same name.
     pub stream_id: Option<u64>,
-    /// Set to subscribe to a named stream instead of the log. Holds the stream's name and id.
-    pub(super) stream: Option<(String, u64)>,
+    /// Set to subscribe to a named stream instead of the log.
+    pub(super) stream: Option<SubscribedStream>,
     /// If set, the subscription reads this set of streams instead of the whole log.
     pub(super) set: Option<StreamSet>,
+}
+
+/// The named stream that a subscription reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SubscribedStream {
+    pub(super) name: String,
+    pub(super) id: u64,
 }
 
 impl SubscribeOptions {

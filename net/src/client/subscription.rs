@@ -82,7 +82,8 @@ impl Records {
     /// The append groups in the frame are malformed.
     pub fn of_frame(frame: Frame, from: u64) -> Result<Option<Records>, graven_frame::FrameError> {
         frame.check_groups()?;
-        let (from, to) = (from.max(frame.header().base_offset), frame.next_offset());
+        let from = from.max(frame.header().base_offset);
+        let to = frame.next_offset();
         Ok((from < to).then_some(Records { frame, from, to }))
     }
 
@@ -172,7 +173,8 @@ impl RecordsIter<'_> {
                 meta.slice(head.map_or(0, |head| head.len)..)
             }
             (_, true) => {
-                (self.stream, self.stream_offset) = (None, None);
+                self.stream = None;
+                self.stream_offset = None;
                 meta
             }
             _ => {
@@ -309,7 +311,7 @@ pub(super) fn open(
     Box::pin(async move {
         let stream_id = match &options.set {
             Some(StreamSet::Topic { id, .. }) => Some(*id),
-            _ => options.stream.as_ref().map(|(_, id)| *id),
+            _ => options.stream.as_ref().map(|stream| stream.id),
         };
         if options.stream_id.is_some() && stream_id.is_none() {
             return Err(Failure::refused(ErrorCode::Usage, "a subscription to the whole log takes no stream id"));
@@ -322,15 +324,17 @@ pub(super) fn open(
         let reader = task_state.connect().await?;
         let tombstones_end = task_state.replay.as_ref().map(Replay::tombstones_end);
 
-        let from = task_state.position.next.unwrap_or_default();
+        let from = task_state.next_offset();
         let is_beginning = matches!(task_state.options.start, Start::Beginning) && task_state.options.set.is_none();
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
+
         let (items, received) = mpsc::channel(ITEMS);
         let (notices, noticed) = mpsc::channel(NOTICES);
         let out = Out { items, notices, budget: ByteBudget::new(task_state.options.window_bytes) };
         if let Some(trimmed) = trimmed {
-            out.give(Ok(trimmed), 0).await;
+            out.deliver(Ok(trimmed), 0).await;
         }
+
         // The task holds a reference to the client, which keeps its connections open. Dropping the
         // subscription aborts the task.
         let task = task::spawn(task_state.run(snapshot, reader, out)).abort_handle();
@@ -356,9 +360,14 @@ struct Out {
 impl Out {
     /// Passes an item to the user, after waiting for `bytes` of buffer space. Returns `false` if
     /// the subscription was dropped.
-    async fn give(&self, item: Delivery, bytes: usize) -> bool {
+    async fn deliver(&self, item: Delivery, bytes: usize) -> bool {
         let charge = self.budget.charge(bytes).await;
         self.items.send((item, charge)).await.is_ok()
+    }
+
+    /// Passes the error that ends the subscription to the user.
+    async fn fail(&self, failure: Failure) {
+        self.deliver(Err(failure.into()), ITEM_COST_BYTES).await;
     }
 }
 
@@ -386,7 +395,8 @@ impl SubscriptionTask {
             Start::Offset(offset) => Some(offset),
             _ => None,
         };
-        let position = Position { next, until: options.until, stream: None, has_gaps: options.set.is_some() };
+        let position =
+            Position { next, until: options.until, next_entry_offset: None, has_gaps: options.set.is_some() };
         SubscriptionTask {
             inner,
             options,
@@ -420,7 +430,7 @@ impl SubscriptionTask {
             match Download::open(&self.inner, &name).await {
                 Ok(download) if Some(download.info.offset) > self.position.next => {
                     self.position.next = Some(download.info.offset);
-                    self.position.stream = None;
+                    self.position.next_entry_offset = None;
                     return Ok(SnapshotItem::new(download));
                 }
                 // The node that answered has only an older snapshot so far. Tries again.
@@ -435,11 +445,13 @@ impl SubscriptionTask {
     async fn run(mut self, mut snapshot: Option<SnapshotItem>, mut reader: Reader, out: Out) {
         loop {
             if let Some(snapshot) = snapshot.take()
-                && !out.give(Ok(Item::Snapshot(snapshot)), ITEM_COST_BYTES).await
+                && !out.deliver(Ok(Item::Snapshot(snapshot)), ITEM_COST_BYTES).await
             {
                 return;
             }
-            let (link, opened) = (reader.link.clone(), Instant::now());
+
+            let link = reader.link.clone();
+            let opened = Instant::now();
             let lost = match self.read(reader, &out).await {
                 End::Done => match self.maybe_move_end().await {
                     Ok(Some(further)) => {
@@ -447,17 +459,11 @@ impl SubscriptionTask {
                         continue;
                     }
                     Ok(None) => return,
-                    Err(failure) => {
-                        out.give(Err(failure.into()), ITEM_COST_BYTES).await;
-                        return;
-                    }
+                    Err(failure) => return out.fail(failure).await,
                 },
                 // For a named stream, `closed` is the normal end: every record was delivered.
                 End::Failed(failure) if failure.code == ErrorCode::Closed && self.options.stream.is_some() => return,
-                End::Failed(failure) => {
-                    out.give(Err(failure.into()), ITEM_COST_BYTES).await;
-                    return;
-                }
+                End::Failed(failure) => return out.fail(failure).await,
                 End::Lost(sentence) => sentence,
                 End::NeedsSnapshot(failure) => match self.newer_snapshot(failure).await {
                     Ok(newer) => {
@@ -466,19 +472,14 @@ impl SubscriptionTask {
                         snapshot = Some(newer);
                         sentence
                     }
-                    Err(failure) => {
-                        out.give(Err(failure.into()), ITEM_COST_BYTES).await;
-                        return;
-                    }
+                    Err(failure) => return out.fail(failure).await,
                 },
                 End::Damaged(failure) => match self.exclude_damaged(&link.name, failure) {
                     Ok(sentence) => sentence,
-                    Err(failure) => {
-                        out.give(Err(failure.into()), ITEM_COST_BYTES).await;
-                        return;
-                    }
+                    Err(failure) => return out.fail(failure).await,
                 },
             };
+
             if self.progress > opened {
                 self.progress = Instant::now();
             } else {
@@ -489,12 +490,10 @@ impl SubscriptionTask {
             self.avoid = Some(link.name.clone());
             reader = match self.connect().await {
                 Ok(reader) => reader,
-                Err(failure) => {
-                    out.give(Err(failure.into()), ITEM_COST_BYTES).await;
-                    return;
-                }
+                Err(failure) => return out.fail(failure).await,
             };
-            let next = self.position.next.unwrap_or_default();
+
+            let next = self.next_offset();
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
             // The message for the user is dropped if too many earlier messages are unread.
             let _ = out.notices.try_send(notice);
@@ -508,7 +507,7 @@ impl SubscriptionTask {
         let Some(next_end) = replay.next_end(end).await? else { return Ok(None) };
 
         if self.position.has_gaps {
-            // The node may have reported progress beyond the end, without the records there.
+            // The node may have reported progress beyond the end, without sending those records.
             self.position.next = Some(end);
         }
         self.options.until = Some(next_end);
@@ -565,6 +564,7 @@ impl SubscriptionTask {
             ErrorCode::Unauthenticated if self.options.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
+
         self.avoid = Some(link.name.clone());
         if self.options.set.is_some() && link.feature_level < STREAM_SETS_LEVEL {
             return Err(End::Lost(format!("node {} cannot read topics and prefixes; upgrade it first", link.name)));
@@ -600,6 +600,11 @@ impl SubscriptionTask {
         Ok(opened)
     }
 
+    /// The offset of the next record to deliver; 0 until the subscription's start is known.
+    fn next_offset(&self) -> u64 {
+        self.position.next.unwrap_or_default()
+    }
+
     fn request(&self) -> SubscribeRequest {
         let start = self.position.next.map_or_else(|| self.options.start.clone(), Start::Offset);
         SubscribeRequest {
@@ -630,13 +635,14 @@ impl SubscriptionTask {
         // Counts the bytes received while catching up with the log. Above a threshold, a
         // subscription to a distant node moves to a connection with larger flow-control windows.
         // `None` once that decision is made.
-        let mut behind = Some(0);
+        let mut catch_up_bytes = Some(0);
         while !self.position.is_done() {
             let head = match self.head(&mut reader).await {
                 Ok(head) => head,
                 Err(end) => return end,
             };
             self.progress = Instant::now();
+
             let (item, bytes) = match head {
                 ItemHead::Frame { len } => match self.frame(&mut reader, len).await {
                     Ok(Some(item)) => (item, len),
@@ -648,10 +654,10 @@ impl SubscriptionTask {
                     return End::NeedsSnapshot(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
                 }
                 ItemHead::Trimmed { from, to } | ItemHead::Gap { from, to } => match self.position.trimmed(from, to) {
-                    Some((_, next_offset)) if self.options.skip_gaps && matches!(head, ItemHead::Gap { .. }) => {
-                        (Item::Progress { next_offset }, 0)
+                    Some(missed) if self.options.skip_gaps && matches!(head, ItemHead::Gap { .. }) => {
+                        (Item::Progress { next_offset: missed.end }, 0)
                     }
-                    Some((from, to)) => (Item::Trimmed { from, to }, 0),
+                    Some(missed) => (Item::Trimmed { from: missed.start, to: missed.end }, 0),
                     None => continue,
                 },
                 ItemHead::StreamTrimmed { len, to } => match reader.bytes(len).await {
@@ -663,39 +669,39 @@ impl SubscriptionTask {
                     if self.has_missed_leader_change(&reader.link) {
                         return End::Lost("it is disconnected from the leader".to_owned());
                     }
-                    (Item::Progress { next_offset: self.position.next.unwrap_or_default() }, 0)
+                    (Item::Progress { next_offset: self.next_offset() }, 0)
                 }
                 ItemHead::CaughtUp { next_offset } => {
                     self.position.maybe_pass(next_offset);
                     if self.position.next.is_some_and(|next| next < next_offset) {
-                        return End::Failed(reader.damage(
-                            self.position.next.unwrap_or_default(),
-                            "it skipped records before the end of the log",
-                        ));
+                        return End::Failed(
+                            reader.damage(self.next_offset(), "it skipped records before the end of the log"),
+                        );
                     }
-                    (Item::CaughtUp { next_offset: self.position.next.unwrap_or_default() }, 0)
+                    (Item::CaughtUp { next_offset: self.next_offset() }, 0)
                 }
                 ItemHead::Begin { .. } => {
-                    return End::Failed(
-                        reader.damage(self.position.next.unwrap_or_default(), "an unexpected second start"),
-                    );
+                    return End::Failed(reader.damage(self.next_offset(), "an unexpected second start"));
                 }
                 ItemHead::Done => {
-                    return End::Failed(
-                        reader.damage(self.position.next.unwrap_or_default(), "it ended before the requested end"),
-                    );
+                    return End::Failed(reader.damage(self.next_offset(), "it ended before the requested end"));
                 }
                 ItemHead::Failed { len } => return reader.failure(len).await,
             };
+
             if matches!(item, Item::Records(_)) {
                 self.damaged.clear();
             }
-            if !out.give(Ok(item), bytes + ITEM_COST_BYTES).await {
+            if !out.deliver(Ok(item), bytes + ITEM_COST_BYTES).await {
                 return End::Done;
             }
-            behind = behind.map(|behind| if bytes == 0 { 0 } else { behind + bytes });
-            if behind.take_if(|behind| *behind > CATCH_UP_BYTES).is_some() && reader.link.long_path_bytes().is_some() {
-                reader = self.dedicated_link(&reader.link).await.unwrap_or(reader);
+
+            catch_up_bytes = catch_up_bytes.map(|total| if bytes == 0 { 0 } else { total + bytes });
+            if catch_up_bytes.is_some_and(|total| total > CATCH_UP_BYTES) {
+                catch_up_bytes = None;
+                if reader.link.long_path_bytes().is_some() {
+                    reader = self.dedicated_link(&reader.link).await.unwrap_or(reader);
+                }
             }
         }
         End::Done
@@ -720,16 +726,18 @@ impl SubscriptionTask {
     async fn frame(&mut self, reader: &mut Reader, len: usize) -> Result<Option<Item>, End> {
         let link = reader.link.clone();
         let (head, body) = self.unless_left_behind(&link, reader.frame(len)).await?;
-        let next = self.position.next.unwrap_or_default();
+        let next = self.next_offset();
         let damage = |what: &str| End::Failed(reader.damage(next, what));
+
         let header = graven_frame::decode_header(&head).map_err(|cause| damage(&cause.to_string()))?;
         if header.frame_len() != len {
             return Err(damage("a frame's length differs from its item's"));
         }
         let frame = Frame::from_parts(&head, Body::from_chunks(body)).map_err(|cause| damage(&cause.to_string()))?;
         frame.verify(None).and_then(|()| frame.check_groups()).map_err(|cause| damage(&cause.to_string()))?;
+
         let range = self.position.frame(&frame).map_err(|sentence| damage(&sentence))?;
-        Ok(range.map(|(from, to)| Item::Records(Records { frame, from, to })))
+        Ok(range.map(|range| Item::Records(Records { frame, from: range.start, to: range.end })))
     }
 
     /// Whether the subscription started from a snapshot, and its next record is below the log's

@@ -25,17 +25,24 @@ use crate::task;
 pub struct TopicWriter {
     pub(super) client: Client,
     pub(super) name: Arc<str>,
-    known: Arc<AsyncMutex<Known>>,
+    cache: Arc<AsyncMutex<PartitionCache>>,
 }
 
 /// The topic's partitions, cached from the last request to the cluster.
 #[derive(Debug)]
-struct Known {
-    /// The stream id of partition 0, and the time at which `partitions` expires.
-    lookup: Option<(u64, Instant)>,
+struct PartitionCache {
+    lookup: Option<Lookup>,
     partitions: Vec<NamedStream>,
     /// Round-robin counter that picks the partition for records without a key.
     turn: u32,
+}
+
+/// The last successful request for a topic's partitions.
+#[derive(Debug, Clone, Copy)]
+struct Lookup {
+    /// The stream id of partition 0.
+    topic_id: u64,
+    expires: Instant,
 }
 
 /// How long the list of partitions is cached. New partitions are used after at most this delay, and
@@ -44,8 +51,8 @@ const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
 /// The longest time for which the list is cached after a slow lookup.
 const SLOW_LOOKUP_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long the result of a lookup that `took` this long is cached. On a long path, a list that
-/// expired on its way would make every append wait for a lookup of its own.
+/// How long to cache the partitions after a lookup of the duration `took`. With a distant leader, a
+/// list that expired in transit would make every append wait for a lookup of its own.
 fn cache_time(took: Duration) -> Duration {
     if took < LOOKUP_AGE_MAX / 2 { LOOKUP_AGE_MAX } else { (5 * took).min(SLOW_LOOKUP_AGE_MAX) }
 }
@@ -66,8 +73,8 @@ impl Client {
     /// ```
     #[must_use]
     pub fn topic_writer(&self, name: &str) -> TopicWriter {
-        let known = Known { lookup: None, partitions: Vec::new(), turn: rand::random() };
-        TopicWriter { client: self.clone(), name: name.into(), known: Arc::new(AsyncMutex::new(known)) }
+        let cache = PartitionCache { lookup: None, partitions: Vec::new(), turn: rand::random() };
+        TopicWriter { client: self.clone(), name: name.into(), cache: Arc::new(AsyncMutex::new(cache)) }
     }
 }
 
@@ -87,17 +94,22 @@ impl TopicWriter {
     }
 
     async fn append_batch(&self, batch: Batch) -> Result<Vec<(u32, Ack)>, AppendError> {
-        let start = |(number, stream, batch): (u32, NamedStream, Batch)| {
-            (number, task::spawn(async move { stream.append(batch).await.map_err(AppendError::into_failure) }))
-        };
-        let appends: Vec<_> = self.split(batch).await?.into_iter().map(start).collect();
-        let (mut acks, mut failures) = (Vec::new(), Vec::new());
+        let parts = self.split(batch).await?;
+        let mut appends = Vec::with_capacity(parts.len());
+        for (number, stream, batch) in parts {
+            let append = task::spawn(async move { stream.append(batch).await.map_err(AppendError::into_failure) });
+            appends.push((number, append));
+        }
+
+        let mut acks = Vec::new();
+        let mut failures = Vec::new();
         for (number, append) in appends {
             match append.await.unwrap_or_else(|cause| Err(Failure::unknown(ErrorCode::Internal, cause.to_string()))) {
                 Ok(ack) => acks.push((number, ack)),
                 Err(failure) => failures.push(failure.with("partition", u64::from(number))),
             }
         }
+
         let is_refused = acks.is_empty() && failures.iter().all(|failure| failure.outcome == Outcome::Refused);
         match failures.into_iter().next() {
             None => Ok(acks),
@@ -114,20 +126,22 @@ impl TopicWriter {
     /// As [`NamedStream::append`], always *refused*.
     pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
         let mut batch = batch.check(self.client.max_record_bytes())?;
-        let mut known = self.known.lock().await;
-        self.refresh(&mut known, true).await?;
-        if let [only] = &known.partitions[..] {
+        let mut cache = self.cache.lock().await;
+        self.refresh(&mut cache, true).await?;
+        if let [only] = &cache.partitions[..] {
             return Ok(vec![(0, only.clone(), batch)]);
         }
-        known.turn = known.turn.wrapping_add(1);
-        let count = known.partitions.len() as u32;
+
+        cache.turn = cache.turn.wrapping_add(1);
+        let count = cache.partitions.len() as u32;
         let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
         for record in batch.seal(GroupHeaderSpec::default()).records() {
             let meta = record.meta();
-            let number = RecordFields::of(&meta).key.map_or(known.turn % count, |key| partition_for_key(&key, count));
-            parts[number as usize].note(&meta, record.payload());
+            let number = RecordFields::of(&meta).key.map_or(cache.turn % count, |key| partition_for_key(&key, count));
+            parts[number as usize].push_deferring_error(&meta, record.payload());
         }
-        let parts = (0..).zip(&known.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
+
+        let parts = (0..).zip(&cache.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
         Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
     }
 
@@ -136,37 +150,41 @@ impl TopicWriter {
     /// # Errors
     /// `not_found`; otherwise as [`TopicWriter::split`].
     pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
-        let mut known = self.known.lock().await;
-        self.refresh(&mut known, number == 0).await?;
-        let stream = known.partitions.get(number as usize).cloned();
-        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, known.partitions.len()))?)
+        let mut cache = self.cache.lock().await;
+        self.refresh(&mut cache, number == 0).await?;
+        let stream = cache.partitions.get(number as usize).cloned();
+        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, cache.partitions.len()))?)
     }
 
     /// Refreshes the cached list of partitions, unless it is still fresh.
-    async fn refresh(&self, known: &mut Known, creates: bool) -> Result<(), Failure> {
-        if known.lookup.is_some_and(|(_, expires)| Instant::now() < expires) {
+    async fn refresh(&self, cache: &mut PartitionCache, creates: bool) -> Result<(), Failure> {
+        if cache.lookup.is_some_and(|lookup| Instant::now() < lookup.expires) {
             return Ok(());
         }
-        let (asked, skip) = (Instant::now(), known.partitions.len() as u32);
+
+        let asked = Instant::now();
+        let skip = cache.partitions.len() as u32;
         let find = FindPartitions { topic: self.name.to_string(), skip };
         let mut found = self.client.inner.run(&find).await?;
-        if found.is_none() && known.lookup.is_none() && creates {
+        if found.is_none() && cache.lookup.is_none() && creates {
             // The append is reported as refused: no records were sent, even though the topic may
             // have been created.
             let created = self.client.stream(&self.name).create(StreamAttributes::default()).await;
             created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
             found = self.client.inner.run(&find).await?;
         }
-        let is_same = |found: &FoundPartitions| known.lookup.is_none_or(|(id, _)| id == found.id);
+
+        let is_same = |found: &FoundPartitions| cache.lookup.is_none_or(|lookup| lookup.topic_id == found.id);
         let Some(FoundPartitions { id, ids, .. }) = found.filter(is_same) else {
-            return Err(match known.lookup {
+            return Err(match cache.lookup {
                 Some(_) => Failure::refused(ErrorCode::NotFound, format!("the topic {:?} was dropped", self.name)),
                 None => missing_partition(&self.name, 0, 0),
             });
         };
+
         let stream = |(number, id)| self.client.stream(&partition_name(&self.name, number)).with_id(id);
-        known.partitions.extend((skip..).zip(ids).map(stream));
-        known.lookup = Some((id, asked + cache_time(asked.elapsed())));
+        cache.partitions.extend((skip..).zip(ids).map(stream));
+        cache.lookup = Some(Lookup { topic_id: id, expires: asked + cache_time(asked.elapsed()) });
         Ok(())
     }
 }

@@ -55,7 +55,7 @@ impl Transaction {
     }
 
     /// Appends records to a stream, which must exist. All records for one stream get consecutive
-    /// offsets. Of a topic, this is only partition 0: see [`Transaction::append_topic`].
+    /// offsets. A topic's name means only partition 0: see [`Transaction::append_topic`].
     pub fn append(self, stream: &str, records: impl IntoBatch) -> Transaction {
         self.append_batch(stream, records.into_batch())
     }
@@ -77,27 +77,25 @@ impl Transaction {
     ///
     /// [`NamedStream::schedule`]: super::NamedStream::schedule
     pub fn schedule(self, stream: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
-        self.schedule_batch(stream, (Placement::Stream, due.into()), records.into_batch())
+        self.schedule_batch(stream, Placement::Stream, due.into(), records.into_batch())
     }
 
-    /// Like [`Transaction::schedule`], and in its place. Each record's key selects its partition of
-    /// the topic at the due time.
+    /// Like [`Transaction::schedule`], but each record's key selects its partition of the topic at
+    /// the due time. A transaction may call only one of the two methods.
     pub fn schedule_topic(self, topic: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
-        self.schedule_batch(topic, (Placement::ByKey, due.into()), records.into_batch())
+        self.schedule_batch(topic, Placement::ByKey, due.into(), records.into_batch())
     }
 
-    pub(super) fn schedule_batch(
-        mut self,
-        name: &str,
-        (placement, due): (Placement, Due),
-        batch: Batch,
-    ) -> Transaction {
+    pub(super) fn schedule_batch(mut self, name: &str, placement: Placement, due: Due, batch: Batch) -> Transaction {
         let records = self.pack(batch);
         self.with(Line::Schedule { name: name.to_owned(), placement, due, records })
     }
 
     pub(super) fn under_lock(self, fence: Option<u64>) -> Transaction {
-        fence.map(Line::Lock).into_iter().fold(self, Transaction::with)
+        match fence {
+            Some(fence) => self.with(Line::Lock(fence)),
+            None => self,
+        }
     }
 
     /// Encodes the records of `batch` for the append or schedule that is being added to the
@@ -117,8 +115,11 @@ impl Transaction {
 
     /// Requires that the stream's next offset is `next_offset`.
     pub fn expect(self, stream: &str, next_offset: u64) -> Transaction {
-        let (name, records) = (stream.to_owned(), PackedRecords::default());
-        self.with(Line::Stream { name, records, expected: Some(next_offset) })
+        self.with(Line::Stream {
+            name: stream.to_owned(),
+            records: PackedRecords::default(),
+            expected: Some(next_offset),
+        })
     }
 
     /// Puts or deletes a key. Each key may appear at most once in a transaction.
@@ -185,9 +186,15 @@ impl Client {
 /// A client's sessions for transactions.
 #[derive(Debug)]
 pub(super) struct TransactionSessions {
-    /// The id and the next sequence number of each session that is not in use.
-    idle: Mutex<Vec<(u64, u64)>>,
+    idle: Mutex<Vec<IdleSession>>,
     permits: Semaphore,
+}
+
+/// A session that has no transaction in flight.
+#[derive(Debug)]
+struct IdleSession {
+    id: u64,
+    next_sequence: u64,
 }
 
 impl Default for TransactionSessions {
@@ -202,10 +209,13 @@ impl Inner {
         Transaction { lines, topic_lines, invalid }: Transaction,
     ) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
-            invalid.map_or(Ok(()), Err)?;
+            if let Some(failure) = invalid {
+                return Err(failure);
+            }
             if lines.is_empty() {
                 return Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines"));
             }
+
             // Fails only if the semaphore is closed, which never happens.
             let _permit = self.transactions.permits.acquire().await;
             let lines = self.place(lines, &topic_lines).await?;
@@ -213,13 +223,14 @@ impl Inner {
             let mut request = Transact { retry: Retry::Never, lines };
             let idle = lock(&self.transactions.idle).pop();
             if let Some(session) = idle {
-                match self.transact_in(session, &mut request).await {
+                match self.transact_in(session.id, session.next_sequence, &mut request).await {
                     Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. }) => {}
                     answered => return answered,
                 }
             }
+
             match self.pool.ask_leader(&Request::OpenSession).await {
-                Ok(Response::SessionOpened { session }) => self.transact_in((session, 1), &mut request).await,
+                Ok(Response::SessionOpened { session }) => self.transact_in(session, 1, &mut request).await,
                 // The transaction is reported as refused: it was not sent, even though the session
                 // may have been opened.
                 Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
@@ -255,9 +266,10 @@ impl Inner {
 
     /// Sends a transaction with the session's next sequence number. The session is kept for reuse
     /// only if no delayed attempt of this transaction can still reach the leader.
-    async fn transact_in(&self, (session, sequence): (u64, u64), request: &mut Transact) -> Result<Committed, Failure> {
+    async fn transact_in(&self, session: u64, sequence: u64, request: &mut Transact) -> Result<Committed, Failure> {
         use ErrorCode::{SessionExpired, Timeout, Unavailable};
-        let keep = |next| lock(&self.transactions.idle).push((session, next));
+        let keep = |next_sequence| lock(&self.transactions.idle).push(IdleSession { id: session, next_sequence });
+
         request.retry = Retry::Session { session, sequence };
         let failure = match self.run(request).await {
             Ok(TransactReply::Committed(committed) | TransactReply::Repeated(committed)) => {
@@ -267,6 +279,7 @@ impl Inner {
             Ok(other) => return Err(Failure::unexpected(&other)),
             Err(failure) => failure,
         };
+
         match (failure.outcome, failure.code) {
             (_, SessionExpired) | (Outcome::Unknown, Unavailable | Timeout) => Err(failure),
             (Outcome::Refused, _) => {

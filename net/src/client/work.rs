@@ -45,13 +45,12 @@ pub struct WorkOptions {
 impl Default for WorkOptions {
     fn default() -> WorkOptions {
         let Terms { max, lease_ms, attempts, retry_ms, .. } = Terms::default();
-        let (lease, retry) = (Duration::from_millis(lease_ms), Duration::from_millis(retry_ms));
         WorkOptions {
             start: Start::Beginning,
             batch: max,
-            lease,
+            lease: Duration::from_millis(lease_ms),
             attempts,
-            retry,
+            retry: Duration::from_millis(retry_ms),
             name: "worker".to_owned(),
             ordered: false,
         }
@@ -136,7 +135,8 @@ impl Work {
     /// # Errors
     /// As [`Work::next`].
     pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
-        let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
+        let mut asked = Instant::now();
+        let lease = Duration::from_millis(self.terms.lease_ms);
         let mut reply = self.ask(waits).await?;
         // The worker measures the lease from when it sent the request. If a slow reply has used up
         // much of the lease, the request is repeated, which renews the lease.
@@ -144,18 +144,21 @@ impl Work {
             asked = Instant::now();
             reply = self.ask(false).await?;
         }
+
         let TakenFromTopic { partition, taken, is_full } = reply;
         self.is_full = is_full;
         if taken.records.is_empty() {
             return Ok((None, taken.is_drained));
         }
+
         self.terms.take += 1;
         let offsets = taken.records.iter().map(|record| record.offset).collect();
         let mut cursor = self.cursor.clone();
         cursor.name.stream = partition_name(&cursor.name.stream, partition);
         let hold = Hold { cursor, number: taken.hold, offsets };
-        let (tell, lost) = watch::channel(());
-        let extender = task::spawn(hold.clone().extend(asked, lease, tell));
+
+        let (alive, lost) = watch::channel(());
+        let extender = task::spawn(hold.clone().extend(asked, lease, alive));
         let is_reported = AtomicBool::new(false);
         Ok((Some(Task { records: taken.records, partition, hold, is_reported, extender, lost }), false))
     }
@@ -188,15 +191,16 @@ struct Hold {
 impl Hold {
     fn report(&self, report: Report) -> BoxFuture<'_, Result<Finished, Failure>> {
         Box::pin(async move {
-            let (cursor, offsets) = (self.cursor.name.clone(), self.offsets.clone());
+            let cursor = self.cursor.name.clone();
+            let offsets = self.offsets.clone();
             self.cursor.inner.run(&FinishWork { cursor, hold: self.number, offsets, report }).await
         })
     }
 
     /// Renews the lease on the taken records after each third of its duration, counting from
     /// `renewed`. Stops when the worker holds no more records, or only a tenth of the lease
-    /// remains. Stopping drops `_tell`, which signals that the lease is lost.
-    async fn extend(self, mut renewed: Instant, lease: Duration, _tell: watch::Sender<()>) {
+    /// remains. Stopping drops `_alive`, which signals that the lease is lost.
+    async fn extend(self, mut renewed: Instant, lease: Duration, _alive: watch::Sender<()>) {
         let mut next = renewed + lease / 3;
         loop {
             let attempt = async {
@@ -206,9 +210,11 @@ impl Hold {
                 let asked = Instant::now();
                 (asked, timeout_at(asked + lease / 3, self.report(Report::Extend(milliseconds(lease)))).await)
             };
+
             match timeout_at(renewed + lease / 10 * 9, attempt).await {
                 Ok((asked, Ok(Ok(finished)))) if !finished.held.is_empty() => {
-                    (renewed, next) = (asked, asked + lease / 3)
+                    renewed = asked;
+                    next = asked + lease / 3;
                 }
                 Ok((_, Ok(Err(failure)))) if failure.code == ErrorCode::NotFound => return,
                 Ok((_, Ok(Err(_)) | Err(_))) => next = Instant::now() + lease / 50,
@@ -314,7 +320,9 @@ impl Drop for Task {
         self.extender.abort();
         // Returning the records to the queue is best effort. If there is no tokio runtime, or the
         // request fails, the records are redelivered when their lease expires.
-        if let (false, Ok(runtime)) = (*self.is_reported.get_mut(), tokio::runtime::Handle::try_current()) {
+        if !*self.is_reported.get_mut()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
             let hold = self.hold.clone();
             runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));
         }

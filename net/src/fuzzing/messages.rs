@@ -28,8 +28,10 @@ use crate::tls::Role;
 /// One example of each variant of Raft's [`Message`], used as fuzzing seeds.
 #[must_use]
 pub fn messages() -> Vec<Message> {
-    let (term, index) = (Term(7), Index(9));
+    let term = Term(7);
+    let index = Index(9);
     let last = LogId { term, index };
+
     let next = |message: &Message| {
         Some(match message {
             Message::PreVote { .. } => Message::PreVoteReply { term, campaign: Term(8), granted: true },
@@ -90,7 +92,8 @@ pub(super) fn streams() -> Vec<Vec<u8>> {
 }
 
 fn key_requests() -> Vec<KeyRequest> {
-    let (key, after) = (|| "db/url".to_owned(), 300);
+    let key = || "db/url".to_owned();
+    let after = 300;
     let next = |request: &KeyRequest| {
         Some(match request {
             KeyRequest::Put { .. } => KeyRequest::Delete { key: key(), expected: None },
@@ -125,7 +128,9 @@ pub(super) fn key_replies() -> Vec<KeyReply> {
 }
 
 fn requests() -> Vec<Request> {
-    let (name, offset) = (|| "orders".to_owned(), 300);
+    let name = || "orders".to_owned();
+    let offset = 300;
+
     let next = |request: &Request| {
         Some(match request {
             Request::OpenSession => Request::NodeStatus,
@@ -218,7 +223,8 @@ fn holder() -> LockHolder {
 }
 
 fn next_change(change: &MemberChange) -> Option<MemberChange> {
-    let (old, new) = ("n1".to_owned(), "n4".to_owned());
+    let old = "n1".to_owned();
+    let new = "n4".to_owned();
     Some(match change {
         MemberChange::Add(_) => MemberChange::Promote { name: new },
         MemberChange::Promote { .. } => MemberChange::Remove { name: old },
@@ -233,7 +239,8 @@ fn next_change(change: &MemberChange) -> Option<MemberChange> {
 }
 
 fn new_member() -> NewMember {
-    let (peer_address, client_address) = ("h:1".to_owned(), "h:2".to_owned());
+    let peer_address = "h:1".to_owned();
+    let client_address = "h:2".to_owned();
     NewMember { id: 4, name: "n4".to_owned(), peer_address, client_address, incarnation: [9; 16] }
 }
 
@@ -281,7 +288,9 @@ pub(super) fn snapshot() -> SnapshotInfo {
 }
 
 pub(super) fn responses() -> Vec<Response> {
-    let (name, offset) = (|| "orders".to_owned(), Some(300));
+    let name = || "orders".to_owned();
+    let offset = Some(300);
+
     let next = |response: &Response| {
         Some(match response {
             Response::SessionOpened { .. } => Response::NodeStatus(Box::new(report())),
@@ -353,7 +362,9 @@ fn report() -> NodeReport {
 }
 
 fn members() -> MemberList {
-    let (address, peer_address, incarnation) = ("h:2".to_owned(), "h:1".to_owned(), "0".repeat(32));
+    let address = "h:2".to_owned();
+    let peer_address = "h:1".to_owned();
+    let incarnation = "0".repeat(32);
     let entry =
         MemberEntry { name: "n1".to_owned(), id: 1, role: MemberRole::Voter, address, peer_address, incarnation };
     MemberList { members: vec![entry], changing: true }

@@ -45,12 +45,12 @@ impl Accepted {
 }
 
 impl AcceptedConnections {
-    pub(super) fn insert(&self, key: (NodeId, Lane), accepted: Accepted) {
-        lock(&self.connections).insert(key, accepted);
+    pub(super) fn insert(&self, node: NodeId, lane: Lane, accepted: Accepted) {
+        lock(&self.connections).insert((node, lane), accepted);
     }
 
-    pub(super) fn remove(&self, key: (NodeId, Lane)) -> Option<Accepted> {
-        lock(&self.connections).remove(&key)
+    pub(super) fn remove(&self, node: NodeId, lane: Lane) -> Option<Accepted> {
+        lock(&self.connections).remove(&(node, lane))
     }
 
     /// Closes all connections. Returns the tasks that read from them.

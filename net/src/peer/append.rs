@@ -33,6 +33,7 @@ pub(crate) fn encode_head(head: &AppendHead, frames: &[Frame]) -> Result<(Bytes,
     if size > APPEND_BYTES_MAX {
         return Err(SendError::TooLarge { size, limit: APPEND_BYTES_MAX });
     }
+
     let mut bytes = BytesMut::with_capacity(body.len() + 8);
     bytes.extend_from_slice(&u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes());
     bytes.extend_from_slice(&body);
@@ -41,15 +42,24 @@ pub(crate) fn encode_head(head: &AppendHead, frames: &[Frame]) -> Result<(Bytes,
     Ok((bytes.freeze(), total))
 }
 
+/// A Raft append, as read from a peer's stream.
+pub(crate) struct ReceivedAppend {
+    pub(crate) head: AppendHead,
+    pub(crate) frames: Vec<Frame>,
+    /// The size of the append on the wire.
+    pub(crate) bytes: usize,
+}
+
 /// Reads the next append; `None` at the end of the stream.
 pub(crate) async fn read_append<S: ChunkSource>(
     reader: &mut ChunkReader<S>,
-) -> Result<Option<(AppendHead, Vec<Frame>, usize)>, AppendReadError> {
+) -> Result<Option<ReceivedAppend>, AppendReadError> {
     let Some(head_len) = reader.next_u32().await? else { return Ok(None) };
     let head_len = bounded(head_len, APPEND_HEAD_BYTES_MAX, "append head")?;
     let head = reader.bytes(head_len).await?;
     let head: AppendHead = wire::decode::<APPEND_HEAD_BYTES_MAX, _>(&head)?;
     let count = bounded(reader.u32().await?, APPEND_FRAMES_MAX, "number of frames")?;
+
     // No capacity is reserved for `count` frames: the sender could announce many and send none.
     let mut frames = Vec::new();
     let mut total = 0_usize;
@@ -61,11 +71,12 @@ pub(crate) async fn read_append<S: ChunkSource>(
         if total > APPEND_BYTES_MAX {
             return Err(AppendReadError::TooLarge { what: "append", size: total, limit: APPEND_BYTES_MAX });
         }
+
         let frame = Frame::from_parts(&header, reader.body(body_len).await?)?;
         frame.verify(None)?;
         frames.push(frame);
     }
-    Ok(Some((head, frames, total + head_len + 8)))
+    Ok(Some(ReceivedAppend { head, frames, bytes: total + head_len + 8 }))
 }
 
 fn bounded(seen: u32, limit: usize, what: &'static str) -> Result<usize, AppendReadError> {

@@ -34,8 +34,8 @@ impl std::fmt::Debug for ForwardedStream {
 #[derive(Clone)]
 pub struct PeerStreams {
     context: Weak<PeerContext>,
-    /// Limits the requests that wait at the leader, so that they leave streams for all others.
-    waiting: Arc<Semaphore>,
+    /// Limits the long polls at the leader, so that they leave streams for other requests.
+    long_polls: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for PeerStreams {
@@ -48,13 +48,13 @@ impl PeerStreams {
     pub(super) fn new(context: &Arc<PeerContext>) -> PeerStreams {
         PeerStreams {
             context: Arc::downgrade(context),
-            waiting: Arc::new(Semaphore::new(FORWARDED_STREAMS_MAX as usize / 2)),
+            long_polls: Arc::new(Semaphore::new(FORWARDED_STREAMS_MAX as usize / 2)),
         }
     }
 
-    /// Waits until a request that may wait long at the leader may have a stream.
-    pub(crate) async fn waiting_turn(&self) -> Option<SemaphorePermit<'_>> {
-        self.waiting.acquire().await.ok()
+    /// Acquires a permit for a long poll at the leader.
+    pub(crate) async fn long_poll_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.long_polls.acquire().await.ok()
     }
 
     /// Opens a stream on the connection that carries appends to `node`. That node receives it as

@@ -51,9 +51,13 @@ fn hellos(all: &mut Captures) {
         };
         check::<HELLO_BYTES_MAX, _>(all, &format!("hello-{name}"), hello);
     }
+
     let welcome = Welcome { version: 1, node: NodeId(1), incarnation: 0x11, boot: 300, feature_level: 1 };
     check::<HELLO_BYTES_MAX, _>(all, "reply-welcome", Reply::Welcome(welcome));
-    let (node, expected, seen) = (2, "11".to_owned(), "22".to_owned());
+
+    let node = 2;
+    let expected = "11".to_owned();
+    let seen = "22".to_owned();
     for (name, refusal) in [
         ("certificate", Refusal::Certificate("it expired".into())),
         ("not-a-node", Refusal::NotANode("client c".into())),
@@ -71,7 +75,8 @@ fn hellos(all: &mut Captures) {
 }
 
 fn messages(all: &mut Captures) {
-    let (term, last) = (Term(7), id(6, 300));
+    let term = Term(7);
+    let last = id(6, 300);
     let hint = Some(ConflictHint { at: id(5, 200), first: Index(150) });
     let reply = |success, hint| Message::AppendReply {
         term,
@@ -82,6 +87,7 @@ fn messages(all: &mut Captures) {
         last: Index(300),
         hint,
     };
+
     for (name, message) in [
         ("pre-vote", Message::PreVote { term, campaign: Term(8), last }),
         ("pre-vote-reply", Message::PreVoteReply { term, campaign: Term(8), granted: true }),
@@ -119,6 +125,7 @@ fn appends(all: &mut Captures) {
         epoch: 2,
     };
     check::<{ append::APPEND_HEAD_BYTES_MAX }, _>(all, "append-head", head);
+
     // Captures the bytes that precede an append's entries: the length-prefixed `AppendHead`, then
     // the number of entries.
     let body = Body::from_chunks(vec![bytes::Bytes::from_static(b"voters 1 2 3")]);

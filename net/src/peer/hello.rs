@@ -170,12 +170,14 @@ impl Claims {
         if self.to != node {
             return Err(Refusal::WrongNode { expected: node.0, seen: self.to.0 });
         }
+
         if self.from > roster.newest && self.from != node {
             // The sender joined too recently to appear in this node's log. `roster` may hold a
             // provisional entry from the sender's last connection, but that entry is not checked:
             // only the log is authoritative.
             return Ok(Sender::Unknown { name: certificate.name.clone() });
         }
+
         let member = roster.members.get(&self.from).filter(|member| member.name == certificate.name);
         let Some(member) = member.filter(|_| self.from != node) else {
             return Err(Refusal::NotMember { node: self.from.0, name: certificate.name.clone() });
@@ -214,7 +216,9 @@ impl Preamble {
             let magic = String::from_utf8_lossy(&self.magic[..7]);
             return Err(Refusal::Malformed(format!("it does not begin with {magic}")));
         }
-        let (seen_min, seen_max) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
+
+        let seen_min = u16::from_le_bytes([a, b]);
+        let seen_max = u16::from_le_bytes([c, d]);
         if seen_min > self.newest || seen_max < self.oldest {
             return Err(Refusal::Version { seen_min, seen_max, known_min: self.oldest, known_max: self.newest });
         }

@@ -87,13 +87,15 @@ pub(super) async fn decide(
         let known: Vec<Process> = live.iter().map(ProcessConnection::process).collect();
         is_accepted_at_once(&known, boot, address, member_address())
     };
+
     let found = live();
     let is_accepted = is_node(&found);
-    let mut others: Vec<ProcessConnection> = found.into_iter().filter(|it| it.boot != boot).collect();
-    let replaced: Vec<u64> = others.iter().map(|it| it.boot).collect();
+    let mut others: Vec<ProcessConnection> = found.into_iter().filter(|other| other.boot != boot).collect();
+    let replaced: Vec<u64> = others.iter().map(|other| other.boot).collect();
     if is_accepted {
         return Ok(replaced);
     }
+
     let before: Vec<u64> = others.iter().map(ProcessConnection::packets).collect();
     let until = Instant::now() + SILENT_AFTER;
     loop {
@@ -101,8 +103,10 @@ pub(super) async fn decide(
         if is_node(&live()) {
             return Ok(replaced);
         }
-        let sends = |(other, before): (&ProcessConnection, &u64)| other.is_live() && other.packets() > *before;
-        if let Some(at) = others.iter().zip(&before).position(sends) {
+
+        let sending =
+            others.iter().zip(&before).position(|(other, before)| other.is_live() && other.packets() > *before);
+        if let Some(at) = sending {
             return Err(others.swap_remove(at));
         }
         if Instant::now() >= until || !others.iter().any(ProcessConnection::is_live) {
@@ -124,9 +128,9 @@ struct Process {
 /// address, or if all other processes in `known` have ended. A process counts as ended if the new
 /// process uses its address.
 fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member_address: Option<SocketAddr>) -> bool {
-    let is_dialled = known.iter().any(|it| it.dialled && it.boot == boot);
-    let has_ended = |other: u64| known.iter().any(|it| it.boot == other && it.address == address);
-    let is_alone = known.iter().all(|it| it.boot == boot || has_ended(it.boot));
+    let is_dialled = known.iter().any(|process| process.dialled && process.boot == boot);
+    let has_ended = |other: u64| known.iter().any(|process| process.boot == other && process.address == address);
+    let is_alone = known.iter().all(|process| process.boot == boot || has_ended(process.boot));
     is_dialled || is_alone || member_address == Some(address)
 }
 

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::accepted::Accepted;
-use super::append::{AppendReadError, read_append};
+use super::append::{AppendReadError, ReceivedAppend, read_append};
 use super::chunk_reader::{ChunkError, ChunkReader};
 use super::close::{CLOSE_EXPIRED, CLOSE_PROTOCOL, CLOSE_REFUSED, CLOSE_RETIRED, CloseOnDrop, close};
 use super::context::PeerContext;
@@ -37,6 +37,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
     let mut handshakes = JoinSet::new();
     while let Some(incoming) = context.endpoint.accept().await {
         while handshakes.try_join_next().is_some() {}
+
         match admission.decide(incoming.remote_address(), incoming.remote_address_validated(), Instant::now()) {
             Decision::Accept(slot) => {
                 let context = context.clone();
@@ -80,6 +81,7 @@ async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
         half_open.0 = None;
         Ok::<_, HelloError>(admitted.map(|admitted| (admitted, connection)))
     };
+
     match timeout(HANDSHAKE_TIMEOUT, exchange).await {
         Ok(Ok(Some((admitted, connection)))) => take_over(context, admitted, connection).await,
         Ok(Ok(None)) => {}
@@ -110,6 +112,7 @@ async fn answer_hello(
         Ok(hello) => admit(context, connection, address, hello).await,
         Err(refusal) => Err(refusal),
     };
+
     match admitted {
         Ok((admitted, welcome)) => {
             write_message::<HELLO_BYTES_MAX>(&mut send, &Reply::Welcome(welcome)).await?;
@@ -145,6 +148,7 @@ async fn admit(
             return Err(Refusal::NotMember { node: from.0, name });
         }
     }
+
     let member_address = || context.member_address(from);
     let connections = || context.connections(from);
     let replaced = incarnations::decide(hello.boot, address, member_address, connections).await;
@@ -163,22 +167,25 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         close(&connection, CLOSE_REFUSED, "no longer a member");
         return;
     };
+
     let is_undecided = |boot: u64| boot != hello.boot && !replaced.contains(&boot);
-    if let Some(other) = accepted.of(hello.from).into_iter().find(|it| it.is_live() && is_undecided(it.boot)) {
+    if let Some(other) = accepted.of(hello.from).into_iter().find(|other| other.is_live() && is_undecided(other.boot)) {
         // Another process with this node id was accepted during this handshake. Refuse the new
         // connection for now: the conflict is resolved when the refused process dials again.
         close(&connection, CLOSE_REFUSED, &other.refusal(hello.from).to_string());
         return;
     }
+
     for reader in accepted.close_other_processes(hello.from, hello.boot) {
         let _aborted = reader.await;
     }
-    let key = (hello.from, hello.lane);
-    if let Some(older) = accepted.remove(key) {
+
+    if let Some(older) = accepted.remove(hello.from, hello.lane) {
         // Wait for the old connection's reader to end, so that its messages are all delivered
         // before those of the new connection.
         let _aborted = older.close(CLOSE_RETIRED, "a newer connection took over").await;
     }
+
     context.refusals.forget(hello.from, RefusedBy::Us);
     if !hello.advertised.is_empty() && hello.advertised != entry.address {
         // The peer announces a different address than the membership lists, so it may have moved.
@@ -187,9 +194,10 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         peer.set_other_address(&entry.address, announced);
     }
     peer.connected_to_us(hello.boot);
+
     let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone());
     let reader = context.runtime.spawn(boxed(reader));
-    accepted.insert(key, Accepted { connection, boot: hello.boot, entry, reader });
+    accepted.insert(hello.from, hello.lane, Accepted { connection, boot: hello.boot, entry, reader });
     drop(replacing);
 }
 
@@ -213,6 +221,7 @@ async fn read_lane(context: Arc<PeerContext>, peer: Arc<PeerLinks>, from: NodeId
             }
         }
     };
+
     tokio::select! {
         ended = read => {
             let Err(error) = ended;
@@ -256,7 +265,7 @@ async fn read_appends(
     from: NodeId,
     reader: &mut ChunkReader,
 ) -> Result<(), ReadLaneError> {
-    while let Some((head, frames, bytes)) = read_append(reader).await? {
+    while let Some(ReceivedAppend { head, frames, bytes }) = read_append(reader).await? {
         peer.counters.appends_received.add(1);
         peer.counters.bytes_received.add(bytes as u64);
         let held = Held(context.received.charge(bytes).await);

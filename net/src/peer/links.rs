@@ -29,9 +29,10 @@ pub(super) struct PeerLinks {
     dialled: Mutex<Option<SocketAddr>>,
     /// A second address at which to dial the peer, besides the address that the membership lists.
     other_address: Mutex<Option<OtherAddress>>,
-    /// Notified to cut the reconnect backoff short. Index 0 is for the control connection, index 1
-    /// for the append connection.
-    redial: [Notify; 2],
+    /// Notified to cut the control connection's reconnect backoff short.
+    redial_control: Notify,
+    /// Notified to cut the append connection's reconnect backoff short.
+    redial_append: Notify,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -99,7 +100,8 @@ impl PeerLinks {
             lanes: Mutex::default(),
             dialled: Mutex::default(),
             other_address: Mutex::default(),
-            redial: [Notify::new(), Notify::new()],
+            redial_control: Notify::new(),
+            redial_append: Notify::new(),
             tasks: Mutex::default(),
         }
     }
@@ -132,14 +134,17 @@ impl PeerLinks {
                 close(&stale.connection, CLOSE_RETIRED, "peer restarted");
             }
         }
-        self.redial.iter().for_each(Notify::notify_one);
+        self.redial_control.notify_one();
+        self.redial_append.notify_one();
     }
 
     /// Resolves when the connection for `lane` should be redialled at once, skipping the remaining
     /// backoff.
     pub(super) async fn redial(&self, lane: Lane) {
-        let [control, append] = &self.redial;
-        if lane == Lane::Control { control } else { append }.notified().await;
+        match lane {
+            Lane::Control => self.redial_control.notified().await,
+            Lane::Append => self.redial_append.notified().await,
+        }
     }
 
     pub(super) fn dialled(&self) -> Option<SocketAddr> {
@@ -158,9 +163,9 @@ impl PeerLinks {
             }
             // An address that an operator has set can be replaced only by an operator. This
             // protection ends once the membership lists that address.
-            let is_edit = |address: &OtherAddress| address.source == AddressSource::Operator;
-            let is_edited = is_edit(known) && !is_edit(&address) && known.address != in_membership;
-            is_edited || address.source == AddressSource::Swap
+            let is_from_operator = |address: &OtherAddress| address.source == AddressSource::Operator;
+            let is_protected = is_from_operator(known) && !is_from_operator(&address) && known.address != in_membership;
+            is_protected || address.source == AddressSource::Swap
         };
         if !known.as_ref().is_some_and(is_kept) {
             *known = Some(address);

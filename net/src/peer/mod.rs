@@ -113,12 +113,16 @@ impl PeerPlane {
         let renewals = tls.watch();
         let credentials = tls.current();
         match credentials.identity() {
-            Identity::Node(it) if it.node == config.node.0 && it.cluster == config.cluster => {}
+            Identity::Node(identity) if identity.node == config.node.0 && identity.cluster == config.cluster => {}
             found => {
-                let (node, cluster) = (config.node, config.cluster);
-                return Err(StartError::WrongCertificate { found: found.clone(), node, cluster });
+                return Err(StartError::WrongCertificate {
+                    found: found.clone(),
+                    node: config.node,
+                    cluster: config.cluster,
+                });
             }
         }
+
         let server = server_config(&config, &tls)?;
         let bind = |cause| StartError::Bind { address: config.listen, cause };
         let bound = transport::bind(config.listen, config.socket_buffer_bytes).map_err(bind)?;
@@ -133,6 +137,7 @@ impl PeerPlane {
             runtime.clone(),
         )
         .map_err(bind)?;
+
         let local = LocalNode {
             cluster: config.cluster,
             node: config.node,
@@ -162,6 +167,7 @@ impl PeerPlane {
             turned_away: Counter::default(),
             runtime: Handle::current(),
         });
+
         let tasks = vec![
             tokio::spawn(boxed(incoming::accept(context.clone()))),
             tokio::spawn(boxed(incoming::follow_roster(context.clone()))),

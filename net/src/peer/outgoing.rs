@@ -21,7 +21,7 @@ use super::close::{
 use super::context::PeerContext;
 use super::events::PeerEvent;
 use super::hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome};
-use super::incarnations::{ProcessConnection, check_incarnation};
+use super::incarnations::{Disowned, ProcessConnection, check_incarnation};
 use super::links::{AddressSource, OtherAddress, PeerLinks};
 use super::queue::Next;
 use super::refusals::{Refusal, RefusedBy};
@@ -57,6 +57,7 @@ fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
     for (_, peer) in peers.extract_if(|node, _| !roster.members.contains_key(node)) {
         let _not_awaited = peer.stop();
     }
+
     let is_new = |node: &&NodeId| **node != context.local.node && !peers.contains_key(node);
     let new: Vec<NodeId> = roster.members.keys().filter(is_new).copied().collect();
     context.roster.send_replace(Arc::new(roster));
@@ -74,6 +75,7 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
     let mut failures = FailedAttempts::default();
     let mut unanswered = 0;
     let Some(mut roster) = context.upgrade().map(|context| context.roster.subscribe()) else { return };
+
     loop {
         let Some(context) = context.upgrade() else { return };
         let Some(entry) = roster.borrow_and_update().members.get(&peer.node).cloned() else { return };
@@ -95,27 +97,41 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
                     let event = PeerEvent::Unreachable { node: peer.node, reason: cause.to_string() };
                     context.send_event(event).await;
                 }
+
                 let is_connected = context.accepted.of(peer.node).iter().any(ProcessConnection::is_live);
                 unanswered = if is_connected { unanswered + 1 } else { 0 };
                 if let DialError::Refused { address, by, refusal } = cause {
-                    if by == RefusedBy::Them && refusal.disowns() {
-                        if context.final_refusal.add(&mut disowned) {
-                            let event = PeerEvent::Disowned { by: peer.node, refusal: refusal.clone() };
-                            context.send_event(event).await;
-                        }
-                    } else {
-                        disowned = None;
-                    }
+                    track_disowning(&context, &peer, by, &refusal, &mut disowned).await;
                     context.report_refusal(Some(peer.node), address, by, refusal).await;
                 }
             }
         }
+
         drop(context);
         tokio::select! {
             () = tokio::time::sleep(backoff.next()) => {}
             () = peer.redial(lane) => {}
             changed = roster.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+/// Tracks how long `peer` has refused this process for running on a copied or replaced data
+/// directory, and tells the Raft driver when that refusal is final. Other refusals reset the time.
+async fn track_disowning(
+    context: &PeerContext,
+    peer: &PeerLinks,
+    by: RefusedBy,
+    refusal: &Refusal,
+    disowned: &mut Option<Disowned>,
+) {
+    if by == RefusedBy::Them && refusal.disowns() {
+        if context.final_refusal.add(disowned) {
+            let event = PeerEvent::Disowned { by: peer.node, refusal: refusal.clone() };
+            context.send_event(event).await;
+        }
+    } else {
+        *disowned = None;
     }
 }
 
@@ -173,6 +189,7 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
             context.send_event(PeerEvent::ReachedAt { node: peer.node, address }).await;
         }
     }
+
     let mut roster = context.roster.subscribe();
     let entry_changed = async {
         let is_changed = |roster: &Arc<Roster>| roster.members.get(&peer.node) != Some(entry);
@@ -196,6 +213,7 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
             "the roster changed".to_owned()
         }
     };
+
     if let Some(reason) = stop_reason(&connection) {
         context.send_event(PeerEvent::Stopped { node: peer.node, reason }).await;
     }
@@ -264,12 +282,14 @@ async fn write_appends(peer: &PeerLinks, connection: &Connection) -> Result<std:
                         written = write_all(connection, &mut stream, &mut chunks) => written?,
                         () = peer.append.outdated(generation) => break peer.append.generation(),
                     }
+
                     peer.append.written(generation, bytes);
                     peer.counters.appends_sent.add(appends.len() as u64);
                     peer.counters.bytes_sent.add(bytes as u64);
                 }
             }
         };
+
         // The appends on this stream are obsolete. The reset makes both sides discard the data in
         // flight, and the receiver never delivers a partial append.
         let _already_closed = stream.reset(STREAM_RESET);
@@ -318,6 +338,7 @@ async fn dial(
     let answered = Arc::new(OnceLock::new());
     let address = resolve(context, &name, turn).await?;
     peer.set_dialled(address);
+
     let mtu = context.config.mtu;
     let transport = match lane {
         Lane::Control => Profile { mtu, ..Profile::peer_control() }.build(address.ip()),
@@ -331,6 +352,7 @@ async fn dial(
         .endpoint
         .connect_with(config, address, &server_name(&entry.name))
         .map_err(|cause| DialError::Config(cause.to_string()))?;
+
     let shake_hands = async {
         let connection = match timeout(DIAL_TIMEOUT, connecting).await? {
             Ok(connection) => connection,
@@ -349,6 +371,7 @@ async fn dial(
     if let Some(other) = answered.get() {
         learn_address(context, peer.node, &name, other);
     }
+
     match ended {
         Err(_) => Err(DialError::TimedOut { address }),
         Ok(Ok(dialled)) => Ok(dialled),
@@ -374,7 +397,8 @@ fn learn_address(context: &PeerContext, peer: NodeId, address: &str, other: &Nod
         (node, Some(ours)) if node == context.local.node => (peer, ours.address.clone(), AddressSource::Swap),
         (node, _) => (node, address.to_owned(), AddressSource::Answer),
     };
-    let (Some(entry), Ok(links)) = (roster.members.get(&moved), context.peer(moved)) else { return };
+    let Some(entry) = roster.members.get(&moved) else { return };
+    let Ok(links) = context.peer(moved) else { return };
     if entry.address != address {
         links.set_other_address(&entry.address, OtherAddress { address, source });
     }
@@ -394,14 +418,16 @@ async fn send_hello(
         close(&connection, CLOSE_REFUSED, &refusal.to_string());
         HandshakeError::Refused(RefusedBy::Us, refusal)
     };
+
     let verified = Verified::of(&connection).map_err(|cause| refuse(Refusal::Certificate(cause.to_string())))?;
     match &verified.identity {
-        Identity::Node(it) if it.node == peer.node.0 => {}
-        Identity::Node(it) => {
-            return Err(refuse(Refusal::CertificateOfOther { certificate: it.node, hello: peer.node.0 }));
+        Identity::Node(identity) if identity.node == peer.node.0 => {}
+        Identity::Node(identity) => {
+            return Err(refuse(Refusal::CertificateOfOther { certificate: identity.node, hello: peer.node.0 }));
         }
         other => return Err(refuse(Refusal::NotANode(other.to_string()))),
     }
+
     let (mut send, mut receive) = connection.open_bi().await.map_err(HelloError::from)?;
     PREAMBLE.write(&mut send, &context.local.hello(peer.node, lane)).await?;
     match wire::read_prefixed::<HELLO_BYTES_MAX, Reply>(&mut receive).await? {
@@ -453,7 +479,7 @@ fn choose_address(mut found: Vec<SocketAddr>, ours: SocketAddr, attempt: u32) ->
 fn stop_reason(connection: &Connection) -> Option<String> {
     match connection.close_reason()? {
         ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_STOPPED => {
-            Some(String::from_utf8_lossy(&close.reason).chars().filter(|it| !it.is_control()).collect())
+            Some(String::from_utf8_lossy(&close.reason).chars().filter(|character| !character.is_control()).collect())
         }
         _ => None,
     }
@@ -549,7 +575,8 @@ const REASONS_MAX: usize = 4;
 /// A connection is replaced when a write waits and nothing is sent for this long. This works around
 /// stalls seen in quinn, which only reconnecting could resolve.
 const WRITE_STALL: Duration = Duration::from_secs(15);
-/// Number of such periods for which a write may wait while data is sent. They allow for 5 kB/s.
+/// Number of [`WRITE_STALL`] periods for which a write may wait while earlier data is being sent.
+/// That allows for links of 5 kB/s.
 const WRITE_STALLS_MAX: u32 = 8;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LONGEST: Duration = Duration::from_secs(2);

@@ -37,6 +37,7 @@ impl ControlQueue {
         if state.bytes.len() + message.len() > CONTROL_QUEUE_BYTES {
             return Err(SendError::Full { node: to, queued: state.bytes.len() });
         }
+
         let len = u32::try_from(message.len()).unwrap_or(u32::MAX); // At most 64 KiB.
         state.bytes.extend_from_slice(&len.to_le_bytes());
         state.bytes.extend_from_slice(message);
@@ -121,6 +122,7 @@ impl AppendQueue {
         if state.bytes >= limit || state.waiting.len() >= APPEND_QUEUE_MESSAGES {
             return Err(SendError::Full { node: to, queued: state.bytes });
         }
+
         state.bytes += append.bytes;
         state.waiting.push_back(append);
         drop(state);
@@ -167,6 +169,7 @@ impl AppendQueue {
         if state.generation != generation {
             return Some(Next::Reset { generation: state.generation });
         }
+
         let mut appends = Vec::new();
         let mut bytes = 0;
         while let Some(next) = state.waiting.front() {

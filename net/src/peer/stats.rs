@@ -64,16 +64,17 @@ impl LinkStats {
     /// would wait in queues and be mistaken for lost.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
-        let (Some(control), Some(append)) = (self.control, self.append) else { return 0 };
+        let Some(control) = self.control else { return 0 };
+        let Some(append) = self.append else { return 0 };
 
         let round_trip = if control.rtt >= LAN_RTT_MAX { control.rtt } else { control.shortest_rtt };
         bandwidth_delay_bytes(round_trip).min(append.congestion_window.saturating_mul(2))
     }
 }
 
-/// The longest smoothed round trip that load can explain. Below it, windows follow the shortest
-/// round trip. Above it, they follow the smoothed one, because the shortest is outdated for good
-/// once a route has become longer.
+/// The longest smoothed round trip that load can explain. Below this limit, windows follow the
+/// shortest round trip. Above the limit, they follow the smoothed round trip, because the shortest
+/// stays outdated once a route has become longer.
 const LAN_RTT_MAX: Duration = Duration::from_millis(15);
 
 /// quinn's measurements on one connection.

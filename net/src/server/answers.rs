@@ -84,6 +84,7 @@ impl AppendReply {
         {
             *failure = *refusal;
         }
+
         let must_wake = self.answers.push(&Answer { session: self.session, sequence: self.sequence, result });
         must_wake.then(|| DeferredWake(self.answers.clone()))
     }
@@ -166,8 +167,8 @@ struct State {
 
 impl State {
     fn has_room(&self) -> bool {
-        let ahead = if self.trusted { usize::MAX } else { UNTRUSTED_GROUPS };
-        self.unanswered < ahead && self.buffer.len() + self.unanswered * ANSWER_BYTES < UNREAD_BYTES_MAX
+        let max_unanswered = if self.trusted { usize::MAX } else { UNTRUSTED_GROUPS };
+        self.unanswered < max_unanswered && self.buffer.len() + self.unanswered * ANSWER_BYTES < UNREAD_BYTES_MAX
     }
 }
 
@@ -189,7 +190,8 @@ impl Answers {
     pub(super) fn reply(
         self: &Arc<Self>,
         client: u64,
-        (session, sequence): (u64, u64),
+        session: u64,
+        sequence: u64,
         charges: [Charge; 3],
     ) -> AppendReply {
         lock(&self.state).unanswered += 1;
@@ -270,11 +272,13 @@ impl Answers {
         state.unanswered = state.unanswered.saturating_sub(1);
         let is_refused = matches!(answer.result, Err(Rejection::Gap { .. } | Rejection::Failed(_)));
         state.refused = state.refused.saturating_add(u32::from(is_refused));
-        let waits = !state.trusted && (answer.result.is_ok() || state.unanswered == 0);
+
+        let may_have_room = !state.trusted && (answer.result.is_ok() || state.unanswered == 0);
         state.trusted = answer.result.is_ok() || state.trusted && !is_refused;
-        if waits {
+        if may_have_room {
             self.room_changed.notify_one();
         }
+
         if state.closed {
             return false;
         }
@@ -303,7 +307,7 @@ mod tests {
         let mut replies = Vec::new();
         for sequence in 1..=3 {
             let charges = [budget.charge(10).await, budget.charge(10).await, budget.charge(10).await];
-            replies.push(answers.reply(1, (7, sequence), charges));
+            replies.push(answers.reply(1, 7, sequence, charges));
         }
         assert_eq!(budget.used(), 90);
         answers.finish();
@@ -324,7 +328,7 @@ mod tests {
         let mut replies = Vec::new();
         for sequence in 1..=3 {
             let charges = [budget.charge(10).await, budget.charge(10).await, budget.charge(10).await];
-            replies.push(answers.reply(1, (7, sequence), charges));
+            replies.push(answers.reply(1, 7, sequence, charges));
         }
         let reader = answers.clone();
         let read = tokio::spawn(async move { decoded(reader.next().await.unwrap()).len() });
@@ -355,7 +359,7 @@ mod tests {
             (failed(ErrorCode::DiskFull, "full"), failed(ErrorCode::DiskFull, "full")),
         ] {
             let charges = [budget.charge(1).await, budget.charge(1).await, budget.charge(1).await];
-            let reply = answers.reply(1, (7, 1), charges);
+            let reply = answers.reply(1, 7, 1, charges);
             reply.refuse_with(Failure::refused(ErrorCode::Conflict, "no JSON")).done(told);
             let answer = decode_answer(&mut answers.next().await.unwrap()).unwrap().unwrap();
             assert_eq!(answer.result, expected);
@@ -374,7 +378,7 @@ mod tests {
             for _ in 0..1000 {
                 sequence += 1;
                 let charges = [budget.charge(1).await, budget.charge(1).await, budget.charge(1).await];
-                answers.reply(1, (7, sequence), charges).done(Err(Rejection::Again));
+                answers.reply(1, 7, sequence, charges).done(Err(Rejection::Again));
             }
         }
         assert_eq!(sequence, (UNREAD_BYTES_MAX / ANSWER_BYTES).next_multiple_of(1000) as u64);
@@ -394,7 +398,7 @@ mod tests {
                 && tokio::time::timeout(std::time::Duration::from_millis(1), answers.room()).await.is_ok()
             {
                 let charges = [budget.charge(1).await, budget.charge(1).await, budget.charge(1).await];
-                unanswered.push_back(answers.reply(1, (7, 1), charges));
+                unanswered.push_back(answers.reply(1, 7, 1, charges));
                 count += 1;
             }
             count

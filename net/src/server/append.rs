@@ -78,6 +78,7 @@ impl AppendContext {
         if !self.is_numbered {
             self.caller.check_session(group.header().session.unwrap_or(0))?;
         }
+
         let limit = self.max_record_bytes;
         let Some(size) = too_large(group, limit) else { return Ok(()) };
         let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
@@ -130,10 +131,12 @@ async fn serve<S: Service>(
     let Ok(_slot) = context.streams.try_acquire() else {
         return Err(format!("more than {STREAMS_MAX} append streams on one connection").into());
     };
+
     let stopped = send.stopped();
     let answers = Arc::new(Answers::default());
     let _closed = CloseOnDrop(&answers);
     let mut draining = context.draining.clone();
+
     let reader = async {
         let ended = tokio::select! {
             ended = read_groups(service, context, &answers, recv) => ended,
@@ -144,6 +147,7 @@ async fn serve<S: Service>(
     };
     let writer = write_answers(&answers, &mut send);
     tokio::pin!(reader, writer);
+
     let (ended, reads_answers) = tokio::select! {
         ended = &mut reader => (ended, true),
         // `writer` and `stopped` each end when the client stops reading answers.
@@ -153,6 +157,7 @@ async fn serve<S: Service>(
     if ended.is_ok() && reads_answers {
         writer.await;
     }
+
     context.limits.add_refusals(&context.caller.name, answers.take_refused());
     ended
 }
@@ -184,7 +189,8 @@ async fn read_groups<S: Service>(
     // If the client is throttled for refused appends on its earlier streams, waits before reading
     // this stream. Otherwise a client could evade that rate limit by opening new streams.
     context.delay_after_refusals(0).await;
-    let mut place = 0;
+
+    let mut position = 0;
     loop {
         let prefix = loop {
             if let Some(prefix) = chunks.take_array::<GROUP_PREFIX_BYTES>() {
@@ -196,6 +202,7 @@ async fn read_groups<S: Service>(
         };
         let (len, crc) = decode_prefix(prefix)
             .ok_or_else(|| Violation::deliberate("the length of an append group is impossible"))?;
+
         let refused = context.window.wait(answers.room()).await;
         if refused > 0 {
             context.delay_after_refusals(refused).await;
@@ -206,38 +213,43 @@ async fn read_groups<S: Service>(
             [connection, client, context.server.charge(len + GROUP_OVERHEAD_BYTES).await]
         };
         let charges = context.window.wait(charges).await;
+
         let Some(parts) = read_group(&mut chunks, &mut recv, &context.window, len).await? else { return Ok(()) };
         let group = parse(parts, crc).map_err(Violation::deliberate)?;
-        place += 1;
-        let id = match (group.header().session, group.header().sequence) {
-            _ if context.is_numbered => (0, place),
+
+        position += 1;
+        let (session, sequence) = match (group.header().session, group.header().sequence) {
+            _ if context.is_numbered => (0, position),
             (Some(session), Some(sequence)) => (session, sequence),
             _ => return Err("an append group has no session".to_owned().into()),
         };
-        let reply = answers.reply(context.number, id, charges);
-        if let Err(failure) = context.check(&group) {
-            reply.done(Err(Rejection::Failed(failure)));
-            continue;
+        let reply = answers.reply(context.number, session, sequence, charges);
+
+        submit(service, context, group, reply).await;
+    }
+}
+
+/// Validates an append and hands it to the service. Waits while the service's queue is full.
+async fn submit<S: Service>(service: &S, context: &AppendContext, mut group: Group, mut reply: AppendReply) {
+    if let Err(failure) = context.check(&group) {
+        return reply.done(Err(Rejection::Failed(failure)));
+    }
+
+    if group.header().fence.is_some_and(is_of_stream) {
+        let checked = async {
+            check_quota(service, &context.caller).await.map_err(Rejection::Failed)?;
+            service.check(&group).await
+        };
+        match context.window.wait(checked).await {
+            Ok(()) => {}
+            Err(Rejection::Failed(failure)) => (group, reply) = never_stored(&group, reply, failure),
+            Err(rejection) => return reply.done(Err(rejection)),
         }
-        let mut offer = (group, reply);
-        if offer.0.header().fence.is_some_and(is_of_stream) {
-            let checked = async {
-                check_quota(service, &context.caller).await.map_err(Rejection::Failed)?;
-                service.check(&offer.0).await
-            };
-            match context.window.wait(checked).await {
-                Ok(()) => {}
-                Err(Rejection::Failed(failure)) => offer = never_stored(&offer.0, offer.1, failure),
-                Err(rejection) => {
-                    offer.1.done(Err(rejection));
-                    continue;
-                }
-            }
-        }
-        while let Err(Busy(back)) = service.append(offer.0, offer.1) {
-            offer = *back;
-            context.window.wait(service.ready()).await;
-        }
+    }
+
+    while let Err(Busy(returned)) = service.append(group, reply) {
+        (group, reply) = *returned;
+        context.window.wait(service.ready()).await;
     }
 }
 
@@ -256,8 +268,12 @@ pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) 
     let mut builder = GroupBuilder::new();
     // Cannot fail: an empty record always fits into an empty builder.
     let _ = builder.push(&[], &[]);
-    let (session, sequence) = (group.header().session, group.header().sequence);
-    let spec = GroupHeaderSpec { session, sequence, expected_offset: Some(UNREACHABLE_OFFSET), fence: None };
+    let spec = GroupHeaderSpec {
+        session: group.header().session,
+        sequence: group.header().sequence,
+        expected_offset: Some(UNREACHABLE_OFFSET),
+        fence: None,
+    };
     (builder.finish(spec), reply.refuse_with(failure))
 }
 
@@ -286,6 +302,7 @@ async fn read_group(
         if let Some(parts) = chunks.take(len) {
             return Ok(Some(parts));
         }
+
         let until = deadline.min(Instant::now() + GROUP_STALL);
         match tokio::time::timeout_at(until, fill(chunks, recv, window)).await {
             Ok(0) => return Ok(None),
@@ -308,12 +325,19 @@ pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
     if group.body().len() <= limit {
         return None;
     }
+
+    // The stream header in the first record's metadata does not count towards the limit.
     let first =
         group.records().next().filter(|_| group.has_large_meta() && group.header().fence.is_some_and(is_of_stream));
     let mut head_bytes = first.and_then(|first| Some(StreamHeadRef::decode(&first.meta())?.len)).unwrap_or(0);
-    let mut sizes =
-        group.records().map(|it| limited_bytes(it.meta_len() - std::mem::take(&mut head_bytes), it.payload_len()));
-    sizes.find(|size| *size > limit)
+    for record in group.records() {
+        let size = limited_bytes(record.meta_len() - head_bytes, record.payload_len());
+        if size > limit {
+            return Some(size);
+        }
+        head_bytes = 0;
+    }
+    None
 }
 
 /// Reads more bytes from the stream into `chunks`. Returns the number of chunks read; 0 if the

@@ -30,7 +30,8 @@ pub struct OpenedBackup {
 /// Sends a backup until the client has received all of it or has disconnected.
 pub(super) async fn serve<S: Service>(
     service: &S,
-    (caller, version): (Caller, ClientVersion),
+    caller: Caller,
+    version: ClientVersion,
     request: BackupRequest,
     send: &mut quinn::SendStream,
 ) -> Result<(), ChunkWriteError> {
@@ -38,10 +39,12 @@ pub(super) async fn serve<S: Service>(
         Ok(opened) => opened,
         Err(failure) => return refuse(failure, send).await,
     };
+
     let last = head.last;
     let mut sent = head.first.saturating_sub(1);
     write(send, reply(&BackupReply::Accepted(head))).await?;
     write(send, checkpoint).await?;
+
     while let Some(batch) = frames.recv().await {
         let mut batch = match batch {
             Ok(batch) => batch,
@@ -49,6 +52,7 @@ pub(super) async fn serve<S: Service>(
         };
         let unreadable = version.cut_entries(&mut batch);
         sent = batch.last().map_or(sent, |frame| frame.header().index);
+
         let chunks = frame_items(&batch);
         drop(batch);
         for chunk in chunks {
@@ -58,6 +62,7 @@ pub(super) async fn serve<S: Service>(
             return Ok(fail_item(failure, send).await?);
         }
     }
+
     if sent < last {
         let message = "the node is shutting down; the backup continues at another one";
         return Ok(fail_item(Failure::refused(ErrorCode::Unavailable, message), send).await?);

@@ -20,7 +20,8 @@ use crate::wire;
 /// The client's bytes are not a valid request.
 pub(super) async fn serve<S: Service>(
     context: &ServerContext<S>,
-    (caller, kind): (Caller, StreamKind),
+    caller: Caller,
+    kind: StreamKind,
     appends: &AppendContext,
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
@@ -30,8 +31,9 @@ pub(super) async fn serve<S: Service>(
         return Ok(());
     }
     let limit = if kind == StreamKind::Call { CALL_BYTES_MAX } else { OPERATION_BYTES_MAX };
-    let read = read_value(context, appends, &mut recv, (u32::from_le_bytes(len) as usize, limit)).await?;
+    let read = read_value(context, appends, &mut recv, u32::from_le_bytes(len) as usize, limit).await?;
     let Some((request, _charge)) = read else { return Ok(()) };
+
     // Resolves if the client cancels. The pending call is then dropped.
     let stopped = send.stopped();
     let mut permit = None;
@@ -41,6 +43,7 @@ pub(super) async fn serve<S: Service>(
             permit = streams::acquire_permit(context, &caller).await;
             return context.service.operate(caller, request).await;
         }
+
         check_role(&caller, Action::Append)?;
         // Waits until the client's request limits admit the call, but releases the concurrency
         // permit at once. The application that embeds the node may take long to answer, and must
@@ -52,6 +55,7 @@ pub(super) async fn serve<S: Service>(
         answer = answer => answer,
         _ = stopped => return Ok(()),
     };
+
     let (reply, answer) = match answer {
         Ok(Ok(answer)) if answer.len() > limit => {
             let message = format!("the program's answer has {} bytes, the limit is {limit}", answer.len());

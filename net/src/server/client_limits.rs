@@ -163,6 +163,7 @@ impl ClientLimits {
                 .clients
                 .retain(|_, client| client.connections > 0 || client.tcp_connections > 0 || !client.is_idle(now));
         }
+
         let all = state.connections;
         let client = state.client(name, &self.totals);
         check(all, client.connections, self.totals.connections)?;
@@ -244,10 +245,12 @@ impl ClientLimits {
     fn take_window(self: &Arc<Self>, name: &Arc<str>, bytes: u64, limit: u64) -> Option<Reservation> {
         let mut state = lock(&self.state);
         let taken = state.window_bytes.saturating_add(bytes);
-        (taken <= limit).then(|| {
-            state.window_bytes = taken;
-            self.reserve(name, Resource::Window(bytes))
-        })
+        if taken > limit {
+            return None;
+        }
+
+        state.window_bytes = taken;
+        Some(self.reserve(name, Resource::Window(bytes)))
     }
 
     /// Applies the client's rate limit for new append sessions. Either admits one session, or
@@ -279,9 +282,10 @@ impl ClientLimits {
         if wait.is_zero() {
             return wait;
         }
-        let at = (now + wait).max(client.next_read).min(now + wait + EXTRA_DELAY_MAX);
-        client.next_read = at + READS_APART;
-        at - now
+
+        let resume_at = (now + wait).max(client.next_read).min(now + wait + EXTRA_DELAY_MAX);
+        client.next_read = resume_at + READS_APART;
+        resume_at - now
     }
 
     /// Records that one of the client's connections was closed for a protocol violation. Only for

@@ -33,6 +33,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             return;
         }
     };
+
     let _counted = match context.client_limits.connect(&caller.name) {
         Ok(reservation) => reservation,
         Err(limit) => {
@@ -46,40 +47,16 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     if !is_admitted(&context, &caller, &connection).await {
         return;
     }
+
     let mut draining = context.draining.clone();
-    let greeted = tokio::select! {
-        greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(&context, &connection)) => greeted,
-        // At shutdown, do not wait for the client's hello message, which may never come. A client
-        // dials several nodes, and does not send a hello to all of them.
-        _ = draining.wait_for(|draining| *draining) => {
-            connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
-            return;
-        }
-    };
-    let version = match greeted {
-        Ok(Ok(version)) => version,
-        Ok(Err(sentence)) => {
-            // Clients often close a connection before sending their hello message, so this is
-            // logged only at debug level: a client dials several nodes and keeps the first that
-            // answers.
-            if connection.close_reason().is_some() {
-                tracing::debug!(client = %caller.name, "connection lost before the hello: {sentence}");
-            } else {
-                context.log(|more| tracing::info!(client = %caller.name, "connection closed: {sentence}{more}"));
-            }
-            connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
-            return;
-        }
-        Err(_) => {
-            connection.close(CLOSE_PROTOCOL.into(), b"no hello in time");
-            return;
-        }
-    };
+    let Some(version) = greet(&context, &caller, &connection, &mut draining).await else { return };
     tracing::debug!(client = %caller.name, role = %caller.role, address = %connection.remote_address(), "client connected");
-    let origin = Origin::of_certificate(trusted.as_ref().map(|it| it.certificate()), connection.remote_address());
+
+    let origin =
+        Origin::of_certificate(trusted.as_ref().map(|trusted| trusted.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        violation = accept_streams(&context, (&caller, origin, version), &connection) => {
+        violation = accept_streams(&context, &caller, origin, version, &connection) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let Violation { sentence, is_deliberate } = violation;
@@ -95,6 +72,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             connection.close(CLOSE_UNAUTHENTICATED.into(), sentence.as_bytes());
         }
     }
+
     if *draining.borrow_and_update() {
         connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
     }
@@ -110,6 +88,7 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
         _ = connection.closed() => return false,
     }
     let Err(wait) = context.client_limits.admit(&caller.name) else { return true };
+
     let sentence = format!(
         "connections of client {} broke the protocol again and again, see the node's log; the next is let in after {} s",
         caller.name,
@@ -131,6 +110,45 @@ pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller,
     }
 }
 
+/// Exchanges the hello messages within the handshake timeout. If that fails or the node shuts down,
+/// closes the connection and returns `None`.
+async fn greet<S: Service>(
+    context: &ServerContext<S>,
+    caller: &Caller,
+    connection: &quinn::Connection,
+    draining: &mut watch::Receiver<bool>,
+) -> Option<ClientVersion> {
+    let greeted = tokio::select! {
+        greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(context, connection)) => greeted,
+        // At shutdown, do not wait for the client's hello message, which may never come. A client
+        // dials several nodes, and does not send a hello to all of them.
+        _ = draining.wait_for(|draining| *draining) => {
+            connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
+            return None;
+        }
+    };
+
+    match greeted {
+        Ok(Ok(version)) => Some(version),
+        Ok(Err(sentence)) => {
+            // Clients often close a connection before sending their hello message, so this is
+            // logged only at debug level: a client dials several nodes and keeps the first that
+            // answers.
+            if connection.close_reason().is_some() {
+                tracing::debug!(client = %caller.name, "connection lost before the hello: {sentence}");
+            } else {
+                context.log(|more| tracing::info!(client = %caller.name, "connection closed: {sentence}{more}"));
+            }
+            connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
+            None
+        }
+        Err(_) => {
+            connection.close(CLOSE_PROTOCOL.into(), b"no hello in time");
+            None
+        }
+    }
+}
+
 /// Receives the client's hello message on the connection's first stream, and sends the reply.
 async fn exchange_hellos<S: Service>(
     context: &ServerContext<S>,
@@ -142,6 +160,7 @@ async fn exchange_hellos<S: Service>(
     }
     let hello = streams::read_message(&mut recv).await?.ok_or("the client reset the stream of its hello")?;
     let hello: Hello = streams::decode(&hello)?;
+
     let has_common_version = hello.oldest <= VERSION && hello.newest >= OLDEST_VERSION;
     let reply = if has_common_version {
         HelloReply::Welcome(Welcome { version: hello.newest.min(VERSION), ..context.welcome.clone() })
@@ -183,7 +202,9 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
 /// violated the protocol. The caller must then close the connection.
 async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
-    (caller, origin, version): (&Caller, Origin, ClientVersion),
+    caller: &Caller,
+    origin: Origin,
+    version: ClientVersion,
     connection: &quinn::Connection,
 ) -> Option<Violation> {
     let limits = &context.client_limits;
@@ -195,6 +216,7 @@ async fn accept_streams<S: Service>(
     let appends = AppendContext::new(context, caller, window);
     let sending = SendWindow::new(connection.clone(), budget, context.transfer_bytes);
     let shared = Arc::new(StreamContext { appends, reading: Semaphore::new(REQUESTS_READ_AT_ONCE), sending, version });
+
     let mut draining = context.draining.clone();
     // Dropping the `JoinSet` cancels its tasks. QUIC's stream limit bounds the number of tasks.
     let mut tasks = JoinSet::new();
@@ -202,7 +224,9 @@ async fn accept_streams<S: Service>(
         tokio::select! {
             accepted = connection.accept_bi() => {
                 let (send, recv) = accepted.ok()?;
-                let (context, caller, shared) = (context.clone(), caller.clone(), shared.clone());
+                let context = context.clone();
+                let caller = caller.clone();
+                let shared = shared.clone();
                 let origin = context.service.audits().then_some(origin);
                 tasks.spawn(boxed(Origin::scope(origin, async move { streams::serve(&context, caller, &shared, send, recv).await })));
             }
@@ -214,6 +238,7 @@ async fn accept_streams<S: Service>(
             _ = draining.wait_for(|draining| *draining) => break,
         }
     }
+
     drain(&shared.appends, &mut tasks).await;
     None
 }

@@ -264,7 +264,8 @@ impl<'a> LongPathWindow<'a> {
     /// Frees the memory budget that was reserved for the enlarged send window, and resets the count
     /// of sent bytes. Call this method only once the bytes in flight fit into the normal window.
     pub(super) fn release(&mut self) {
-        (self.sent, self.share) = (0, None);
+        self.sent = 0;
+        self.share = None;
     }
 }
 

@@ -160,18 +160,20 @@ async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) 
         Some((caller, streams::read_kind(&mut recv).await?))
     };
     let Ok(Some(((caller, origin), kind))) = timeout(context.handshake_timeout, begin).await else { return Ok(()) };
-    Origin::scope(origin, serve_as(context, (caller, kind), send, recv)).await
+    Origin::scope(origin, serve_as(context, caller, kind, send, recv)).await
 }
 
 async fn serve_as<S: Service>(
     context: &ServerContext<S>,
-    (caller, kind): (Caller, u8),
+    caller: Caller,
+    kind: u8,
     send: SendStream,
     recv: RecvStream,
 ) -> Result<(), Violation> {
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let mut appends = AppendContext::new(context, &caller, ReceiveWindow::of_another_connection(budget));
     appends.is_numbered = kind == StreamKind::NumberedAppend as u8;
+
     match StreamKind::from_u8(kind) {
         Some(StreamKind::Unary) => streams::serve_unary(context, caller, &Semaphore::new(1), send, recv).await,
         Some(StreamKind::Append | StreamKind::NumberedAppend) => {
@@ -179,7 +181,7 @@ async fn serve_as<S: Service>(
         }
         Some(StreamKind::Keys) => keys::serve(context, caller, &appends, send, recv).await,
         Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
-            call::serve(context, (caller, kind), &appends, send, recv).await
+            call::serve(context, caller, kind, &appends, send, recv).await
         }
         Some(StreamKind::PutSnapshot) => Ok(snapshots::put(context, caller, &appends.window, send, recv).await?),
         _ => Err(format!("streams of the kind {kind} cannot be forwarded").into()),
@@ -203,6 +205,7 @@ pub(super) async fn relay<S: Service>(
             return drop(refused.await);
         }
     };
+
     if caller.scope.is_some() {
         // Restricted clients may not open a `NumberedAppend` stream. The leader does not check the
         // session field of such appends, because it expects that a node has derived the field from
@@ -213,6 +216,7 @@ pub(super) async fn relay<S: Service>(
             return;
         }
     }
+
     let requests = async {
         copy(recv, stream.send).await;
         std::future::pending::<()>().await;
@@ -237,6 +241,7 @@ async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
         // uploads after a lost stream.
         _ => return drop(send.reset(CLOSE_SHUTDOWN.into())),
     };
+
     if let Ok(reply) = reply
         && send.write_chunk(reply.into()).await.is_ok()
     {
@@ -300,7 +305,7 @@ pub async fn request_at(
     request: &Request,
 ) -> Result<Response, Failure> {
     // The leader answers a claim only when the lock is free, or after some seconds.
-    let _waiting = if matches!(request, Request::ClaimLock(_)) { streams.waiting_turn().await } else { None };
+    let _permit = if matches!(request, Request::ClaimLock(_)) { streams.long_poll_permit().await } else { None };
 
     let request = wire::encode::<MAX_REQUEST_BYTES>(request)
         .map_err(|cause| Failure::refused(ErrorCode::Usage, cause.to_string()))?;
@@ -310,7 +315,7 @@ pub async fn request_at(
         let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
         wire::decode::<MAX_MESSAGE_BYTES, Response>(&answer).map_err(|cause| cause.to_string())
     };
-    once_at(streams, (node, StreamKind::Unary), caller, ask).await
+    once_at(streams, node, StreamKind::Unary, caller, ask).await
 }
 
 /// Sends an encoded operation to the leader on behalf of `caller`, without retrying. The leader
@@ -325,8 +330,8 @@ pub async fn operation_at(
     caller: &Caller,
     envelope: Bytes,
 ) -> Result<Bytes, Failure> {
-    let ask = |send, recv| exchange((send, recv), envelope);
-    match once_at(streams, (leader, StreamKind::Operation), caller, ask).await? {
+    let ask = |send, recv| exchange(send, recv, envelope);
+    match once_at(streams, leader, StreamKind::Operation, caller, ask).await? {
         (CallReply::Answered { .. }, reply) => Ok(reply),
         (CallReply::NotLeader(_), _) => Err(Failure::leader_changed()),
         (CallReply::Failed(failure), _) => Err(failure),
@@ -338,12 +343,14 @@ pub async fn operation_at(
 /// to open the stream has the outcome *refused*; any later failure has the outcome *unknown*.
 async fn once_at<T, F: Future<Output = Result<T, String>>>(
     streams: &PeerStreams,
-    (node, kind): (NodeId, StreamKind),
+    node: NodeId,
+    kind: StreamKind,
     caller: &Caller,
     ask: impl FnOnce(SendStream, RecvStream) -> F,
 ) -> Result<T, Failure> {
     let opened = open_as(streams, node, caller, kind).await;
     let ForwardedStream { send, recv } = opened.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause))?;
+
     let answered = timeout(ANSWER_TIMEOUT + 8 * streams.round_trip(node), ask(send, recv)).await;
     answered.unwrap_or_else(|_| Err("no answer came in time".to_owned())).map_err(|cause| {
         let message = format!("node {} did not answer, and may have executed the request: {cause}", node.0);
@@ -378,6 +385,7 @@ pub async fn change_key_at(
 ) -> Result<u64, Failure> {
     let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
     let mut chunks = [head.into(), write.value.clone().unwrap_or_default()];
+
     let ask = async |mut send: SendStream, mut recv: RecvStream| {
         send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
         let _ = send.finish();
@@ -386,7 +394,7 @@ pub async fn change_key_at(
             Received::Item(item) => Err(format!("it sent the key {:?}", item.key)),
         }
     };
-    once_at(streams, (leader, StreamKind::Keys), caller, ask).await?.into_revision()
+    once_at(streams, leader, StreamKind::Keys, caller, ask).await?.into_revision()
 }
 
 /// A stream on which a node forwards the appends of its HTTP clients to the leader. These appends
@@ -464,6 +472,7 @@ impl AnswerReceiver {
 async fn open(mut stream: ForwardedStream, caller: &Caller, round_trip: Duration) -> Result<ForwardedStream, String> {
     let head = encode_caller(caller).map_err(|cause| cause.to_string())?;
     stream.send.write_all(&head).await.map_err(|cause| cause.to_string())?;
+
     let mut accepted = [0];
     match timeout(ACCEPT_TIMEOUT + 4 * round_trip, stream.recv.read_exact(&mut accepted)).await {
         Ok(Ok(())) => Ok(stream),
@@ -481,8 +490,8 @@ fn reset(mut stream: ForwardedStream) {
 const ACCEPTED: u8 = 1;
 /// How long a follower waits for the leader to accept a forwarded stream, plus four round trips.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The round trip that is assumed for a relayed stream. A long one costs little, because the client
-/// leaves a relay when it learns of a new leader.
+/// The round-trip time assumed for a relayed stream. A high estimate costs little, because the
+/// client leaves a relay when it learns of a new leader.
 const RELAY_ROUND_TRIP: Duration = Duration::from_millis(400);
 /// How long this node waits for the answer to a request that it sent to another node, plus eight
 /// round trips.

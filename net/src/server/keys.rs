@@ -33,6 +33,7 @@ pub(super) async fn serve<S: Service>(
         Ok(Err(ReadMessageError::Stream(_))) => return Ok(()),
         Err(_) => return Err(format!("a request did not end within {:?}", context.handshake_timeout).into()),
     };
+
     // Resolves if the client cancels. The pending request is then dropped.
     let stopped = send.stopped();
     let serve = async {
@@ -51,7 +52,8 @@ pub(super) async fn serve<S: Service>(
                     KeyRequest::Put { key, expected, value_bytes } => (key, expected, value_bytes, None),
                     _ => return Ok(()),
                 };
-                let read = read_value(context, appends, &mut recv, (value_bytes as usize, VALUE_BYTES_MAX)).await?;
+
+                let read = read_value(context, appends, &mut recv, value_bytes as usize, VALUE_BYTES_MAX).await?;
                 let Some((value, _charge)) = read else { return Ok(()) };
                 let reply = change(context, caller, KeyWrite { key, value: Some(value), expected, lease }).await;
                 write(&mut send, &reply).await;
@@ -62,11 +64,13 @@ pub(super) async fn serve<S: Service>(
                 return Ok(());
             }
         };
+
         if let Err(failure) = send_range(context, caller, range, &mut send).await {
             write(&mut send, &KeyReply::Failed(failure)).await;
         }
         Ok(())
     };
+
     tokio::select! {
         served = serve => served,
         _ = stopped => Ok(()),
@@ -81,11 +85,13 @@ pub(super) async fn read_value<S>(
     context: &ServerContext<S>,
     appends: &AppendContext,
     recv: &mut quinn::RecvStream,
-    (len, limit): (usize, usize),
+    len: usize,
+    limit: usize,
 ) -> Result<Option<(Bytes, [Charge; 2])>, Violation> {
     if len > limit {
         return Err(Violation::deliberate(format!("a value of {len} bytes")));
     }
+
     let charge = [appends.client.charge(len).await, context.appends.charge(len).await];
     let mut value = vec![0; len];
     let read = async {
@@ -97,6 +103,7 @@ pub(super) async fn read_value<S>(
         }
         true
     };
+
     match timeout(VALUE_TIMEOUT, read).await {
         Ok(true) => Ok(Some((value.into(), charge))),
         Ok(false) => Ok(None),
@@ -126,6 +133,7 @@ async fn send_range<S: Service>(
     let is_watch = matches!(range, KeyRange::Changes { .. });
     let _reserved = is_watch.then(|| streams::reserve(context, &caller, Action::Subscribe)).transpose()?;
     let _permit = if is_watch { None } else { streams::acquire_permit(context, &caller).await };
+
     let mut next = Some(range);
     while let Some(range) = next {
         let page = context.service.keys_of(&caller, range).await?;

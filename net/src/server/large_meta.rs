@@ -32,6 +32,7 @@ impl ClientVersion {
             if self.reads(&frames[at]) {
                 continue;
             }
+
             let is_large = |record: &graven_frame::RecordRef<'_>| record.meta_len() > MAX_META_BYTES;
             let large = frames[at].records().flatten().find(|(offset, record)| *offset >= from && is_large(record));
             let large = large.map(|(offset, _)| offset);
@@ -56,8 +57,10 @@ impl ClientVersion {
                 || self.0 < STAGED_VERSION && (is_staged(frame) || creates_hidden(frame))
         };
         let at = frames.iter().position(|frame| !self.reads(frame) || is_newer(frame))?;
-        let (Header { index, base_offset, .. }, is_newer) = (*frames[at].header(), is_newer(&frames[at]));
+        let Header { index, base_offset, .. } = *frames[at].header();
+        let is_newer = is_newer(&frames[at]);
         frames.truncate(at);
+
         if is_newer {
             let message = format!("entry {index} is a transaction, which this client cannot back up; upgrade it");
             return Some(Failure::refused(ErrorCode::Usage, message));
@@ -68,7 +71,8 @@ impl ClientVersion {
 
 /// Whether a log entry belongs to a Kafka transaction.
 fn is_staged(frame: &Frame) -> bool {
-    let changes_ids = |it: &Frame| it.body().slice(0..it.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
+    let changes_ids =
+        |command: &Frame| command.body().slice(0..command.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
     match frame.header().kind {
         _ if frame.header().has_commands() => frame.commands().is_ok_and(|commands| commands.iter().any(changes_ids)),
         Kind::Cursor | Kind::Trim => changes_ids(frame),
@@ -83,9 +87,11 @@ fn creates_hidden(frame: &Frame) -> bool {
     if frame.header().kind != Kind::Cursor {
         return false;
     }
+
     // Searches the entry's body for a zero byte followed by the name prefix of hidden streams. The
     // zero byte is the high byte of the name's length, and names themselves contain no zero bytes.
-    let (body, name) = (frame.body().concat(), [&[0], HIDDEN_PREFIX.as_bytes()].concat());
+    let body = frame.body().concat();
+    let name = [&[0], HIDDEN_PREFIX.as_bytes()].concat();
     body.starts_with(&STREAMS_PREFIX) && body.windows(name.len()).any(|bytes| bytes == name)
 }
 
@@ -102,7 +108,10 @@ fn too_large(what: &str, offset: u64) -> Failure {
 /// precede the subscription's start and the client skips them.
 fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
     let Header { kind, term, index, base_offset, timestamp_ms, .. } = *frame.header();
-    let (mut offsets, mut chunks, mut count) = (base_offset..until, Vec::new(), 0);
+    let mut offsets = base_offset..until;
+    let mut chunks = Vec::new();
+    let mut count = 0;
+
     for group in frame.groups().map_while(Result::ok) {
         let mut builder = GroupBuilder::new();
         for (record, _) in group.records().zip(&mut offsets) {
@@ -113,12 +122,15 @@ fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
         if builder.count() == 0 {
             break;
         }
+
         count += builder.count();
         let GroupHeader { session, sequence, expected_offset, fence, .. } = *group.header();
         let part = builder.finish(GroupHeaderSpec { session, sequence, expected_offset, fence });
         chunks.extend_from_slice(part.body().chunks());
     }
-    let (spec, body) = (HeaderSpec { kind, term, index, base_offset, count, timestamp_ms }, Body::from_chunks(chunks));
+
+    let spec = HeaderSpec { kind, term, index, base_offset, count, timestamp_ms };
+    let body = Body::from_chunks(chunks);
     let crc = body.crc();
     (count > 0).then(|| Frame::seal(spec, Chain::START, body, crc))
 }

@@ -117,8 +117,8 @@ pub struct Server {
     accepting: task::JoinHandle<()>,
     forwarded: Weak<dyn forward::Serve>,
     tcp_executor: Arc<OnceLock<TcpExecutor>>,
-    /// Handshake admission control, one for QUIC and one for TCP.
-    admissions: [Arc<Admission>; 2],
+    quic_admission: Arc<Admission>,
+    tcp_admission: Arc<Admission>,
 }
 
 hide_connections!(Server);
@@ -169,9 +169,10 @@ impl Server {
             software: env!("CARGO_PKG_VERSION").to_owned(),
             max_record_bytes: u32::try_from(config.max_record_bytes).unwrap_or(u32::MAX),
         };
+
         let quic = quic_config(&config, &credentials, source.is_some(), OTHER_HOSTS)?;
         let unbound = |cause| StartError::Bind { address: config.listen, cause };
-        let (bound, over_tcp) = tcp_append::bind(config.listen).map_err(unbound)?;
+        let (bound, tcp_listener) = tcp_append::bind(config.listen).map_err(unbound)?;
         let runtime = Arc::new(EndpointRuntime::fair());
         let reset_key = config.reset_key.map(|key| key.derived(b"graven clients"));
         let endpoint = quinn::Endpoint::new(
@@ -182,6 +183,7 @@ impl Server {
         )
         .map_err(unbound)?;
         let address = endpoint.local_addr().map_err(unbound)?;
+
         let (draining, drains) = watch::channel(false);
         let appends = ByteBudget::new(config.total_bytes);
         let client_limits = ClientLimits::new(Totals {
@@ -191,6 +193,7 @@ impl Server {
             append_bytes: config.client_bytes.min(config.total_bytes - config.total_bytes / 4),
             connection_bytes: config.connection_bytes,
         });
+
         let profile = Profile::client(config.window_bytes);
         let tcp_executor = Arc::<OnceLock<TcpExecutor>>::default();
         let context = Arc::new(ServerContext {
@@ -213,17 +216,27 @@ impl Server {
         });
         let forwarded: Weak<dyn forward::Serve> = Arc::downgrade(&context) as _;
         let bulk = source.map(|source| Arc::new(Bulk::new(source, config.handshake_timeout, drains)));
+
         let handshakes = HandshakeLimits {
             slots: config.max_handshakes,
             per_second: config.handshakes_per_second,
             burst: u32::try_from(config.max_connections).unwrap_or(u32::MAX),
         };
-        let admissions = [Admission::new(handshakes), Admission::new(handshakes)];
-        let over_tcp = tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), admissions.clone());
-        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, admissions[0].clone());
+        let quic_admission = Admission::new(handshakes);
+        let tcp_admission = Admission::new(handshakes);
+        let over_tcp = tcp_append::accept(
+            tcp_listener,
+            address,
+            renewals.clone(),
+            context.clone(),
+            tcp_admission.clone(),
+            quic_admission.clone(),
+        );
+        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, quic_admission.clone());
         let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);
         });
+
         Ok(Server {
             endpoint,
             runtime,
@@ -234,7 +247,8 @@ impl Server {
             accepting,
             forwarded,
             tcp_executor,
-            admissions,
+            quic_admission,
+            tcp_admission,
         })
     }
 
@@ -271,7 +285,7 @@ impl Server {
     /// The number of handshakes admitted so far, over QUIC and TCP, whether they succeeded or not.
     #[must_use]
     pub fn handshakes(&self) -> u64 {
-        self.admissions.iter().map(|admission| admission.admitted()).sum()
+        self.quic_admission.admitted() + self.tcp_admission.admitted()
     }
 
     /// Shuts down gracefully. Stops accepting connections, streams and appends, and waits a few
@@ -282,8 +296,10 @@ impl Server {
         self.draining.send_replace(true);
         // This wait is bounded: each connection has a timeout for its own shutdown.
         let _ = (&mut self.accepting).await;
+
         self.endpoint.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
         let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
+
         let runtime = self.runtime.clone();
         drop(self);
         runtime.shutdown().await;
@@ -345,6 +361,7 @@ fn quic_config(
 ) -> Result<quinn::ServerConfig, TlsError> {
     let names: &[&[u8]] = if bulk { &[ALPN, ALPN_BULK] } else { &[ALPN] };
     let mut quic = quinn::ServerConfig::with_crypto(credentials.quic_server_of(names)?);
+
     let mut profile = Profile::client(config.window_bytes);
     profile.mtu = config.mtu;
     profile.streams.bidirectional = config.max_streams;
@@ -353,6 +370,7 @@ fn quic_config(
         // Starts with minimal flow-control windows. Only an authenticated client can enlarge them.
         transport.receive_window(var_int(RECEIVE_WINDOW_MIN)).send_window(SEND_WINDOW_MIN);
     }
+
     // quinn's limit on pending connections also counts the handshakes that wait in graven's
     // admission queue, so room for those is added.
     let incoming = config.max_handshakes + INCOMING_MAX;
@@ -376,6 +394,7 @@ async fn accept<S: Service>(
         quic_config(&config, credentials, bulk.is_some(), Ipv4Addr::LOCALHOST.into()).ok().map(Arc::new)
     };
     let mut on_loopback = loopback_config(&renewals.borrow());
+
     let mut tasks = JoinSet::new();
     loop {
         let incoming = tokio::select! {
@@ -394,6 +413,7 @@ async fn accept<S: Service>(
             }
             _ = draining.wait_for(|draining| *draining) => break,
         };
+
         let address = incoming.remote_address();
         let slot = match admission.decide(address, incoming.remote_address_validated(), Instant::now()) {
             Decision::Accept(slot) => slot,
@@ -408,13 +428,16 @@ async fn accept<S: Service>(
                 continue;
             }
         };
+
         // Loopback clients get large datagrams only if the budget allows a large flow-control
         // window. The minimum window holds just two or three such datagrams, so the sender would
         // keep waiting for delayed ACKs.
         let gets_large_datagrams = address.ip().to_canonical().is_loopback()
             && context.client_limits.has_window(context.receive_bytes.saturating_add(context.transfer_bytes));
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);
-        let (context, bulk) = (context.clone(), bulk.clone());
+
+        let context = context.clone();
+        let bulk = bulk.clone();
         tasks.spawn(boxed(async move {
             let handshake = boxed(shake_hands(context.clone(), incoming, quic, slot));
             let Some(connection) = context.handshake_threads.run(handshake).await else { return };
@@ -435,6 +458,7 @@ async fn accept<S: Service>(
             }
         }));
     }
+
     while tasks.join_next().await.is_some() {}
 }
 
@@ -461,6 +485,7 @@ async fn shake_hands<S>(
             return None;
         }
     };
+
     match ended {
         Ok(Ok(connection)) => return Some(connection),
         Ok(Err(cause)) => match refusal(&cause) {

@@ -112,12 +112,14 @@ pub(super) async fn append_all<S: Service>(
     // "outcome unknown", which their answer replaces.
     let mut results: Vec<_> =
         groups.iter().map(|group| Err(check(group).map_or_else(Rejection::Failed, |()| Rejection::Unsure))).collect();
-    let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
-    let allowed: Vec<(u64, Group)> =
-        (1..).zip(groups).filter(|(place, _)| matches!(results[*place as usize - 1], Err(Rejection::Unsure))).collect();
+    let allowed: Vec<(u64, Group)> = (1..)
+        .zip(groups)
+        .filter(|(position, _)| matches!(results[*position as usize - 1], Err(Rejection::Unsure)))
+        .collect();
     if allowed.is_empty() {
         return done(results);
     }
+
     let limits = &context.client_limits;
     let (number, client) = limits.appends(&caller.name);
     let LocalAppends { turn, bytes } = limits.local_appends(&caller.name);
@@ -127,12 +129,16 @@ pub(super) async fn append_all<S: Service>(
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
+
     // Reserves memory budget for all appends at once. Waiting for more budget while holding some
     // could deadlock.
+    let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
     let len = allowed.iter().map(|(_, group)| cost(group)).sum();
     let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
     let quota = check_quota(&context.service, caller).await;
-    let (limits, name) = (Arc::clone(limits), Arc::clone(&caller.name));
+
+    let limits = Arc::clone(limits);
+    let name = Arc::clone(&caller.name);
     let deliver = move |mut bytes, refused| {
         if refused > 0 {
             limits.add_refusals(&name, refused);
@@ -143,14 +149,16 @@ pub(super) async fn append_all<S: Service>(
         done(results);
     };
     let answers = Arc::new(Answers::collecting(allowed.len(), Box::new(deliver)));
-    let offer = |(place, group): (u64, Group)| {
-        let reply = answers.reply(number, (0, place), charges.each_mut().map(|charge| charge.split(cost(&group))));
-        match &quota {
+
+    let mut offers = Vec::with_capacity(allowed.len());
+    for (position, group) in allowed {
+        let reply = answers.reply(number, 0, position, charges.each_mut().map(|charge| charge.split(cost(&group))));
+        offers.push(match &quota {
             Ok(()) => (group, reply),
             Err(failure) => never_stored(&group, reply, failure.clone()),
-        }
-    };
-    let mut offers = allowed.into_iter().map(offer).collect();
+        });
+    }
+
     loop {
         context.service.append_all(&mut offers);
         if offers.is_empty() {

@@ -84,8 +84,11 @@ pub trait Service: Send + Sync + 'static {
     /// resolves.
     fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
         let mut rest = std::mem::take(appends).into_iter();
-        if let Some(Busy(back)) = rest.find_map(|(group, reply)| self.append(group, reply).err()) {
-            appends.extend(std::iter::once(*back).chain(rest));
+        while let Some((group, reply)) = rest.next() {
+            if let Err(Busy(returned)) = self.append(group, reply) {
+                appends.extend(std::iter::once(*returned).chain(rest));
+                return;
+            }
         }
     }
 

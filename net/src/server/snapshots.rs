@@ -62,6 +62,7 @@ async fn receive<S: Service>(
         return Err("an upload starts without a description".into());
     };
     let request = wire::decode::<MAX_REQUEST_BYTES, PutRequest>(&bytes).map_err(|cause| cause.to_string())?;
+
     if let Err(failure) = check_role(&caller, Action::PutSnapshot) {
         return Ok(PutAnswer::Failed(failure));
     }
@@ -72,6 +73,7 @@ async fn receive<S: Service>(
     if !send_message(send, &PutAnswer::Go).await {
         return Ok(PutAnswer::Failed(gave_up()));
     }
+
     let mut digest = BodyDigest::default();
     loop {
         let idle = context.upload_idle;
@@ -84,6 +86,7 @@ async fn receive<S: Service>(
         if !head.holds(&bytes) {
             return Ok(PutAnswer::Failed(damaged("the checksum of a chunk does not match")));
         }
+
         let ready = match sink.ready().await {
             Ok(ready) => ready,
             Err(failure) => return Ok(PutAnswer::Failed(failure)),
@@ -176,6 +179,7 @@ async fn send_snapshot<S: Service>(
     // state needs the same role as a backup.
     let action = if request.name.is_empty() { Action::Backup } else { Action::GetSnapshot };
     check_role(&caller, action)?;
+
     let downloads = context.client_limits.downloads(&caller.name);
     let Ok(_client_slot) = downloads.try_acquire() else {
         let message = format!(
@@ -188,16 +192,19 @@ async fn send_snapshot<S: Service>(
         let message = format!("the node gives {DOWNLOADS_MAX} snapshots at the same time; ask another one, or later");
         return Err(Failure::refused(ErrorCode::Unavailable, message));
     };
+
     let first = request.chunk;
     let OpenedSnapshot { info, chunks, body } = context.service.get_snapshot(caller, request).await?;
     if first > chunks {
         return Err(Failure::refused(ErrorCode::Usage, "the snapshot has fewer chunks"));
     }
+
     widen();
     let end = end_block(info.bytes, info.digest);
     if !send_message(send, &GetAnswer::Begin(info)).await {
         return Ok(());
     }
+
     // Reads one chunk ahead, so that the disk read overlaps with sending.
     let mut number = first;
     let mut next = (number < chunks).then(|| read_chunk(body, number));
@@ -210,6 +217,7 @@ async fn send_snapshot<S: Service>(
             return Ok(());
         }
     }
+
     write(send, end).await;
     Ok(())
 }
@@ -224,22 +232,24 @@ fn read_chunk(mut body: Box<dyn SnapshotBody>, number: u64) -> Reading {
     })
 }
 
-/// Reads the next block of an upload, without verifying its checksum. A payload of more than `most`
-/// bytes is an error. `None` if the client has cancelled the upload.
+/// Reads the next block of an upload, without verifying its checksum. A payload of more than
+/// `max_bytes` is an error. `None` if the client has cancelled the upload.
 async fn read_block(
     recv: &mut quinn::RecvStream,
     window: &ReceiveWindow,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Option<(BlockHead, Vec<u8>)>, String> {
     let mut head = [0; BLOCK_BYTES];
     if recv.read_exact(&mut head).await.is_err() {
         return Ok(None);
     }
     let head = BlockHead::decode(head)?;
-    if head.len() > most {
-        return Err(format!("a client's message has more than {most} bytes"));
+    if head.len() > max_bytes {
+        return Err(format!("a client's message has more than {max_bytes} bytes"));
     }
-    let (mut bytes, mut filled) = (vec![0; head.len()], 0);
+
+    let mut bytes = vec![0; head.len()];
+    let mut filled = 0;
     while filled < bytes.len() {
         let Ok(Some(read)) = recv.read(&mut bytes[filled..]).await else { return Ok(None) };
         // Reports the bytes to flow control after each read, so that the receive window can grow in

@@ -41,6 +41,7 @@ pub(super) async fn serve<S: Service>(
     let Ok(Some(kind)) = tokio::time::timeout(context.handshake_timeout, read_kind(&mut recv)).await else {
         return Ok(());
     };
+
     match StreamKind::from_u8(kind) {
         Some(StreamKind::Unary) => return serve_unary(context, caller, reading, send, recv).await,
         Some(StreamKind::Append) => return append::serve_checked(context, &caller, appends, send, recv).await,
@@ -63,7 +64,7 @@ pub(super) async fn serve<S: Service>(
         }
         Some(StreamKind::Keys) => return keys::serve(context, caller, appends, send, recv).await,
         Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
-            return call::serve(context, (caller, kind), appends, send, recv).await;
+            return call::serve(context, caller, kind, appends, send, recv).await;
         }
         Some(StreamKind::Hello | StreamKind::Leader | StreamKind::NumberedAppend) => {
             return Err("a stream of this kind is not expected here".to_owned().into());
@@ -173,7 +174,7 @@ async fn serve_subscription<S: Service>(
         let reserved = reserve(context, &caller, Action::Subscribe).map(|counted| (counted, sending.add_transfer()));
         let mut long_path = LongPathWindow::new(sending);
         let served = match &reserved {
-            Ok(_) => subscribe::serve(&context.service, (caller, *version), request, &mut send, &mut long_path).await,
+            Ok(_) => subscribe::serve(&context.service, caller, *version, request, &mut send, &mut long_path).await,
             Err(failure) => subscribe::fail(failure.clone(), &mut send).await,
         };
         if served.is_ok() {
@@ -227,9 +228,10 @@ async fn serve_backup<S: Service>(
         let reserved = reserved.map(|counted| (counted, sending.add_transfer(), sending.add_long_path()));
         let name = caller.name.clone();
         let served = match &reserved {
-            Ok(_) => backup::serve(&context.service, (caller, *version), request, &mut send).await,
+            Ok(_) => backup::serve(&context.service, caller, *version, request, &mut send).await,
             Err(failure) => backup::refuse(failure.clone(), &mut send).await,
         };
+
         match served {
             Ok(()) => finish(&mut send).await,
             Err(ChunkWriteError::Stalled(_)) => {

@@ -20,7 +20,8 @@ use crate::wire;
 /// when the client has acknowledged everything.
 pub(super) async fn serve<S: Service>(
     service: &S,
-    (caller, version): (Caller, ClientVersion),
+    caller: Caller,
+    version: ClientVersion,
     request: SubscribeRequest,
     send: &mut quinn::SendStream,
     long_path: &mut LongPathWindow<'_>,
@@ -30,6 +31,7 @@ pub(super) async fn serve<S: Service>(
         Err(failure) => return fail(failure, send).await,
     };
     send.write_chunk(ItemHead::Begin { from }.encode()).await?;
+
     loop {
         // Backpressure: the next batch is requested only after quinn has accepted the previous
         // batch. A slow client therefore costs two batches of memory, counting the feed's
@@ -42,11 +44,13 @@ pub(super) async fn serve<S: Service>(
                 for frame in frames.iter_mut().filter(|frame| frame.header().has_commands()) {
                     *frame = frame.without_commands();
                 }
+
                 let unreadable = version.cut_records(&mut frames, from);
                 let mut chunks = frame_items(&frames);
                 drop(frames);
                 long_path.add_sent(chunks.iter().map(Bytes::len).sum());
                 write_frames(service, send, &mut chunks).await?;
+
                 let Some(failure) = unreadable else { continue };
                 return fail(failure, send).await;
             }
@@ -64,9 +68,11 @@ pub(super) async fn serve<S: Service>(
             FeedItem::Done => ItemHead::Done,
             FeedItem::End(failure) => return fail(failure, send).await,
         };
+
         if let ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. } = head {
             from = to;
         }
+
         let is_at_end = matches!(head, ItemHead::CaughtUp { .. } | ItemHead::Progress { .. });
         if is_at_end {
             long_path.close();
@@ -77,6 +83,7 @@ pub(super) async fn serve<S: Service>(
             // into the small window. The memory budget for the enlarged window can now be freed.
             long_path.release();
         }
+
         if head == ItemHead::Done {
             return Ok(());
         }

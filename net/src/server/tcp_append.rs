@@ -48,16 +48,16 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Retries binding the TCP port until it succeeds. Meanwhile clients append over QUIC.
-async fn free(mut listener: io::Result<TcpListener>, address: SocketAddr) -> TcpListener {
-    let mut is_told = false;
+async fn bind_with_retries(mut listener: io::Result<TcpListener>, address: SocketAddr) -> TcpListener {
+    let mut has_warned = false;
     loop {
         match listener {
             Ok(listener) => return listener,
-            Err(cause) if !is_told => {
+            Err(cause) if !has_warned => {
                 tracing::warn!(
                     "no appends over TCP while {address} cannot be bound: {cause}; stop the process that uses the port"
                 );
-                is_told = true;
+                has_warned = true;
             }
             Err(_) => {}
         }
@@ -68,18 +68,21 @@ async fn free(mut listener: io::Result<TcpListener>, address: SocketAddr) -> Tcp
 
 /// Accepts TCP connections until the node shuts down, then waits for the open connections to end.
 pub(super) async fn accept<S: Service>(
-    (listener, address): (io::Result<TcpListener>, SocketAddr),
+    listener: io::Result<TcpListener>,
+    address: SocketAddr,
     mut renewals: watch::Receiver<Arc<Credentials>>,
     context: Arc<ServerContext<S>>,
-    [of_quic, admission]: [Arc<Admission>; 2],
+    admission: Arc<Admission>,
+    quic_admission: Arc<Admission>,
 ) {
     let acceptor = |credentials: &Credentials| credentials.tcp_server(ALPN_APPEND).map(TlsAcceptor::from);
     let mut current = acceptor(&renewals.borrow()).ok();
     let mut draining = context.draining.clone();
     let listener = tokio::select! {
-        listener = free(listener, address) => listener,
+        listener = bind_with_retries(listener, address) => listener,
         _ = draining.wait_for(|draining| *draining) => return,
     };
+
     let mut tasks = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -93,22 +96,33 @@ pub(super) async fn accept<S: Service>(
             }
             _ = draining.wait_for(|draining| *draining) => break,
         };
+
         let Ok((stream, address)) = accepted else {
             // Usually the process is out of file descriptors. Waits for other connections to close.
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // The client stays with QUIC, which needs no descriptor.
+        // Drops a connection that took a reserved file descriptor. Its client stays with QUIC,
+        // which needs no descriptor.
         if crate::open_files::is_reserved(&stream) {
             continue;
         }
+
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, (slot, of_quic.clone()))));
+        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot, quic_admission.clone())));
     }
+
     drop(listener);
     while tasks.join_next().await.is_some() {}
+}
+
+/// A client's TCP connection after its TLS handshake.
+struct Authenticated {
+    stream: tokio_rustls::server::TlsStream<TcpStream>,
+    caller: Caller,
+    trusted: Option<Trusted>,
 }
 
 /// Completes a TLS handshake. Returns `None` if the handshake fails, or is evicted to make room for
@@ -117,20 +131,23 @@ async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    (slot, of_quic): (HandshakeSlot, Arc<Admission>),
-) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
+    slot: HandshakeSlot,
+    quic_admission: Arc<Admission>,
+) -> Option<Authenticated> {
     let handshake = async {
         // Queued QUIC handshakes go before this TCP handshake, because their clients have no
         // connection yet. The TCP client can append over QUIC meanwhile.
-        let _ = tokio::time::timeout(GIVE_WAY_MAX, of_quic.wait_for_queued()).await;
+        let _ = tokio::time::timeout(GIVE_WAY_MAX, quic_admission.wait_for_queued()).await;
         slot.wait_in_queue().await;
+
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
         let trusted = chain.first().map(|leaf| context.tls.trust(leaf.clone()));
-        Ok::<_, String>((stream, caller_of(verified, &context.welcome)?, trusted))
+        Ok::<_, String>(Authenticated { stream, caller: caller_of(verified, &context.welcome)?, trusted })
     };
+
     let mut draining = context.draining.clone();
     let greeted = tokio::select! {
         greeted = tokio::time::timeout(context.handshake_timeout, handshake) => greeted,
@@ -144,16 +161,21 @@ async fn serve<S: Service>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    turn: (HandshakeSlot, Arc<Admission>),
+    slot: HandshakeSlot,
+    quic_admission: Arc<Admission>,
 ) {
-    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, turn));
-    let Some((mut stream, caller, trusted)) = context.handshake_threads.run(handshake).await else { return };
+    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot, quic_admission));
+    let Some(Authenticated { mut stream, caller, trusted }) = context.handshake_threads.run(handshake).await else {
+        return;
+    };
+
     // Drops the connection of a client that is throttled for protocol violations. The client keeps
     // appending over QUIC.
     if context.client_limits.admit(&caller.name).is_err() {
         return;
     }
     let Some(_counted) = context.client_limits.connect_tcp(&caller.name) else { return };
+
     let Some(executor) = context.tcp_executor.get().cloned() else {
         return serve_appends(&context, &caller, trusted, stream.into()).await;
     };
@@ -178,6 +200,7 @@ async fn serve_appends<S: Service>(
         ended = append::serve_checked(context, caller, &appends, send, recv) => ended,
         _ = lapsed(trusted.as_ref()) => Ok(()),
     };
+
     if let Err(Violation { sentence, is_deliberate }) = ended {
         if is_deliberate {
             context.client_limits.add_violation(&caller.name);
