@@ -1,6 +1,6 @@
 //! Encoding of checkpoint files; see FORMAT.md.
 
-use graven_frame::Chain;
+use graven_frame::{Chain, Fields};
 use graven_wal::LogBase;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -92,6 +92,7 @@ impl Checkpoint {
         assert!(self.state.len() <= STATE_BYTES_MAX, "a state of {} bytes", self.state.len());
         let total = file_bytes(self.state.len());
         let mut bytes = Vec::with_capacity(total);
+
         bytes.extend(MAGIC);
         bytes.extend(FORMAT_VERSION.to_le_bytes());
         bytes.extend(0u32.to_le_bytes());
@@ -104,11 +105,13 @@ impl Checkpoint {
         bytes.extend((self.state.len() as u64).to_le_bytes());
         bytes.resize(HEADER_BYTES - 4, 0);
         push_crc(&mut bytes, 0);
+
         for chunk in self.state.chunks(CHUNK_BYTES) {
             bytes.extend((chunk.len() as u32).to_le_bytes());
             bytes.extend(crc32fast::hash(chunk).to_le_bytes());
             bytes.extend(chunk);
         }
+
         let digest = xxh3_64(&bytes);
         let footer_at = bytes.len();
         bytes.extend(DONE);
@@ -132,33 +135,51 @@ impl Checkpoint {
         if bytes.len() > total {
             return Err(Flaw::Length { part: "file" });
         }
+
         let (content, footer) = bytes.split_at(total - FOOTER_BYTES);
-        let mut field = Fields(footer);
-        let (done, len, digest) = (field.take::<8>()?, field.u64()?, field.u64()?);
-        if done != *DONE || !is_sealed(footer) {
-            return Err(Flaw::Sum { part: "footer" });
-        }
-        if len != total as u64 {
-            return Err(Flaw::Length { part: "footer" });
-        }
-        if digest != xxh3_64(content) {
-            return Err(Flaw::Sum { part: "content" });
-        }
-        let mut state = Vec::with_capacity(head.state_bytes);
-        let mut rest = Fields(&content[HEADER_BYTES..]);
-        while state.len() < head.state_bytes {
-            let (len, crc) = (rest.u32()? as usize, rest.u32()?);
-            if len != CHUNK_BYTES.min(head.state_bytes - state.len()) {
-                return Err(Flaw::Length { part: "chunk" });
-            }
-            let chunk = rest.bytes(len)?;
-            if crc32fast::hash(chunk) != crc {
-                return Err(Flaw::Sum { part: "chunk" });
-            }
-            state.extend(chunk);
-        }
+        verify_footer(content, footer)?;
+        let state = decode_chunks(&content[HEADER_BYTES..], head.state_bytes)?;
         Ok(Checkpoint { cluster: head.cluster, base: head.base, state })
     }
+}
+
+/// Verifies the footer, and that its length and digest match `content`, the rest of the file.
+fn verify_footer(content: &[u8], footer: &[u8]) -> Result<(), Flaw> {
+    if !footer.starts_with(DONE) || !is_sealed(footer) {
+        return Err(Flaw::Sum { part: "footer" });
+    }
+
+    let mut fields = Fields::new(&footer[DONE.len()..]);
+    let file_len = fields.u64();
+    let digest = fields.u64();
+    if file_len != Some((content.len() + footer.len()) as u64) {
+        return Err(Flaw::Length { part: "footer" });
+    }
+    if digest != Some(xxh3_64(content)) {
+        return Err(Flaw::Sum { part: "content" });
+    }
+    Ok(())
+}
+
+/// Verifies and concatenates the chunks that hold a state of `state_bytes` bytes.
+fn decode_chunks(chunks: &[u8], state_bytes: usize) -> Result<Vec<u8>, Flaw> {
+    let wrong_length = Flaw::Length { part: "chunk" };
+    let mut state = Vec::with_capacity(state_bytes);
+    let mut fields = Fields::new(chunks);
+    while state.len() < state_bytes {
+        let len = fields.u32().ok_or(wrong_length)? as usize;
+        let crc = fields.u32().ok_or(wrong_length)?;
+        if len != CHUNK_BYTES.min(state_bytes - state.len()) {
+            return Err(wrong_length);
+        }
+
+        let chunk = fields.bytes(len).ok_or(wrong_length)?;
+        if crc32fast::hash(chunk) != crc {
+            return Err(Flaw::Sum { part: "chunk" });
+        }
+        state.extend(chunk);
+    }
+    Ok(state)
 }
 
 pub(crate) struct Head {
@@ -169,26 +190,37 @@ pub(crate) struct Head {
 
 impl Head {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Head, Flaw> {
-        let have = bytes.len();
-        let header = bytes.get(..HEADER_BYTES).ok_or(Flaw::Short { need: HEADER_BYTES, have })?;
-        let mut field = Fields(header);
-        if field.take::<8>()? != *MAGIC {
+        let short = Flaw::Short { need: HEADER_BYTES, have: bytes.len() };
+        let header = bytes.get(..HEADER_BYTES).ok_or(short)?;
+        if !header.starts_with(MAGIC) {
             return Err(Flaw::Magic);
         }
         if !is_sealed(header) {
             return Err(Flaw::Sum { part: "header" });
         }
-        let (version, features) = (field.u32()?, field.u32()?);
+
+        let mut fields = Fields::new(&header[MAGIC.len()..]);
+        let version = fields.u32().ok_or(short)?;
+        let features = fields.u32().ok_or(short)?;
         if version != FORMAT_VERSION || features != 0 {
             return Err(Flaw::Newer { version, features });
         }
-        let cluster = u128::from_le_bytes(field.take()?);
-        let (index, term, chain, _) = (field.u64()?, field.u64()?, Chain(field.u64()?), field.u64()?);
-        let (next_offset, timestamp_ms, state_bytes) = (field.u64()?, field.u64()?, field.u64()?);
+
+        let cluster = fields.u128().ok_or(short)?;
+        let base = take_base(&mut fields).ok_or(short)?;
+        let state_bytes = fields.u64().ok_or(short)?;
         let state_bytes = usize::try_from(state_bytes).ok().filter(|bytes| *bytes <= STATE_BYTES_MAX);
         let state_bytes = state_bytes.ok_or(Flaw::Length { part: "state" })?;
-        Ok(Head { cluster, base: LogBase { index, term, chain, next_offset, timestamp_ms }, state_bytes })
+        Ok(Head { cluster, base, state_bytes })
     }
+}
+
+fn take_base(fields: &mut Fields<'_>) -> Option<LogBase> {
+    let index = fields.u64()?;
+    let term = fields.u64()?;
+    let chain = Chain(fields.u64()?);
+    let _reserved = fields.u64()?;
+    Some(LogBase { index, term, chain, next_offset: fields.u64()?, timestamp_ms: fields.u64()? })
 }
 
 pub(crate) fn push_crc(bytes: &mut Vec<u8>, from: usize) {
@@ -205,31 +237,6 @@ pub(crate) fn seal(block: &mut [u8]) {
 
 pub(crate) fn is_sealed(block: &[u8]) -> bool {
     block.split_last_chunk::<4>().is_some_and(|(before, crc)| crc32fast::hash(before) == u32::from_le_bytes(*crc))
-}
-
-/// Reads consecutive fields from a byte slice.
-struct Fields<'a>(&'a [u8]);
-
-impl<'a> Fields<'a> {
-    fn bytes(&mut self, len: usize) -> Result<&'a [u8], Flaw> {
-        let (taken, rest) = self.0.split_at_checked(len).ok_or(Flaw::Short { need: len, have: self.0.len() })?;
-        self.0 = rest;
-        Ok(taken)
-    }
-
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], Flaw> {
-        let mut taken = [0; N];
-        taken.copy_from_slice(self.bytes(N)?);
-        Ok(taken)
-    }
-
-    fn u32(&mut self) -> Result<u32, Flaw> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Result<u64, Flaw> {
-        self.take().map(u64::from_le_bytes)
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Encoding of segment files, except for the frames. See `FORMAT.md`.
 
-use graven_frame::{Chain, MAX_INDEX};
+use graven_frame::{Chain, Fields, Header, MAX_INDEX};
 
 use crate::index::{Points, PointsInFile, ascend};
 use crate::segment_fill::MIN_SEGMENT_BYTES;
@@ -76,6 +76,7 @@ impl Opening {
         put_hard_state(&mut out, self.hard_state);
         put_base(&mut out, &self.base);
         out.extend_from_slice(&self.known_commit.to_le_bytes());
+
         out.resize(OPENING_BYTES as usize - 4, 0);
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
@@ -90,33 +91,37 @@ impl Opening {
         if is_zero(block) {
             return OpeningFound::Zero;
         }
+
         let (content, crc) = block.split_at(OPENING_BYTES as usize - 4);
         if content[..8] != OPENING_MAGIC || crc32fast::hash(content).to_le_bytes() != *crc {
             return OpeningFound::Bad;
         }
-        let mut from = Fields { bytes: content, at: 8 };
-        let version = from.u32();
-        // The field after the version holds required-feature flags. None is defined yet, so any set
-        // bit means that a newer version wrote the block.
-        if version > FORMAT_VERSION || from.u32() != 0 {
-            return OpeningFound::Newer(version.max(FORMAT_VERSION + 1));
+        Opening::decode_fields(Fields::new(&content[8..])).unwrap_or(OpeningFound::Bad)
+    }
+
+    /// Decodes the fields after the magic bytes.
+    fn decode_fields(mut fields: Fields<'_>) -> Option<OpeningFound> {
+        let version = fields.u32()?;
+        // No feature is defined yet, so any set bit means that a newer version wrote the block.
+        let required_features = fields.u32()?;
+        if version > FORMAT_VERSION || required_features != 0 {
+            return Some(OpeningFound::Newer(version.max(FORMAT_VERSION + 1)));
         }
+
         let opening = Opening {
-            segment: from.u64(),
-            salt: from.u64(),
-            identity: {
-                let (cluster, incarnation) = (from.u128(), from.u128());
-                Identity { cluster, incarnation, node: from.u64() }
-            },
-            capacity: from.u64(),
-            hard_state: from.hard_state(),
-            base: from.base(),
-            known_commit: from.u64(),
+            segment: fields.u64()?,
+            salt: fields.u64()?,
+            identity: Identity { cluster: fields.u128()?, incarnation: fields.u128()?, node: fields.u64()? },
+            capacity: fields.u64()?,
+            hard_state: take_hard_state(&mut fields)?,
+            base: take_base(&mut fields)?,
+            known_commit: fields.u64()?,
         };
+
         // Reject impossible numbers even if the CRC is right, so that later arithmetic cannot
         // overflow.
         let possible = is_possible(&opening.base) && opening.capacity >= MIN_SEGMENT_BYTES;
-        if possible { OpeningFound::Good(opening) } else { OpeningFound::Bad }
+        Some(if possible { OpeningFound::Good(opening) } else { OpeningFound::Bad })
     }
 }
 
@@ -180,6 +185,7 @@ impl Prefix {
         out[48..52].copy_from_slice(&self.head_crc.to_le_bytes());
         out[52..56].copy_from_slice(&self.body_crc.to_le_bytes());
         out[56..60].copy_from_slice(&self.payload_len.to_le_bytes());
+
         let crc = crc32fast::hash(&out[..60]);
         out[60..].copy_from_slice(&crc.to_le_bytes());
         out
@@ -189,22 +195,26 @@ impl Prefix {
         if bytes[..4] != PREFIX_MAGIC {
             return if is_zero(bytes) { PrefixFound::Zero } else { PrefixFound::Bad };
         }
-        let mut from = Fields { bytes, at: 8 };
-        let kind = RecordKind::from_u8(bytes[4]);
-        let (Some(kind), true) = (kind, crc32fast::hash(&bytes[..60]).to_le_bytes() == bytes[60..]) else {
+        if crc32fast::hash(&bytes[..60]).to_le_bytes() != bytes[60..] {
             return PrefixFound::Bad;
-        };
-        PrefixFound::Good(Prefix {
-            kind,
+        }
+        Prefix::decode_fields(bytes).map_or(PrefixFound::Bad, PrefixFound::Good)
+    }
+
+    /// Decodes a prefix whose CRC is verified; `None` if the record's kind is unknown.
+    fn decode_fields(bytes: &[u8; PREFIX_BYTES]) -> Option<Prefix> {
+        let mut fields = Fields::new(&bytes[8..]);
+        Some(Prefix {
+            kind: RecordKind::from_u8(bytes[4])?,
             copy: bytes[5],
-            salt: from.u64(),
-            segment: from.u64(),
-            position: from.u64(),
-            watermark: from.u64(),
-            known_commit: from.u64(),
-            head_crc: from.u32(),
-            body_crc: from.u32(),
-            payload_len: from.u32(),
+            salt: fields.u64()?,
+            segment: fields.u64()?,
+            position: fields.u64()?,
+            watermark: fields.u64()?,
+            known_commit: fields.u64()?,
+            head_crc: fields.u32()?,
+            body_crc: fields.u32()?,
+            payload_len: fields.u32()?,
         })
     }
 
@@ -255,21 +265,21 @@ pub(crate) fn twin_of(position: u64) -> u64 {
 pub(crate) fn encode_hard_state(hard_state: HardState) -> [u8; SMALL_PAYLOAD] {
     let mut out = Vec::with_capacity(SMALL_PAYLOAD);
     put_hard_state(&mut out, hard_state);
-    small(out)
+    small_payload(out)
 }
 
 pub(crate) fn decode_hard_state(payload: &[u8]) -> Option<HardState> {
-    (payload.len() == SMALL_PAYLOAD).then(|| Fields { bytes: payload, at: 0 }.hard_state())
+    take_hard_state(&mut small_fields(payload)?)
 }
 
 pub(crate) fn encode_reset(base: &LogBase) -> [u8; SMALL_PAYLOAD] {
     let mut out = Vec::with_capacity(SMALL_PAYLOAD);
     put_base(&mut out, base);
-    small(out)
+    small_payload(out)
 }
 
 pub(crate) fn decode_reset(payload: &[u8]) -> Option<LogBase> {
-    (payload.len() == SMALL_PAYLOAD).then(|| Fields { bytes: payload, at: 0 }.base()).filter(is_possible)
+    take_base(&mut small_fields(payload)?).filter(is_possible)
 }
 
 /// Whether the log index and the log offset in `base` are at most [`MAX_INDEX`].
@@ -278,14 +288,19 @@ fn is_possible(base: &LogBase) -> bool {
 }
 
 pub(crate) fn encode_trailer(footer_at: u64) -> [u8; SMALL_PAYLOAD] {
-    small(footer_at.to_le_bytes().to_vec())
+    small_payload(footer_at.to_le_bytes().to_vec())
 }
 
 pub(crate) fn decode_trailer(payload: &[u8]) -> Option<u64> {
-    (payload.len() == SMALL_PAYLOAD).then(|| Fields { bytes: payload, at: 0 }.u64())
+    small_fields(payload)?.u64()
 }
 
-fn small(mut out: Vec<u8>) -> [u8; SMALL_PAYLOAD] {
+/// The fields of a fixed-size record's payload; `None` if the payload has another size.
+fn small_fields(payload: &[u8]) -> Option<Fields<'_>> {
+    (payload.len() == SMALL_PAYLOAD).then(|| Fields::new(payload))
+}
+
+fn small_payload(mut out: Vec<u8>) -> [u8; SMALL_PAYLOAD] {
     out.resize(SMALL_PAYLOAD, 0);
     let mut payload = [0; SMALL_PAYLOAD];
     payload.copy_from_slice(&out);
@@ -302,6 +317,11 @@ pub(crate) struct Point {
 }
 
 impl Point {
+    /// The index point of the entry whose record begins at file position `position`.
+    pub(crate) fn of(header: &Header, position: u64) -> Point {
+        Point { index: header.index, position, base_offset: header.base_offset, timestamp_ms: header.timestamp_ms }
+    }
+
     pub(crate) fn encode(&self) -> [u8; POINT_BYTES] {
         let mut out = [0; POINT_BYTES];
         let numbers = [self.index, self.position, self.base_offset, self.timestamp_ms];
@@ -312,8 +332,9 @@ impl Point {
     }
 
     pub(crate) fn decode(bytes: &[u8; POINT_BYTES]) -> Point {
-        let mut from = Fields { bytes, at: 0 };
-        Point { index: from.u64(), position: from.u64(), base_offset: from.u64(), timestamp_ms: from.u64() }
+        let mut fields = Fields::new(bytes);
+        let mut next = || fields.u64().expect("a point has room for four numbers");
+        Point { index: next(), position: next(), base_offset: next(), timestamp_ms: next() }
     }
 }
 
@@ -360,6 +381,7 @@ impl Footer {
         out.extend_from_slice(&self.known_commit.to_le_bytes());
         out.extend_from_slice(&u64::from(self.successor_ready).to_le_bytes());
         out.resize(FOOTER_FIXED, 0);
+
         put_base(&mut out, &self.base);
         put_base(&mut out, &self.tail);
         for run in &self.runs {
@@ -372,6 +394,7 @@ impl Footer {
         for point in points {
             out.extend_from_slice(&point.encode());
         }
+
         debug_assert_eq!(out.len(), len);
         out
     }
@@ -379,34 +402,47 @@ impl Footer {
     /// Decodes a footer's payload, which was read from file position `at`; `None` if it holds
     /// impossible values.
     pub(crate) fn decode(payload: &[u8], at: u64) -> Option<Footer> {
-        if payload.len() < Footer::payload_len(0, 0, 0) {
+        let (fixed, rest) = payload.split_at_checked(FOOTER_FIXED)?;
+        let mut fields = Fields::new(fixed);
+        let reset = fields.u64()? != 0;
+
+        // Bound the element counts first, so that computing the length cannot overflow.
+        let mut next_count = || usize::try_from(fields.u64()?).ok().filter(|count| *count <= payload.len());
+        let run_count = next_count()?;
+        let membership_count = next_count()?;
+        let point_count = next_count()?;
+        if payload.len() != Footer::payload_len(run_count, membership_count, point_count) {
             return None;
         }
-        let mut from = Fields { bytes: payload, at: 0 };
-        let reset = from.u64() != 0;
-        let counts = [from.u64(), from.u64(), from.u64()].map(|count| usize::try_from(count).unwrap_or(usize::MAX));
-        // Check the element counts first, so that the multiplications below cannot overflow.
-        if counts.iter().any(|count| *count > payload.len())
-            || payload.len() != Footer::payload_len(counts[0], counts[1], counts[2])
-        {
-            return None;
+
+        let hard_state = take_hard_state(&mut fields)?;
+        let known_commit = fields.u64()?;
+        let successor_ready = fields.u64()? != 0;
+
+        let mut fields = Fields::new(rest);
+        let base = take_base(&mut fields)?;
+        let tail = take_base(&mut fields)?;
+        let mut runs = Vec::with_capacity(run_count);
+        for _ in 0..run_count {
+            runs.push(TermRun { term: fields.u64()?, first_index: fields.u64()? });
         }
-        let (hard_state, known_commit, successor_ready) = (from.hard_state(), from.u64(), from.u64() != 0);
-        from.at = FOOTER_FIXED;
-        let (base, tail) = (from.base(), from.base());
-        let runs = (0..counts[0]).map(|_| TermRun { term: from.u64(), first_index: from.u64() }).collect();
-        let memberships = (0..counts[1]).map(|_| from.u64()).collect();
-        let points_at = at + from.at as u64;
+        let mut memberships = Vec::with_capacity(membership_count);
+        for _ in 0..membership_count {
+            memberships.push(fields.u64()?);
+        }
+
+        let points_at = at + (payload.len() - fields.rest().len()) as u64;
         let points =
-            payload[from.at..].chunks_exact(POINT_BYTES).filter_map(|bytes| Some(Point::decode(bytes.first_chunk()?)));
+            fields.rest().chunks_exact(POINT_BYTES).filter_map(|bytes| Some(Point::decode(bytes.first_chunk()?)));
         let mut possible = ascend(points.clone());
         for point in points.clone() {
             possible &= point.position <= MAX_INDEX && point.index <= tail.index;
         }
         let points = match points.clone().next() {
-            Some(first) => Points::InFile(PointsInFile { at: points_at, count: counts[2], first }),
+            Some(first) => Points::InFile(PointsInFile { at: points_at, count: point_count, first }),
             None => Points::default(),
         };
+
         let footer = Footer { reset, base, tail, hard_state, known_commit, successor_ready, runs, memberships, points };
         (possible && is_possible(&footer.base) && is_possible(&footer.tail)).then_some(footer)
     }
@@ -426,41 +462,18 @@ fn put_base(out: &mut Vec<u8>, base: &LogBase) {
     }
 }
 
-/// Reads consecutive fields from a byte slice. The caller must have checked the slice's length.
-struct Fields<'a> {
-    bytes: &'a [u8],
-    at: usize,
+fn take_hard_state(fields: &mut Fields<'_>) -> Option<HardState> {
+    let term = fields.u64()?;
+    let vote = fields.u64()?;
+    Some(HardState { term, vote: (vote != 0).then_some(vote) })
 }
 
-impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> [u8; N] {
-        let mut field = [0; N];
-        field.copy_from_slice(&self.bytes[self.at..self.at + N]);
-        self.at += N;
-        field
-    }
-
-    fn u32(&mut self) -> u32 {
-        u32::from_le_bytes(self.take())
-    }
-
-    fn u64(&mut self) -> u64 {
-        u64::from_le_bytes(self.take())
-    }
-
-    fn u128(&mut self) -> u128 {
-        u128::from_le_bytes(self.take())
-    }
-
-    fn hard_state(&mut self) -> HardState {
-        HardState { term: self.u64(), vote: Some(self.u64()).filter(|node| *node != 0) }
-    }
-
-    fn base(&mut self) -> LogBase {
-        let (index, term, chain) = (self.u64(), self.u64(), Chain(self.u64()));
-        let _reserved = self.u64();
-        LogBase { index, term, chain, next_offset: self.u64(), timestamp_ms: self.u64() }
-    }
+fn take_base(fields: &mut Fields<'_>) -> Option<LogBase> {
+    let index = fields.u64()?;
+    let term = fields.u64()?;
+    let chain = Chain(fields.u64()?);
+    let _reserved = fields.u64()?;
+    Some(LogBase { index, term, chain, next_offset: fields.u64()?, timestamp_ms: fields.u64()? })
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {

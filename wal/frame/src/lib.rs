@@ -32,12 +32,15 @@
 //! `wal/FORMAT.md` describes the bytes; it is included in the documentation of `graven-wal`.
 
 mod body;
+mod fields;
 mod frame;
 mod group;
 mod header;
 mod section;
 
 pub use body::{Body, combine_crc};
+#[doc(hidden)]
+pub use fields::Fields;
 pub use frame::{Frame, Groups, Records};
 pub use group::{Group, GroupBuilder, GroupHeader, GroupHeaderSpec, GroupRecords, RecordError, RecordRef};
 pub use header::{Chain, Header, HeaderSpec, Kind, decode_header};
