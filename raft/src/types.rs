@@ -109,13 +109,13 @@ pub enum EntryKind {
     /// Sets the members of the cluster. The new membership is in force as soon as the entry is in
     /// the log.
     Membership,
-    /// Discards the records before a given offset.
+    /// A trim of the log, or another command that may use the reserve of a full disk.
     Trim,
     /// Opens or closes a client session, which deduplicates retried appends.
     Session,
     /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot,
-    /// Moves or deletes a cursor: a consumer's stored position in the log.
+    /// Any other command, such as a change of a cursor, key, lock or stream.
     Cursor,
 }
 

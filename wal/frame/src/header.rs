@@ -67,14 +67,22 @@ pub enum Kind {
     Noop = 2,
     /// A Raft configuration: the new members of the cluster.
     Membership = 3,
-    /// Discards the records before a given offset.
+    /// A command that may use the reserve of a full disk. The body says which command: a trim or
+    /// expiry of the records before an offset, or a change to the archive or the bucket.
+    ///
+    /// While a disk is full, stream commands that free space and aborts of Kafka transactions have
+    /// this kind too, instead of [`Kind::Cursor`].
     Trim = 4,
     /// Opens a client session, which deduplicates retried appends. Also used for fencing and access
     /// tokens.
     Session = 5,
     /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot = 6,
-    /// Moves or deletes a cursor: a consumer's stored position in the log.
+    /// A command that may not use the reserve of a full disk. The body says what it changes:
+    /// cursors (consumers' stored positions), work queues, keys, locks, streams, topics, consumer
+    /// groups, audit events, the state of Kafka transactions, or expiry times after an outage.
+    ///
+    /// A transaction without records has this kind too; see [`crate::Frame::commands`].
     Cursor = 7,
     /// Uncommitted record batches of a Kafka transaction. The records get offsets only when the
     /// transaction commits and appends them again as normal records.
@@ -165,6 +173,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Header, FrameError> {
     if head[..4] != MAGIC {
         return Err(FrameError::Magic);
     }
+
     let crc_holds = crc32fast::hash(&head[..CRC_AT]) == read_u32(head, CRC_AT);
     if head[VERSION_AT] > FORMAT_VERSION && crc_holds {
         return Err(FrameError::NewerVersion { seen: head[VERSION_AT], known: FORMAT_VERSION });
@@ -172,6 +181,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Header, FrameError> {
     if !crc_holds {
         return Err(FrameError::HeaderCrc);
     }
+
     let header = Header {
         kind: Kind::from_u8(head[KIND_AT]).ok_or(FrameError::Malformed { what: "unknown entry kind", at: KIND_AT })?,
         required_features: read_u32(head, REQUIRED_AT),
@@ -185,6 +195,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Header, FrameError> {
         body_crc: read_u32(head, BODY_CRC_AT),
         chain: Chain(read_u64(head, CHAIN_AT)),
     };
+
     let unknown = header.required_features & !KNOWN_FEATURES;
     if unknown != 0 {
         return Err(FrameError::UnknownFeature { bit: unknown.trailing_zeros() });
@@ -206,6 +217,7 @@ fn check_bounds(head: &[u8; HEADER_BYTES], header: &Header) -> Result<(), FrameE
             return malformed("reserved bytes are not zero", range.start);
         }
     }
+
     if header.body_len as usize > MAX_BODY_BYTES {
         return Err(FrameError::TooLarge {
             what: "frame body",
@@ -225,10 +237,11 @@ fn check_bounds(head: &[u8; HEADER_BYTES], header: &Header) -> Result<(), FrameE
     if header.base_offset.checked_add(header.count.into()).is_none_or(|next| next > MAX_INDEX) {
         return malformed("offsets are beyond any log", BASE_OFFSET_AT);
     }
-    let least = GROUP_HEADER_BYTES as u64 + u64::from(header.count) * RECORD_HEADER_BYTES as u64;
+
+    let min_body_len = GROUP_HEADER_BYTES as u64 + u64::from(header.count) * RECORD_HEADER_BYTES as u64;
     match header.kind {
         Kind::Records if header.count == 0 => malformed("records entry without a record", COUNT_AT),
-        Kind::Records if u64::from(header.body_len) < least => {
+        Kind::Records if u64::from(header.body_len) < min_body_len => {
             malformed("more records than the body can hold", COUNT_AT)
         }
         Kind::Records => Ok(()),
@@ -271,6 +284,7 @@ impl Header {
         head[VERSION_AT] = FORMAT_VERSION;
         head[KIND_AT] = self.kind as u8;
         head[CHAIN_ALGORITHM_AT] = CHAIN_XXH3_64;
+
         let mut put = |at: usize, bytes: &[u8]| head[at..at + bytes.len()].copy_from_slice(bytes);
         put(REQUIRED_AT, &self.required_features.to_le_bytes());
         put(OPTIONAL_AT, &self.optional_features.to_le_bytes());
