@@ -15,7 +15,7 @@ use std::io;
 use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 use crate::error::OpenError;
 use crate::format::{IDENTITY_AT, IDENTITY_BYTES, OPENING_BYTES, OPENING_MAGIC, segment_name};
-use crate::log::{Wal, settled_options};
+use crate::log::{InvalidOption, Wal, settled_options};
 use crate::open::{identify, io_at, list_segments_under_change, lock, open_locked, survey};
 use crate::types::{Identity, Options, Recovered};
 use crate::view::UNREADABLE;
@@ -72,9 +72,10 @@ pub fn pending<D: Disk>(disk: &D) -> Result<Option<IdentityChange>, OpenError> {
 /// As [`Wal::open`]. After an I/O error the change may be incomplete: call this again.
 pub fn change_identity<D: Disk>(disk: D, options: Options, to: Identity) -> Result<(Wal<D>, Recovered), OpenError> {
     let options = Options { expect_cluster: None, expect_node: None, ..options };
-    let settled = settled_options(&options).map_err(|(setting, why)| OpenError::Config { setting, why })?;
+    let settled = settled_options(&options).map_err(InvalidOption::into_open_error)?;
     list_segments_under_change(&disk)?;
     let mut lock = lock(&disk)?;
+
     let change = match pending(&disk)? {
         Some(change) => change,
         None => {
@@ -87,6 +88,7 @@ pub fn change_identity<D: Disk>(disk: D, options: Options, to: Identity) -> Resu
             change
         }
     };
+
     let ids = list_segments_under_change(&disk)?;
     for id in &ids {
         change.rewrite(&disk, *id, &settled)?;
@@ -127,6 +129,7 @@ impl IdentityChange {
         if file.len().map_err(io_at("read the length of", id, 0))? < OPENING_BYTES {
             return Ok(());
         }
+
         let mut block = [0; OPENING_BYTES as usize];
         file.read_exact_at(0, &mut block).map_err(io_at("read", id, 0))?;
         let Some(after) = self.rewritten(&block) else { return Ok(()) };
@@ -144,6 +147,7 @@ impl IdentityChange {
         if !block.starts_with(&OPENING_MAGIC) || !identities.iter().any(|ours| ours == found) {
             return None;
         }
+
         let [before, after] = identities.map(|identity| {
             let mut with = *block;
             with[IDENTITY_AT..IDENTITY_AT + IDENTITY_BYTES].copy_from_slice(&identity);

@@ -5,7 +5,7 @@ use graven_frame::{Frame, Kind};
 use crate::disk::{Disk, DiskFile, LockError, WriteMode};
 use crate::error::CreateError;
 use crate::format::{OPENING_BYTES, Opening, Prefix, RecordKind, extent, segment_name};
-use crate::log::{follows, head_crc, settled_options};
+use crate::log::{InvalidOption, follows, head_crc, settled_options};
 use crate::open::{LOCK_NAME, NO_DIRECT, knows_direct};
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{HardState, Identity, LogBase, Options, SyncMethod};
@@ -19,7 +19,7 @@ pub(crate) fn create<D: Disk>(
     options: &Options,
     first: &[Frame],
 ) -> Result<(), CreateError> {
-    let options = settled_options(options).map_err(|(setting, why)| CreateError::Config { setting, why })?;
+    let options = settled_options(options).map_err(InvalidOption::into_create_error)?;
     check_empty(disk)?;
     let _lock = disk.lock(LOCK_NAME).map_err(|error| match error {
         LockError::Held { pid } => CreateError::Locked { pid },
@@ -27,6 +27,7 @@ pub(crate) fn create<D: Disk>(
     })?;
     // Check again under the lock: another process may have created a log since the first check.
     check_empty(disk)?;
+
     let bytes = first_segment(disk, identity, &options, first)?;
     let io = |operation| move |cause| CreateError::Io { operation, cause };
     disk.remove_unfinished(UNFINISHED).map_err(io("remove an unfinished log"))?;
@@ -34,11 +35,13 @@ pub(crate) fn create<D: Disk>(
     file.allocate(options.segment_bytes).map_err(io("allocate the first segment"))?;
     file.write_at(0, &bytes).map_err(io("write the first segment"))?;
     file.sync_data().map_err(io("sync the first segment"))?;
+
     if options.sync == SyncMethod::Direct && !knows_direct(disk, UNFINISHED).map_err(io("open the first segment"))? {
         disk.remove(UNFINISHED).map_err(io("remove the first segment"))?;
         return Err(CreateError::Config { setting: "sync", why: NO_DIRECT });
     }
     torn_tail::reserve(disk).map_err(io("allocate space for cut bytes"))?;
+
     // The rename creates the log atomically: after a power failure there is either a complete first
     // segment or no log.
     disk.rename(UNFINISHED, &segment_name(1)).map_err(io("name the first segment"))?;
@@ -63,6 +66,7 @@ fn first_segment<D: Disk>(
     if identity.node == 0 {
         return Err(CreateError::First("node ids count from 1"));
     }
+
     let salt = disk.random().map_err(|cause| CreateError::Io { operation: "draw a salt", cause })?;
     let term = first.first().map_or(0, |frame| frame.header().term);
     let opening = Opening {
@@ -75,6 +79,7 @@ fn first_segment<D: Disk>(
         known_commit: 0,
     };
     let mut bytes = opening.encode();
+
     let mut before = LogBase::default();
     for frame in first {
         let header = frame.header();
@@ -83,6 +88,7 @@ fn first_segment<D: Disk>(
         }
         follows(&before, header).map_err(CreateError::First)?;
         frame.verify(Some(before.chain)).map_err(|_| CreateError::First("a body is damaged"))?;
+
         let position = bytes.len() as u64;
         let prefix = Prefix {
             kind: RecordKind::Frame,
@@ -104,6 +110,7 @@ fn first_segment<D: Disk>(
         bytes.resize((position + extent(frame.encoded_len())) as usize, 0);
         before = LogBase::after(header);
     }
+
     // Leave half of the segment free, which is always enough for the segment's footer.
     if bytes.len() as u64 > OPENING_BYTES + options.segment_bytes / 2 {
         return Err(CreateError::First("more than half a segment"));

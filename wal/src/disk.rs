@@ -418,6 +418,7 @@ impl Disk for RealDisk {
             Err(Errno::WOULDBLOCK) => return Err(LockError::Held { pid: Self::holder(&file) }),
             Err(error) => return Err(io::Error::from(error).into()),
         }
+
         let mut lock = RealLock { file };
         let noted =
             lock.file.set_len(0).and_then(|()| lock.file.write_all(format!("{}\n", std::process::id()).as_bytes()));
@@ -555,8 +556,8 @@ impl DiskFile for RealFile {
     fn write_vectored_at(&self, mut at: u64, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
-            let some = slices.len().min(MAX_SLICES);
-            match rustix::io::pwritev(&self.file, &slices[..some], at) {
+            let count = slices.len().min(MAX_SLICES);
+            match rustix::io::pwritev(&self.file, &slices[..count], at) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     at += written as u64;

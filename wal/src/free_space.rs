@@ -95,7 +95,8 @@ impl FreeSpace {
             // are deleted to make space for that segment.
             let needed = least_capacity(frame_len).div_ceil(left.segment_bytes);
             let Some(segments) = left.segments.checked_sub(needed) else { return false };
-            (left.active, left.segments) = (0, segments);
+            left.active = 0;
+            left.segments = segments;
         }
         true
     }

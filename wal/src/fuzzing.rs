@@ -25,10 +25,12 @@ pub fn frame(bytes: &[u8]) {
         }
         let _ = frame.records().take_while(Result::is_ok).count();
     }
+
     // Parsing must succeed or fail alike whether the bytes are contiguous or split into chunks.
     let (one, two) = owned.split_at(bytes.len() / 3);
     let pieces = Body::from_chunks(vec![Bytes::copy_from_slice(one), Bytes::copy_from_slice(two)]);
-    let (whole, split) = (Group::parse(Body::from(owned.clone())), Group::parse(pieces));
+    let whole = Group::parse(Body::from(owned.clone()));
+    let split = Group::parse(pieces);
     assert_eq!(whole.is_ok(), split.is_ok(), "the result does not depend on chunks");
     if let Ok(group) = whole {
         let _ = group.records().count();
@@ -44,6 +46,7 @@ pub fn prefix(bytes: &[u8]) {
         assert_eq!(Prefix::decode(&prefix.encode()), PrefixFound::Good(prefix), "read as it was written");
         let _ = (prefix.position.checked_add(u64::from(prefix.payload_len)), prefix.second_copy_of(0));
     }
+
     if let Some(footer) = Footer::decode(bytes, 0) {
         let items = footer.runs.len() * 16 + footer.memberships.len() * 8 + footer.points.len() * 32;
         assert!(items <= bytes.len(), "a footer holds no more than its bytes");
@@ -80,6 +83,7 @@ pub fn recovery(bytes: &[u8]) {
         // endless loop.
         assert!(entries.take(10_000).count() < 10_000, "the listing ends");
     }
+
     let Ok((mut wal, recovered)) = Wal::open(disk.clone(), options.clone()) else { return };
     let reader = wal.reader();
     let readable = |index: u64| reader.frame(index).is_ok_and(|frame| frame.verify(None).is_ok());
@@ -88,6 +92,7 @@ pub fn recovery(bytes: &[u8]) {
     let frame = noop(&wal.tail());
     let appended = frame.is_some_and(|frame| wal.append(&[frame]).is_ok() && wal.sync().is_ok());
     drop(wal);
+
     let (wal, again) = match Wal::open(disk.crash_keeping(|_| false), options) {
         Ok(opened) => opened,
         Err(error) => panic!("the log does not open a second time: {error}; {recovered:?}"),
@@ -99,7 +104,8 @@ pub fn recovery(bytes: &[u8]) {
 }
 
 fn noop(before: &LogBase) -> Option<Frame> {
-    let (index, term) = (before.index.checked_add(1)?, before.term.max(1));
+    let index = before.index.checked_add(1)?;
+    let term = before.term.max(1);
     let timestamp_ms = before.timestamp_ms;
     let spec = HeaderSpec { kind: Kind::Noop, term, index, base_offset: before.next_offset, count: 0, timestamp_ms };
     let body = Body::default();
@@ -114,6 +120,7 @@ fn small_log() -> Option<SimDisk> {
     let identity = Identity { cluster: 1, node: 1, incarnation: 1 };
     Wal::create(disk.clone(), identity, options.clone(), &[noop(&LogBase::default())?]).ok()?;
     let (mut wal, _) = Wal::open(disk.clone(), options).ok()?;
+
     for term in 2..8 {
         wal.append(&[noop(&wal.tail())?]).ok()?;
         wal.set_hard_state(HardState { term, vote: Some(1) }).ok()?;

@@ -21,7 +21,7 @@ use graven_frame::{Header, Kind};
 use crate::error::{Damage, ReadError};
 use crate::format::{Footer, OPENING_BYTES, POINT_BYTES, POINT_SPACING, Point};
 use crate::types::{LogBase, TermRun};
-use crate::view::{Source, View, unread};
+use crate::view::{Source, View, read_error};
 
 /// The sparse index of one segment. The index omits entries that were overwritten.
 pub(crate) struct SegmentIndex {
@@ -59,7 +59,8 @@ impl SegmentIndex {
 
     /// Looks up the segment's last index point whose key is at most `at_most`.
     pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
-        let (view, last) = (Arc::clone(&self.view), self.last);
+        let view = Arc::clone(&self.view);
+        let last = self.last;
         let points = match &self.points {
             Points::Resident(points) => points,
             Points::InFile(points) => return Some(Lookup { view, last, point: FoundPoint::InFile(*points) }),
@@ -98,8 +99,7 @@ impl SegmentIndex {
         let points = self.points.resident();
         let due = points.last().is_none_or(|last| position - last.position >= POINT_SPACING);
         if due || fresh_start {
-            let (base_offset, timestamp_ms) = (header.base_offset, header.timestamp_ms);
-            points.push(Point { index: header.index, position, base_offset, timestamp_ms });
+            points.push(Point::of(header, position));
         }
         if self.runs.last().is_none_or(|run| run.term != header.term) {
             self.runs.push(TermRun { term: header.term, first_index: header.index });
@@ -141,14 +141,14 @@ impl Points {
     pub(crate) fn len(&self) -> usize {
         match self {
             Points::Resident(points) => points.len(),
-            Points::InFile(there) => there.count,
+            Points::InFile(stored) => stored.count,
         }
     }
 
     pub(crate) fn first(&self) -> Option<&Point> {
         match self {
             Points::Resident(points) => points.first(),
-            Points::InFile(there) => Some(&there.first),
+            Points::InFile(stored) => Some(&stored.first),
         }
     }
 
@@ -169,7 +169,7 @@ impl Points {
     pub(crate) fn known(&self) -> &[Point] {
         match self {
             Points::Resident(points) => points,
-            Points::InFile(there) => std::slice::from_ref(&there.first),
+            Points::InFile(stored) => std::slice::from_ref(&stored.first),
         }
     }
 
@@ -178,9 +178,9 @@ impl Points {
     pub(crate) fn to_vec(&self, view: &Arc<View>) -> Vec<Point> {
         match self {
             Points::Resident(points) => points.clone(),
-            Points::InFile(there) => match Source::open(Arc::clone(view)).and_then(|source| there.read(&source)) {
-                Ok(points) => (0..there.count).map(|nth| points.nth(nth)).collect(),
-                Err(_) => vec![there.first],
+            Points::InFile(stored) => match Source::open(Arc::clone(view)).and_then(|source| stored.read(&source)) {
+                Ok(points) => (0..stored.count).map(|nth| points.nth(nth)).collect(),
+                Err(_) => vec![stored.first],
             },
         }
     }
@@ -220,7 +220,8 @@ impl EncodedPoints {
     }
 
     fn partition_point(&self, test: impl Fn(&Point) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.0.len() / POINT_BYTES);
+        let mut low = 0;
+        let mut high = self.0.len() / POINT_BYTES;
         while low < high {
             let middle = low + (high - low) / 2;
             if test(&self.nth(middle)) {
@@ -270,7 +271,8 @@ impl Lookup {
     /// If the segment cannot be read, or its footer was damaged after it was verified.
     pub(crate) fn resolve(self, key: impl Fn(&Point) -> u64, at_most: u64) -> Result<Located, ReadError> {
         let Lookup { view, last, point } = self;
-        let (id, first_index) = (view.id, point.first_index());
+        let id = view.id;
+        let first_index = point.first_index();
         let opened = Source::open(view);
         let located = |source: Source, point: Point, next: Option<Point>| {
             let until = next.map_or(last + 1, |next| next.index);
@@ -278,27 +280,30 @@ impl Lookup {
             let source = source.ahead_to(end);
             Located { source, position: point.position, index: point.index, until, next, point }
         };
+
         let points = match point {
             FoundPoint::Known(point, next) => {
                 let source = opened
-                    .map_err(|cause| unread(id, (point.position, point.position), (first_index, last), &cause))?;
+                    .map_err(|cause| read_error(id, point.position..point.position, first_index..=last, &cause))?;
                 return Ok(located(source, point, next));
             }
             FoundPoint::InFile(points) => points,
         };
-        let range = (points.at, points.end());
+
         let read = opened.and_then(|source| Ok((points.read(&source)?, source)));
-        let (all, source) = read.map_err(|cause| unread(id, range, (first_index, last), &cause))?;
+        let (all, source) =
+            read.map_err(|cause| read_error(id, points.at..points.end(), first_index..=last, &cause))?;
         let after = all.partition_point(|point| key(point) <= at_most);
         let point = if after > 1 { all.nth(after - 1) } else { points.first };
         let next = (after > 0 && after < points.count).then(|| all.nth(after));
+
         let inside = |point: &Point| {
             (first_index..=last).contains(&point.index) && (OPENING_BYTES..points.at).contains(&point.position)
         };
         let ordered = next.is_none_or(|next| next.index > point.index && next.position > point.position);
         if after == 0 || !inside(&point) || !next.as_ref().is_none_or(inside) || !ordered || key(&point) > at_most {
             let what = "the index in the footer has changed since it was checked; the entries may be intact";
-            return Err(ReadError::Damaged(Damage::new(id, range.0..range.1, first_index..=last, what)));
+            return Err(ReadError::Damaged(Damage::new(id, points.at..points.end(), first_index..=last, what)));
         }
         Ok(located(source, point, next))
     }
@@ -318,6 +323,12 @@ pub(crate) struct LogIndex {
     pub(crate) base: LogBase,
     pub(crate) last: u64,
     pub(crate) segments: Vec<SegmentIndex>,
+}
+
+/// A segment at the start of the log that can be deleted.
+pub(crate) struct Releasable {
+    pub(crate) id: u64,
+    pub(crate) capacity: u64,
 }
 
 /// The starting point of a scan: the record at file position `position` holds entry `index`, and
@@ -390,7 +401,9 @@ impl LogIndex {
             self.cut(first.index);
             segment.last = footer.tail.index;
         }
-        (segment.points, segment.runs, segment.memberships) = (footer.points, footer.runs, footer.memberships);
+        segment.points = footer.points;
+        segment.runs = footer.runs;
+        segment.memberships = footer.memberships;
         self.last = footer.tail.index;
         self.segments.push(segment);
     }
@@ -410,12 +423,17 @@ impl LogIndex {
     /// Binary search for the last segment whose first index point passes `test`. `test` must hold
     /// for a prefix of the log and fail for the rest.
     fn last_segment(&self, test: impl Fn(&Point) -> bool) -> Option<usize> {
-        let (mut low, mut high, mut found) = (0, self.segments.len(), None);
+        let mut low = 0;
+        let mut high = self.segments.len();
+        let mut found = None;
         while low < high {
             let middle = low + (high - low) / 2;
             let first = |at: usize| self.segments[at].points.first().map(|first| (at, first));
             match (middle..high).find_map(first) {
-                Some((at, first)) if test(first) => (found, low) = (Some(at), at + 1),
+                Some((at, first)) if test(first) => {
+                    found = Some(at);
+                    low = at + 1;
+                }
                 _ => high = middle,
             }
         }
@@ -440,15 +458,17 @@ impl LogIndex {
     /// where the log begins. Recovery learns the log's start from a later reset record or from the
     /// next segment's header block. That header is outdated if the next segment begins by
     /// overwriting entries.
-    pub(crate) fn releasable(&self, index: u64) -> Option<(u64, u64)> {
+    pub(crate) fn releasable(&self, index: u64) -> Option<Releasable> {
         let [first, rest @ ..] = self.segments.as_slice() else { return None };
         let next = rest.first()?;
         if first.range().is_some_and(|(_, last)| last >= index) {
             return None;
         }
+
         let starts_anew = rest.iter().any(|segment| segment.reset);
-        let first_behind = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);
-        (starts_anew || first_behind == next.opened_at.index + 1).then_some((first.view.id, first.capacity))
+        let first_remaining = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);
+        (starts_anew || first_remaining == next.opened_at.index + 1)
+            .then_some(Releasable { id: first.view.id, capacity: first.capacity })
     }
 
     /// Removes the first segment, which must be [`LogIndex::releasable`].
@@ -473,6 +493,7 @@ impl LogIndex {
             if first != next {
                 return Err("a gap between two segments");
             }
+
             // Index points in a footer were already checked when the footer was decoded.
             let resident = match &segment.points {
                 Points::Resident(points) => points.as_slice(),

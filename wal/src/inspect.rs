@@ -16,7 +16,7 @@ use crate::open::{
 };
 use crate::recovery::SegmentVerdict;
 use crate::repair::{Refused, TolerantDisk};
-use crate::replay::{Replay, Why};
+use crate::replay::{Ending, Replay};
 use crate::scan::{Content, Probe, Scanner};
 use crate::types::{HardState, Identity, LogBase, Options, TermRun};
 use crate::view::UNREADABLE;
@@ -124,6 +124,7 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     let identity = identify(&surveyed, &Options::default())?;
     let verdicts = judge(&surveyed, &identity);
     let begun = begun(&surveyed, &verdicts);
+
     let mut replay = Replay { deep, ..Replay::new(disk) };
     let mut damage = Vec::new();
     let mut segments = Vec::new();
@@ -136,6 +137,7 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
             }
             _ => Err(refuse(segment, *verdict, &replay, next)),
         };
+
         match read {
             Ok(()) => {}
             Err(OpenError::Damaged(found)) => {
@@ -144,16 +146,19 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
                 // Skip the damaged segment: resume from the entry named in the next segment's
                 // header.
                 if let Some(next) = next.and_then(Surveyed::good) {
-                    (replay.tail, replay.index.last) = (next.base, next.base.index);
+                    replay.tail = next.base;
+                    replay.index.last = next.base.index;
                     replay.last_segment = segment.id;
                 }
             }
             Err(error) => return Err(error),
         }
+
         if let Some(opening) = segment.good() {
             segments.push(begun_info(opening, segment.len, next.is_some()));
         }
     }
+
     if let Some(ended) = &replay.ended {
         match check_successor(ended, &replay, &surveyed) {
             Err(OpenError::Damaged(found)) => damage.push(found),
@@ -164,23 +169,22 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
         replay.check_anchored()?;
     }
     damage.extend(refused_elsewhere(disk, &damage, replay.tail.index));
-    for segment in &replay.index.segments {
-        if let Some(info) = segments.iter_mut().find(|info| info.id.0 == segment.view.id) {
-            info.entries = segment.range();
-            info.written = segment.view.written.load(Ordering::Relaxed);
-            info.proven = info.written;
-        }
-    }
+
+    fill_in_entries(&mut segments, &replay);
     let mut torn_bytes = 0;
-    if let (Some(ended), Some(info)) = (&replay.ended, segments.last_mut()) {
+    if let Some(ended) = &replay.ended
+        && let Some(info) = segments.last_mut()
+    {
         info.proven = ended.proven;
-        if let Why::Torn { used_to } = ended.why {
+        if let Ending::Torn { used_to } = ended.ending {
             torn_bytes = used_to - ended.at;
         }
     }
+
     let prepared = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| !verdict.is_begun());
     torn_bytes += prepared.clone().map(|(segment, _)| segment.used_to).sum::<u64>();
     segments.extend(prepared.map(|(segment, _)| prepared_info(segment)));
+
     Ok(Inspection {
         identity,
         segments,
@@ -196,12 +200,24 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     })
 }
 
+/// Completes `segments` with the entries and the written length that `replay` found in each.
+fn fill_in_entries(segments: &mut [SegmentInfo], replay: &Replay) {
+    for segment in &replay.index.segments {
+        if let Some(info) = segments.iter_mut().find(|info| info.id.0 == segment.view.id) {
+            info.entries = segment.range();
+            info.written = segment.view.written.load(Ordering::Relaxed);
+            info.proven = info.written;
+        }
+    }
+}
+
 /// Reports the unreadable disk blocks that `damage` does not cover yet. These blocks held no log
 /// entries.
 fn refused_elsewhere<D: Disk>(disk: &TolerantDisk<D>, damage: &[Damage], last_index: u64) -> Vec<Damage> {
     let damage_of = |refused: Refused| {
-        let (from, to, segment) = (refused.from, refused.to, SegmentId(segment_of(&refused.name)?));
-        let known = damage.iter().any(|there| there.segment == segment && there.from <= from && to <= there.to);
+        let Refused { name, from, to } = refused;
+        let segment = SegmentId(segment_of(&name)?);
+        let known = damage.iter().any(|other| other.segment == segment && other.from <= from && to <= other.to);
         let found = Damage { segment, from, to, first_index: last_index + 1, last_index, what: UNREADABLE };
         (!known).then_some(found)
     };
@@ -296,7 +312,9 @@ fn list<D: Disk>(disk: &D, opening: &Opening, batch: &mut Vec<Result<EntryInfo, 
     let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
     let len = file.len().map_err(io_at("open", id, 0))?.min(opening.capacity);
     let mut scanner = Scanner::new(&file, id, Some(opening.salt), len);
-    let (mut at, mut next_index) = (OPENING_BYTES, opening.base.index + 1);
+
+    let mut at = OPENING_BYTES;
+    let mut next_index = opening.base.index + 1;
     loop {
         match scanner.probe(at).map_err(io_at("read", id, at))? {
             Probe::Good(record) => {
@@ -314,9 +332,13 @@ fn list<D: Disk>(disk: &D, opening: &Opening, batch: &mut Vec<Result<EntryInfo, 
                 return Err(OpenError::NewerVersion { segment: SegmentId(id), seen, known: FORMAT_VERSION });
             }
             Probe::Zero | Probe::Stale | Probe::Bad(_) => {
-                let behind = scanner.behind(at).map_err(io_at("read", id, at))?;
-                let (Some(next), true) = (behind.next, behind.watermark > at) else { return Ok(()) };
-                let last_index = behind.next_entry.map_or(next_index, |next| next.index - 1);
+                let rest = scanner.scan_rest(at).map_err(io_at("read", id, at))?;
+                let Some(next) = rest.next else { return Ok(()) };
+                if rest.watermark <= at {
+                    return Ok(());
+                }
+
+                let last_index = rest.next_entry.map_or(next_index, |next| next.index - 1);
                 let damage = Damage::new(id, at..next, next_index..=last_index, "no valid record");
                 batch.push(Err(OpenError::Damaged(damage)));
                 at = next;

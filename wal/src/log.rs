@@ -13,7 +13,7 @@ use crate::free_space::FreeSpace;
 use crate::map::Mirror;
 use crate::pool::{Failure, Pool, zero_fill};
 use crate::reader::{LogReader, Shared};
-use crate::segment_fill::{Fill, MIN_SEGMENT_BYTES};
+use crate::segment_fill::{Fill, MIN_SEGMENT_BYTES, Rotation};
 use crate::types::{Counters, HardState, Identity, LogBase, Options, PrepareState, Recovered, SyncMethod, WalStats};
 use crate::view::View;
 
@@ -39,15 +39,22 @@ pub struct Wal<D: Disk> {
     /// Scratch buffer for the encoded record prefixes of an append, kept to reuse its allocation.
     pub(crate) staging: Vec<[u8; PREFIX_BYTES]>,
     /// With direct I/O: the in-memory copy of the previous segment, kept so that the next segment
-    /// can reuse the memory. The `Lease` shows whether readers still use the copy, and the `u64` is
-    /// the copy's written length.
-    pub(crate) retired: Option<(Mirror, Lease, u64)>,
+    /// can reuse the memory.
+    pub(crate) retired: Option<RetiredMirror>,
     /// Trim target: segments whose entries all have a lower index are due for deletion.
     pub(crate) release_to: u64,
     /// Weak reference to a token owned by the running segment repair. The token limits the log to
     /// one repair at a time.
     pub(crate) repairing: std::sync::Weak<()>,
     pub(crate) _lock: D::Lock,
+}
+
+/// The in-memory copy of a segment that has been sealed.
+pub(crate) struct RetiredMirror {
+    pub(crate) mirror: Mirror,
+    /// Shows whether readers still use the copy.
+    pub(crate) lease: Lease,
+    pub(crate) written: u64,
 }
 
 /// The active segment, which new records are written to.
@@ -82,8 +89,10 @@ impl<F: DiskFile> Active<F> {
     pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         let Some(mirror) = &mut self.mirror else { return self.file.write_vectored_at(at, slices) };
         let len: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
-        let (from, end) = (at - at % DIRECT_BYTES, at + len);
+        let from = at - at % DIRECT_BYTES;
+        let end = at + len;
         let to = (end + PREFIX_BYTES as u64).next_multiple_of(DIRECT_BYTES).min(self.capacity);
+
         if at > self.written {
             mirror.zero(from.max(self.written), at);
         }
@@ -128,13 +137,15 @@ impl<D: Disk> Wal<D> {
     pub fn append(&mut self, frames: &[Frame]) -> Result<(), AppendError> {
         self.check_open()?;
         self.check_follow(frames)?;
-        let cuts = self.admit(frames)?;
+        let rotations = self.admit(frames)?;
+
         let mut done = 0;
-        for (cut, capacity) in cuts {
-            self.write_frames(&frames[done..cut])?;
+        for Rotation { first_frame, capacity } in rotations {
+            self.write_frames(&frames[done..first_frame])?;
             self.rotate(capacity)?;
-            done = cut;
+            done = first_frame;
         }
+
         let before = self.active.written;
         self.write_frames(&frames[done..])?;
         self.maybe_seal_ahead(self.active.written - before)
@@ -155,6 +166,7 @@ impl<D: Disk> Wal<D> {
         if hard_state == current {
             return Ok(());
         }
+
         let span = |at: u64| twin_of(at) + SMALL_RECORD - at;
         self.make_room(span)?;
         let at = self.active.written;
@@ -194,12 +206,14 @@ impl<D: Disk> Wal<D> {
         let at = self.active.written;
         let prefix = self.prefix(RecordKind::Reset, at, payload.len(), crc32fast::hash(&payload)).encode();
         self.write(&mut [IoSlice::new(&prefix), IoSlice::new(&payload)], at + SMALL_RECORD)?;
+
         let mut index = self.shared.write();
         index.reset(base);
         if let Some(segment) = index.segments.last_mut() {
             segment.reset = true;
         }
         drop(index);
+
         self.tail = base;
         self.durable_index = self.durable_index.min(base.index);
         self.note_stable();
@@ -268,6 +282,7 @@ impl<D: Disk> Wal<D> {
         if !self.sync_point_due() {
             return Ok(());
         }
+
         if !self.takes_sync_point() {
             return match self.ensure(&[self.options.segment_bytes], 1) {
                 Ok(()) => self.rotate(self.options.segment_bytes).and_then(|()| self.sync()),
@@ -276,6 +291,7 @@ impl<D: Disk> Wal<D> {
                 Err(error) => Err(error),
             };
         }
+
         let at = self.active.written;
         let prefix = self.prefix(RecordKind::SyncPoint, at, 0, crc32fast::hash(b"")).encode();
         self.write(&mut [IoSlice::new(&prefix)], at + PREFIX_BYTES as u64)?;
@@ -318,8 +334,9 @@ impl<D: Disk> Wal<D> {
         if self.active.sealed || from >= self.active.capacity || self.pool.wants_space() {
             return Ok(false);
         }
+
         let Active { view, file, capacity, .. } = &self.active;
-        self.active.filled = zero_fill(file, view.id, (from, *capacity), budget_bytes, &self.counters)?;
+        self.active.filled = zero_fill(file, view.id, from..*capacity, budget_bytes, &self.counters)?;
         Ok(true)
     }
 
@@ -480,6 +497,7 @@ impl<D: Disk> Wal<D> {
         if first.index <= settled {
             return Err(AppendError::Settled { index: first.index, settled });
         }
+
         let mut before = self.tail;
         if first.index <= self.tail.index {
             before = if first.index == base.index + 1 {
@@ -490,6 +508,7 @@ impl<D: Disk> Wal<D> {
                 LogBase::after(&header.map_err(|cause| AppendError::Unreadable { index, cause: Arc::new(cause) })?)
             };
         }
+
         for frame in frames {
             let header = frame.header();
             follows(&before, header).map_err(|what| AppendError::WrongChain { index: header.index, what })?;
@@ -498,18 +517,17 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Allocates the segments that `frames` need, or fails if the disk is full. Returns, for each
-    /// new segment, the position in `frames` of the segment's first frame, and the segment's
-    /// capacity.
-    fn admit(&mut self, frames: &[Frame]) -> Result<Vec<(usize, u64)>, AppendError> {
-        let records = frames.iter().any(|frame| !frame.header().kind.may_use_reserve());
-        let cuts = self.fill().plan(frames, self.options.segment_bytes);
-        if !cuts.is_empty() {
-            let capacities: Vec<u64> = cuts.iter().map(|(_, capacity)| *capacity).collect();
+    /// Allocates the segments that `frames` need, or fails if the disk is full. Returns one
+    /// rotation for each new segment.
+    fn admit(&mut self, frames: &[Frame]) -> Result<Vec<Rotation>, AppendError> {
+        let has_client_data = frames.iter().any(|frame| !frame.header().kind.may_use_reserve());
+        let rotations = self.fill().plan(frames, self.options.segment_bytes);
+        if !rotations.is_empty() {
+            let capacities: Vec<u64> = rotations.iter().map(|rotation| rotation.capacity).collect();
             // Client data must leave one spare segment, as the reserve for a full disk.
-            self.ensure(&capacities, usize::from(records))?;
+            self.ensure(&capacities, usize::from(has_client_data))?;
         }
-        Ok(cuts)
+        Ok(rotations)
     }
 
     fn ensure(&mut self, capacities: &[u64], spare: usize) -> Result<(), AppendError> {
@@ -554,6 +572,7 @@ impl<D: Disk> Wal<D> {
         let Some(first) = frames.first() else { return Ok(()) };
         let mut staging = std::mem::take(&mut self.staging);
         staging.clear();
+
         // The new entries may overwrite durable entries. Lower the durable index before building
         // the record prefixes, because the durable index caps the commit index that the prefixes
         // store.
@@ -565,6 +584,7 @@ impl<D: Disk> Wal<D> {
             staging.push(prefix.encode());
             at += extent(frame.encoded_len());
         }
+
         let chunks: usize = frames.iter().map(|frame| 3 + frame.body().chunks().len()).sum();
         let mut slices = Vec::with_capacity(chunks);
         for (prefix, frame) in staging.iter().zip(frames) {
@@ -577,6 +597,7 @@ impl<D: Disk> Wal<D> {
                 slices.push(IoSlice::new(&PADDING[..padding as usize]));
             }
         }
+
         let start = self.active.written;
         self.write(&mut slices, at)?;
         self.staging = staging;
@@ -593,6 +614,7 @@ impl<D: Disk> Wal<D> {
             at += extent(frame.encoded_len());
         }
         drop(index);
+
         if let Some(last) = frames.last() {
             self.tail = LogBase::after(last.header());
         }
@@ -614,6 +636,7 @@ impl<D: Disk> Wal<D> {
             self.active.write_at(at, slices)
         };
         written.map_err(|cause| self.close_for(Failure::at("write", self.active.view.id, at)(cause)))?;
+
         Counters::add(&self.counters.bytes_written, end - at);
         self.active.proven = self.active.proven.max(self.active.synced);
         self.active.written = end;
@@ -661,11 +684,27 @@ pub(crate) fn head_crc(head: &[u8]) -> u32 {
     u32::from_le_bytes(crc)
 }
 
+/// A setting of [`Options`] that is out of bounds.
+pub(crate) struct InvalidOption {
+    setting: &'static str,
+    why: &'static str,
+}
+
+impl InvalidOption {
+    pub(crate) fn into_open_error(self) -> OpenError {
+        OpenError::Config { setting: self.setting, why: self.why }
+    }
+
+    pub(crate) fn into_create_error(self) -> CreateError {
+        CreateError::Config { setting: self.setting, why: self.why }
+    }
+}
+
 /// Validates the options and rounds the segment size up to a multiple of 4 KiB.
-pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static str, &'static str)> {
+pub(crate) fn settled_options(options: &Options) -> Result<Options, InvalidOption> {
     let segment_bytes = options.segment_bytes.max(MIN_SEGMENT_BYTES).next_multiple_of(4096);
     if segment_bytes > MAX_SEGMENT_BYTES {
-        return Err(("segment_bytes", "at most 64 GiB"));
+        return Err(InvalidOption { setting: "segment_bytes", why: "at most 64 GiB" });
     }
     Ok(Options { segment_bytes, prepared_segments: options.prepared_segments.max(1), ..options.clone() })
 }

@@ -79,7 +79,8 @@ impl Mirror {
 
     /// Zeroes the bytes `from..to`, which must be past the data that readers can see.
     pub(crate) fn zero(&mut self, from: u64, to: u64) {
-        let (from, to) = (from as usize, to as usize);
+        let from = from as usize;
+        let to = to as usize;
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
         // SAFETY: `from..to` is inside the live, writable mapping (asserted above). Readers borrow
         // only bytes before the write position, and the caller passes a range after that position.
@@ -113,7 +114,8 @@ impl Mirror {
     /// Borrows the bytes `from..to` of the in-memory copy, so that they can be written to the
     /// segment file.
     pub(crate) fn block(&self, from: u64, to: u64) -> &[u8] {
-        let (from, to) = (from as usize, to as usize);
+        let from = from as usize;
+        let to = to as usize;
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
         // SAFETY: inside the live mapping (asserted above). Bytes before the write position never
         // change; later bytes are changed only by `Mirror::put` and `Mirror::zero`, which need
@@ -155,7 +157,9 @@ impl FileMap {
     /// For the pages that hold the bytes `from..to`: yields each affected word of the bitmap
     /// [`FileMap::pages`], with a mask of those pages' bits.
     fn bits(&self, from: u64, to: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
-        let (first, last, bits) = (from / PAGE, (to - 1) / PAGE, u64::from(u64::BITS));
+        let first = from / PAGE;
+        let last = (to - 1) / PAGE;
+        let bits = u64::from(u64::BITS);
         (first / bits..=last / bits).map(move |word| {
             let low = u64::MAX << first.saturating_sub(word * bits);
             let high = u64::MAX >> (bits - 1 - (last - word * bits).min(bits - 1));
@@ -190,10 +194,11 @@ impl FileMap {
             }
             loaded => return loaded,
         }
+
         let mut buffer = vec![0; READ_BYTES.min((to - from) as usize)];
         for at in (from..to).step_by(READ_BYTES) {
-            let some = buffer.len().min((to - at) as usize);
-            file.read_exact_at(&mut buffer[..some], at)?;
+            let len = buffer.len().min((to - at) as usize);
+            file.read_exact_at(&mut buffer[..len], at)?;
         }
         Ok(())
     }
@@ -243,6 +248,7 @@ impl DiskMap for FileMap {
         if self.bits(from, to).all(|(pages, wanted)| pages.load(Ordering::Relaxed) & wanted == wanted) {
             return Ok(());
         }
+
         self.maybe_give_back(to - from);
         self.read_in(file, from, to)?;
         for (pages, loaded) in self.bits(from, to) {
@@ -253,7 +259,8 @@ impl DiskMap for FileMap {
 
     #[cfg(target_os = "linux")]
     fn is_resident(&self, from: u64, to: u64) -> bool {
-        let (page, to) = (rustix::param::page_size(), to.min(self.raw.len() as u64) as usize);
+        let page = rustix::param::page_size();
+        let to = to.min(self.raw.len() as u64) as usize;
         let mut at = from as usize / page * page;
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
@@ -304,7 +311,8 @@ const READ_BYTES: usize = 64 << 10;
 /// Starts to write the bytes `at..at + len` of a file to the disk, without waiting for it.
 #[cfg(target_os = "linux")]
 pub(crate) fn start_writing(file: &File, at: u64, len: u64) {
-    let (Ok(at), Ok(len)) = (i64::try_from(at), i64::try_from(len)) else { return };
+    let Ok(at) = i64::try_from(at) else { return };
+    let Ok(len) = i64::try_from(len) else { return };
     // SAFETY: the call takes no pointer, and the descriptor is open as long as `file` is borrowed.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, libc::SYNC_FILE_RANGE_WRITE) };
 }

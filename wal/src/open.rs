@@ -12,14 +12,14 @@ use crate::create::UNFINISHED;
 use crate::disk::{Disk, DiskFile, LockError, WriteMode, is_full, is_unreadable};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
-use crate::log::{Active, Wal, settled_options};
+use crate::log::{Active, InvalidOption, Wal, settled_options};
 use crate::map::Mirror;
 use crate::pool::{FoundPrepared, Pool};
 use crate::reader::Shared;
 use crate::recovery::{FoundSegment, OpeningIs, Position, RecordsIn, SegmentVerdict, segment_verdict};
 use crate::repair::at_start::REQUEST;
 use crate::repair::{MARKER, REPLACEMENT_PREFIX, UNFINISHED_MARKER, remove_unfinished};
-use crate::replay::{Ended, Replay, Why};
+use crate::replay::{Ended, Ending, Replay};
 use crate::scan::Scanner;
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{Counters, Identity, Options, Recovered, RecoveryReport, SyncMethod};
@@ -61,7 +61,7 @@ pub(crate) fn io_at(operation: &'static str, segment: u64, at: u64) -> impl FnOn
 }
 
 pub(crate) fn open<D: Disk>(disk: D, options: Options) -> Result<(Wal<D>, Recovered), OpenError> {
-    let options = settled_options(&options).map_err(|(setting, why)| OpenError::Config { setting, why })?;
+    let options = settled_options(&options).map_err(InvalidOption::into_open_error)?;
     list_segments(&disk)?;
     let lock = lock(&disk)?;
     list_segments(&disk)?;
@@ -86,12 +86,14 @@ pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
 pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> Result<(Wal<D>, Recovered), OpenError> {
     let ids = list_segments_under_change(&disk)?;
     check_direct(&disk, &segment_name(ids[0]), &options)?;
+
     let surveyed = survey(&disk, &ids)?;
     let identity = identify(&surveyed, &options)?;
     let verdicts = judge(&surveyed, &identity);
     let mut replay = Replay::new(&disk);
     replay_all(&disk, &surveyed, &verdicts, &mut replay)?;
     let Some(ended) = replay.ended.take() else { return Err(OpenError::Empty) };
+
     let prepared = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| !verdict.is_begun());
     let prepared = prepared.map(|(segment, _)| FoundPrepared {
         id: segment.id,
@@ -128,6 +130,7 @@ pub(crate) fn replay_all<D: Disk>(
         let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
         replay.segment(disk, opening, segment.len, next)?;
     }
+
     let Some(ended) = &replay.ended else { return Err(OpenError::Empty) };
     check_successor(ended, replay, surveyed)?;
     replay.check_anchored()
@@ -171,6 +174,7 @@ pub(crate) fn list_segments_under_change<D: Disk>(disk: &D) -> Result<Vec<u64>, 
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Err(OpenError::Missing),
         Err(cause) => return Err(io_at("list", 0, 0)(cause)),
     };
+
     let mut ids: Vec<u64> = names.iter().filter_map(|name| segment_of(name)).collect();
     ids.sort_unstable();
     if ids.is_empty() {
@@ -196,6 +200,7 @@ pub(crate) fn survey<D: Disk>(disk: &D, ids: &[u64]) -> Result<Vec<Surveyed>, Op
         let mut block = vec![0; OPENING_BYTES.min(len) as usize];
         file.read_exact_at(0, &mut block).map_err(io_at("read", *id, 0))?;
         let opening = Opening::decode(&block);
+
         let lost = match &opening {
             OpeningFound::Zero | OpeningFound::Bad => true,
             OpeningFound::Good(opening) => opening.segment != *id,
@@ -218,12 +223,15 @@ pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Ident
             return Err(OpenError::NewerVersion { segment: SegmentId(segment.id), seen, known: FORMAT_VERSION });
         }
     }
+
     let Some(first) = surveyed.iter().find_map(Surveyed::good) else {
-        let (id, to) = (surveyed[0].id, surveyed[0].len.min(OPENING_BYTES));
-        return Err(OpenError::Damaged(Damage::new(id, 0..to, 1..=1, "no segment has a valid opening")));
+        let to = surveyed[0].len.min(OPENING_BYTES);
+        return Err(OpenError::Damaged(Damage::new(surveyed[0].id, 0..to, 1..=1, "no segment has a valid opening")));
     };
+
     let found = first.identity;
-    let (cluster, node) = (options.expect_cluster.unwrap_or(found.cluster), options.expect_node.unwrap_or(found.node));
+    let cluster = options.expect_cluster.unwrap_or(found.cluster);
+    let node = options.expect_node.unwrap_or(found.node);
     let foreign = |segment: u64, found: Identity| OpenError::WrongCluster {
         segment: SegmentId(segment),
         found_cluster: found.cluster,
@@ -244,7 +252,7 @@ pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Ident
 pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVerdict> {
     let last_begun = surveyed.iter().rposition(Surveyed::is_own);
     let lowest = surveyed.iter().find(|segment| segment.is_own()).map_or(0, |segment| segment.id);
-    let judge_one = |(at, segment): (usize, &Surveyed)| {
+    let judge_one = |at: usize, segment: &Surveyed| {
         let opening = match &segment.opening {
             OpeningFound::Zero => OpeningIs::Absent,
             OpeningFound::Bad => OpeningIs::Broken,
@@ -258,6 +266,7 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Good(opening) if opening.segment != segment.id => OpeningIs::Misplaced,
             OpeningFound::Good(_) => OpeningIs::Ours,
         };
+
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;
         // A segment must have had a durable header block if it is the log's first segment, or if a
         // later segment is in use.
@@ -265,7 +274,7 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
         let position = if in_line { Position::InLine } else { Position::AfterGap };
         segment_verdict(FoundSegment { opening, position, begun_later, records: segment.records })
     };
-    surveyed.iter().enumerate().map(judge_one).collect()
+    surveyed.iter().enumerate().map(|(at, segment)| judge_one(at, segment)).collect()
 }
 
 /// Detects lost segments at the end of the log, where no gap in the ids reveals them.
@@ -279,7 +288,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
 /// write in a file that does not directly follow a sealed segment means that durable entries are
 /// lost.
 pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Surveyed]) -> Result<(), OpenError> {
-    let (id, first_index) = (SegmentId(ended.view.id + 1), replay.tail.index + 1);
+    let id = SegmentId(ended.view.id + 1);
+    let first_index = replay.tail.index + 1;
     let unfinished = |found: &&Surveyed| found.id > ended.view.id && found.records != RecordsIn::None;
     if let Some(found) = surveyed.iter().find(unfinished)
         && !(ended.sealed && found.id == id.0)
@@ -289,6 +299,7 @@ pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Survey
         let what = "records of a later segment were written, and this one was not closed";
         return Err(OpenError::Damaged(Damage { segment, from, to, first_index, last_index: first_index, what }));
     }
+
     if !ended.sealed {
         return Ok(());
     }
@@ -335,19 +346,8 @@ fn settle<D: Disk>(
     let id = ended.view.id;
     let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
     let counters = Arc::new(Counters::default());
-    if let Why::Torn { used_to } = ended.why {
-        torn_tail::save(&disk, &file, id, (ended.at, used_to), &mut replay.report)?;
-        wipe(&file, id, ended.at, used_to)?;
-    }
-    for (at, bytes) in &ended.repairs {
-        file.write_at(*at, bytes).map_err(io_at("write", id, *at))?;
-    }
-    // After a failed sync the page cache may hold bytes that are marked as clean but never reached
-    // the disk. Rewrite the bytes so that the next sync covers them.
-    replay.report.rewritten_bytes = rewrite(&file, id, ended.proven, ended.at)?;
-    if ended.sealed {
-        replay.report.rewritten_bytes += rewrite(&file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
-    }
+
+    rewrite_tail(&disk, &file, ended, &mut replay.report)?;
     // Preallocate the file in which recovery saves torn writes. Best effort: the log must open even
     // if the disk is full or that file is unreadable.
     match torn_tail::reserve(&disk) {
@@ -361,10 +361,12 @@ fn settle<D: Disk>(
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
         Counters::add(&counters.syncs, 1);
     }
+
     let mut pool = Pool::new(disk.clone(), mode, &options, id + 1);
     take_prepared(&disk, &mut pool, id, prepared, mode, &mut replay.report, &counters)?;
     remove_unfinished(&disk).map_err(io_at("remove an unfinished replacement from", 0, 0))?;
     let (file, mirror) = reopen(&disk, file, ended, &options)?;
+
     let Replay { index, tail, hard_state, known_commit, report, maps, .. } = replay;
     Counters::add(&counters.segments, index.segments.len() as u64);
     Counters::add(&counters.bytes_on_disk, index.segments.iter().map(|segment| segment.capacity).sum());
@@ -384,6 +386,7 @@ fn settle<D: Disk>(
         report,
     };
     debug_assert_eq!(index.check(), Ok(()));
+
     let active = Active {
         view: Arc::clone(&ended.view),
         file,
@@ -398,6 +401,7 @@ fn settle<D: Disk>(
         recycled: ended.recycled,
         mirror,
     };
+
     let shared = Arc::new(Shared::new(index, options.held_limit_bytes, maps));
     let wal = Wal {
         disk,
@@ -421,6 +425,32 @@ fn settle<D: Disk>(
     Ok((wal, recovered))
 }
 
+/// Erases a torn write, repairs hard states with one damaged copy, and writes the bytes again that
+/// are not known to be synced. The caller must sync `file`, the log's last segment.
+fn rewrite_tail<D: Disk>(
+    disk: &D,
+    file: &D::File,
+    ended: &Ended,
+    report: &mut RecoveryReport,
+) -> Result<(), OpenError> {
+    let id = ended.view.id;
+    if let Ending::Torn { used_to } = ended.ending {
+        torn_tail::save(disk, file, id, ended.at, used_to, report)?;
+        wipe(file, id, ended.at, used_to)?;
+    }
+    for (at, bytes) in &ended.repairs {
+        file.write_at(*at, bytes).map_err(io_at("write", id, *at))?;
+    }
+
+    // After a failed sync the page cache may hold bytes that are marked as clean but never reached
+    // the disk. Rewrite the bytes so that the next sync covers them.
+    report.rewritten_bytes = rewrite(file, id, ended.proven, ended.at)?;
+    if ended.sealed {
+        report.rewritten_bytes += rewrite(file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
+    }
+    Ok(())
+}
+
 /// Gives the readers of the active segment a memory map. With direct I/O, loads the segment into
 /// memory instead, and reopens its file with `O_DIRECT`.
 fn reopen<D: Disk>(
@@ -437,15 +467,17 @@ fn reopen<D: Disk>(
         ended.view.set_map(file.map(ended.capacity).map_err(io_at("map", id, 0))?);
         return Ok((file, None));
     }
+
     let mut mirror = Mirror::new(ended.capacity).map_err(io_at("take memory for", id, 0))?;
     let mut buffer = vec![0; STEP_BYTES.min(ended.at as usize)];
     let mut next = 0;
     while next < ended.at {
-        let some = buffer.len().min((ended.at - next) as usize);
-        file.read_exact_at(next, &mut buffer[..some]).map_err(io_at("read", id, next))?;
-        mirror.put(next, std::iter::once(&buffer[..some]));
-        next += some as u64;
+        let len = buffer.len().min((ended.at - next) as usize);
+        file.read_exact_at(next, &mut buffer[..len]).map_err(io_at("read", id, next))?;
+        mirror.put(next, std::iter::once(&buffer[..len]));
+        next += len as u64;
     }
+
     ended.view.set_map(mirror.view());
     let file = disk.open(&segment_name(id), Some(WriteMode::Direct)).map_err(io_at("open", id, 0))?;
     Ok((file, Some(mirror)))
@@ -457,9 +489,9 @@ fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), Ope
     let zeroes = vec![0; STEP_BYTES.min((used_to - at) as usize)];
     let mut next = at;
     while next < used_to {
-        let some = zeroes.len().min((used_to - next) as usize);
-        file.write_at(next, &zeroes[..some]).map_err(io_at("write", id, next))?;
-        next += some as u64;
+        let len = zeroes.len().min((used_to - next) as usize);
+        file.write_at(next, &zeroes[..len]).map_err(io_at("write", id, next))?;
+        next += len as u64;
     }
     Ok(())
 }
@@ -468,10 +500,10 @@ fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, Op
     let mut buffer = vec![0; STEP_BYTES.min(to.saturating_sub(from) as usize)];
     let mut next = from;
     while next < to {
-        let some = buffer.len().min((to - next) as usize);
-        file.read_exact_at(next, &mut buffer[..some]).map_err(io_at("read", id, next))?;
-        file.write_at(next, &buffer[..some]).map_err(io_at("write", id, next))?;
-        next += some as u64;
+        let len = buffer.len().min((to - next) as usize);
+        file.read_exact_at(next, &mut buffer[..len]).map_err(io_at("read", id, next))?;
+        file.write_at(next, &buffer[..len]).map_err(io_at("write", id, next))?;
+        next += len as u64;
     }
     Ok(to.saturating_sub(from))
 }
@@ -499,10 +531,11 @@ fn take_prepared<D: Disk>(
             if found.unfinished_to > 0 {
                 // This file has a torn first write, which was never acknowledged. Save a copy of
                 // the written bytes and then erase them, as for any torn write.
-                torn_tail::save(disk, &file, id, (0, found.unfinished_to), report)?;
+                torn_tail::save(disk, &file, id, 0, found.unfinished_to, report)?;
                 wipe(&file, id, 0, found.unfinished_to)?;
                 file.sync_data().map_err(io_at("sync", id, 0))?;
             }
+
             let taken = pool.take_over(found, file, counters);
             let taken = taken.map_err(|failure| io_at(failure.operation, id, failure.at)(failure.cause))?;
             next = taken.then_some(id + 1);
@@ -511,5 +544,6 @@ fn take_prepared<D: Disk>(
             removed = true;
         }
     }
+
     if removed { disk.sync_dir().map_err(io_at("sync the directory for", active, 0)) } else { Ok(()) }
 }

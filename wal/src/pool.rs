@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable};
@@ -91,7 +92,7 @@ pub(crate) struct Pool<D: Disk> {
     target: usize,
     /// Maximum number of spare files. A trimmed segment's file is recycled only if the pool has
     /// fewer files than this.
-    most: usize,
+    max_files: usize,
     /// Whether reused segment files are prefetched into the page cache; false with direct I/O.
     warms: bool,
     next_id: u64,
@@ -110,10 +111,17 @@ struct Zeroes([u8; STEP_BYTES]);
 impl<D: Disk> Pool<D> {
     pub(crate) fn new(disk: D, mode: WriteMode, options: &Options, next_id: u64) -> Pool<D> {
         let target = options.prepared_segments.max(1);
-        let most = options.recycled_segments.max(target);
-        let waiting = VecDeque::new();
-        let (segment_bytes, warms) = (options.segment_bytes, options.sync != SyncMethod::Direct);
-        Pool { disk, mode, segment_bytes, target, most, warms, next_id, waiting, no_space: false }
+        Pool {
+            disk,
+            mode,
+            segment_bytes: options.segment_bytes,
+            target,
+            max_files: options.recycled_segments.max(target),
+            warms: options.sync != SyncMethod::Direct,
+            next_id,
+            waiting: VecDeque::new(),
+            no_space: false,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -153,6 +161,7 @@ impl<D: Disk> Pool<D> {
                 made => made?,
             }
         }
+
         self.next_id = found.id + 1;
         Counters::add(&counters.bytes_on_disk, len);
         self.waiting.push_back(if found.recycled && found.len == len {
@@ -179,16 +188,19 @@ impl<D: Disk> Pool<D> {
     pub(crate) fn recycle(&mut self, id: u64, capacity: u64, counters: &Counters) -> Result<bool, Failure> {
         // On a full disk keep no more spare files than necessary, so that the space is free for
         // other uses.
-        let most = if self.no_space { self.target } else { self.most };
-        if capacity != self.segment_bytes || self.waiting.len() >= most {
+        let max_files = if self.no_space { self.target } else { self.max_files };
+        if capacity != self.segment_bytes || self.waiting.len() >= max_files {
             return Ok(false);
         }
-        let (name, next) = (segment_name(self.next_id), self.next_id);
+
+        let next = self.next_id;
+        let name = segment_name(next);
         // A power failure may undo the rename. That is harmless: the old segment is still intact,
         // and will be trimmed again.
         self.disk.rename(&segment_name(id), &name).map_err(Failure::at("recycle", id, 0))?;
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         let file = self.disk.open(&name, Some(self.mode)).map_err(Failure::at("open", next, 0))?;
+
         self.no_space = false;
         self.next_id += 1;
         Counters::add(&counters.recycled, 1);
@@ -203,11 +215,12 @@ impl<D: Disk> Pool<D> {
             Counters::add(&counters.late_allocations, 1);
             self.create(counters)?;
         }
+
         for (at, capacity) in capacities.iter().enumerate() {
             let mut extended = self.extend(at, *capacity, counters);
             if extended.as_ref().is_err_and(Failure::is_full) {
                 let missing = capacity.saturating_sub(self.waiting[at].capacity);
-                if self.give_up(missing, capacities.len() + spare, counters)? {
+                if self.delete_spares(missing, capacities.len() + spare, counters)? {
                     extended = self.extend(at, *capacity, counters);
                 }
             }
@@ -218,7 +231,8 @@ impl<D: Disk> Pool<D> {
 
     /// Extends the spare file at position `at` in the pool to at least `capacity` bytes.
     fn extend(&mut self, at: usize, capacity: u64, counters: &Counters) -> Result<(), Failure> {
-        let (prepared, wanted) = (&mut self.waiting[at], capacity.max(self.segment_bytes));
+        let prepared = &mut self.waiting[at];
+        let wanted = capacity.max(self.segment_bytes);
         if prepared.capacity < wanted {
             // Sync the new length before the header block is written. Otherwise a power failure
             // could leave the file shorter than its header says, which looks like damage.
@@ -235,9 +249,10 @@ impl<D: Disk> Pool<D> {
     /// Deletes spare files from the end of the pool to free `bytes` for an entry that is larger
     /// than a segment. Returns false, and deletes nothing, if fewer than `keep` files would be
     /// left.
-    fn give_up(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
+    fn delete_spares(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
         let count = usize::try_from(bytes.div_ceil(self.segment_bytes)).unwrap_or(usize::MAX);
         let Some(left) = self.waiting.len().checked_sub(count).filter(|left| *left >= keep) else { return Ok(false) };
+
         while self.waiting.len() > left
             && let Some(Prepared { id, file, capacity, .. }) = self.waiting.pop_back()
         {
@@ -260,7 +275,7 @@ impl<D: Disk> Pool<D> {
     /// Deletes the recycled files beyond the target.
     pub(crate) fn delete_surplus(&mut self, counters: &Counters) -> Result<(), Failure> {
         let surplus = self.waiting.len().saturating_sub(self.target) as u64;
-        self.give_up(surplus * self.segment_bytes, self.target, counters).map(drop)
+        self.delete_spares(surplus * self.segment_bytes, self.target, counters).map(drop)
     }
 
     /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.
@@ -294,6 +309,7 @@ impl<D: Disk> Pool<D> {
             }
             Err(failure) => return Err(failure),
         }
+
         let done = self.waiting.len() >= self.target && self.waiting.iter().all(Prepared::is_ready);
         // Clear the disk-full flag once all spare files are ready. Recycled files can fill the pool
         // even if the disk has no free space.
@@ -312,6 +328,7 @@ impl<D: Disk> Pool<D> {
             }
             created => (created, false),
         };
+
         // Sync the file's length now. Once the previous segment is sealed, recovery treats a
         // missing or short file for the next segment as data loss (see `check_successor`).
         let made = created.and_then(|file| {
@@ -331,6 +348,7 @@ impl<D: Disk> Pool<D> {
                 return Err(self.failed(Failure::at("create", id, 0)(cause)));
             }
         };
+
         // A power failure before this sync may lose the file, which has no records yet.
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         self.no_space = false;
@@ -350,28 +368,29 @@ impl<D: Disk> Pool<D> {
 
 fn fill<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counters) -> Result<(), Failure> {
     let Prepared { id, file, capacity, filled, .. } = prepared;
-    *filled = zero_fill(file, *id, (*filled, *capacity), budget, counters)?;
+    *filled = zero_fill(file, *id, *filled..*capacity, budget, counters)?;
     Ok(())
 }
 
-/// Zero-fills about `budget` bytes at the start of `from..to`, and syncs them. Returns the position
+/// Zero-fills about `budget` bytes at the start of `range`, and syncs them. Returns the position
 /// at which to continue.
 pub(crate) fn zero_fill<F: DiskFile>(
     file: &F,
     id: u64,
-    (from, to): (u64, u64),
+    range: Range<u64>,
     budget: u64,
     counters: &Counters,
 ) -> Result<u64, Failure> {
     // Round up to a block boundary, because direct I/O needs whole blocks.
-    let stop = to.min(to.min(from.saturating_add(budget.max(1))).next_multiple_of(DIRECT_BYTES));
-    let mut at = from;
+    let stop = range.end.min(range.end.min(range.start.saturating_add(budget.max(1))).next_multiple_of(DIRECT_BYTES));
+    let mut at = range.start;
     while at < stop {
-        let some = (stop - at).min(STEP_BYTES as u64);
-        file.write_at(at, &ZEROES.0[..some as usize]).map_err(Failure::at("zero-fill", id, at))?;
-        at += some;
-        Counters::add(&counters.bytes_prepared, some);
+        let len = (stop - at).min(STEP_BYTES as u64);
+        file.write_at(at, &ZEROES.0[..len as usize]).map_err(Failure::at("zero-fill", id, at))?;
+        at += len;
+        Counters::add(&counters.bytes_prepared, len);
     }
+
     // Sync after each step, so that no single sync has to write a whole segment.
     file.sync_data().map_err(Failure::at("sync", id, at))?;
     Counters::add(&counters.preparing_syncs, 1);
@@ -382,18 +401,18 @@ fn warm<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counter
     let stop = prepared.capacity.min(prepared.warmed.saturating_add(budget.max(1)));
     let mut buffer = vec![0; STEP_BYTES.min((stop - prepared.warmed) as usize)];
     while prepared.warmed < stop {
-        let some = buffer.len().min((stop - prepared.warmed) as usize);
-        match prepared.file.read_exact_at(prepared.warmed, &mut buffer[..some]) {
+        let len = buffer.len().min((stop - prepared.warmed) as usize);
+        match prepared.file.read_exact_at(prepared.warmed, &mut buffer[..len]) {
             // Overwrite unreadable blocks with zeros, or a later partial write to them would fail.
             // Nothing is lost: the file holds only records of a trimmed segment.
             Err(cause) if is_unreadable(&cause) => {
                 let from = prepared.warmed - prepared.warmed % DIRECT_BYTES;
-                let to = (prepared.warmed + some as u64).next_multiple_of(DIRECT_BYTES).min(prepared.capacity);
-                zero_fill(&prepared.file, prepared.id, (from, to), to - from, counters)?;
+                let to = (prepared.warmed + len as u64).next_multiple_of(DIRECT_BYTES).min(prepared.capacity);
+                zero_fill(&prepared.file, prepared.id, from..to, to - from, counters)?;
             }
             read => read.map_err(Failure::at("read", prepared.id, prepared.warmed))?,
         }
-        prepared.warmed += some as u64;
+        prepared.warmed += len as u64;
     }
     Ok(())
 }

@@ -16,8 +16,8 @@ use crate::format::Point;
 use crate::index::{Located, LogIndex, Lookup, SegmentIndex};
 use crate::scrub::Files;
 use crate::types::{Counters, LogBase, ReaderStats, Waypoint};
-use crate::view::{Maps, Source, unread};
-use crate::walk::{Met, approach, walk};
+use crate::view::{Maps, Source, read_error};
+use crate::walk::{ScannedEntry, approach, walk};
 
 /// State shared by the writer and its readers.
 pub(crate) struct Shared {
@@ -34,6 +34,11 @@ struct Held {
     bytes: u64,
 }
 
+struct HeldTotal {
+    segments: u64,
+    bytes: u64,
+}
+
 impl Shared {
     pub(crate) fn new(index: LogIndex, held_limit_bytes: u64, maps: Arc<Maps>) -> Shared {
         Shared { index: RwLock::new(index), held: Mutex::default(), held_limit_bytes, maps }
@@ -46,10 +51,10 @@ impl Shared {
     }
 
     /// Count and total size of the deleted segments that readers still have mapped.
-    fn held(&self) -> (u64, u64) {
+    fn held(&self) -> HeldTotal {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.retain(|held| held.leases.iter().any(|lease| lease.strong_count() > 0));
-        (held.len() as u64, held.iter().map(|held| held.bytes).sum())
+        HeldTotal { segments: held.len() as u64, bytes: held.iter().map(|held| held.bytes).sum() }
     }
 
     pub(crate) fn maps(&self) -> &Arc<Maps> {
@@ -57,7 +62,7 @@ impl Shared {
     }
 
     pub(crate) fn sweep_held(&self, counters: &Counters) {
-        counters.held_bytes.store(self.held().1, Ordering::Relaxed);
+        counters.held_bytes.store(self.held().bytes, Ordering::Relaxed);
     }
 
     // Ignoring lock poisoning is safe: after a panic the sparse index may lack an entry, but every
@@ -170,8 +175,8 @@ impl LogReader {
     /// If the log does not have the entry, or its record is damaged.
     pub fn frame(&self, index: u64) -> Result<Frame, ReadError> {
         let located = self.locate_near(index)?;
-        let met = walk(&located, |met| met.header.index >= index)?;
-        frame_of(&located.source, &met)
+        let entry = walk(&located, |entry| entry.header.index >= index)?;
+        frame_of(&located.source, &entry)
     }
 
     /// Reads the bytes that [`crate::Wal::append_bytes`] stored at `index`, and verifies their
@@ -182,11 +187,11 @@ impl LogReader {
     /// If the log does not have the entry, the entry is damaged, or it is not a single record.
     pub fn bytes(&self, index: u64) -> Result<Bytes, ReadError> {
         let located = self.locate_near(index)?;
-        let met = walk(&located, |met| met.header.index >= index)?;
-        let frame = frame_of(&located.source, &met)?;
+        let entry = walk(&located, |entry| entry.header.index >= index)?;
+        let frame = frame_of(&located.source, &entry)?;
 
         if frame.verify(None).is_err() {
-            let range = met.frame_at..met.frame_at + frame.encoded_len() as u64;
+            let range = entry.frame_at..entry.frame_at + frame.encoded_len() as u64;
             let damage = Damage::new(located.source.view.id, range, index..=index, "frame body is damaged");
             return Err(ReadError::Damaged(damage));
         }
@@ -203,7 +208,7 @@ impl LogReader {
     /// As [`LogReader::frame`].
     pub fn header(&self, index: u64) -> Result<Header, ReadError> {
         let located = self.locate_near(index)?;
-        Ok(walk(&located, |met| met.header.index >= index)?.header)
+        Ok(walk(&located, |entry| entry.header.index >= index)?.header)
     }
 
     /// Reads the entries `from..=to_inclusive`, as many as fit into `max_bytes`, but at least one.
@@ -238,7 +243,8 @@ impl LogReader {
         locate: impl Fn(u64) -> Result<Option<Located>, ReadError>,
     ) -> Result<Vec<Frame>, ReadError> {
         let mut frames: Vec<Frame> = Vec::new();
-        let (mut next, mut bytes) = (from, 0);
+        let mut next = from;
+        let mut bytes = 0;
         while next <= to_inclusive {
             let located = match locate(next) {
                 Ok(Some(located)) => nearer(located, next),
@@ -246,19 +252,20 @@ impl LogReader {
                 Err(error) if frames.is_empty() => return Err(error),
                 Err(_) => break,
             };
+
             let mut failed = None;
             let mut full = false;
             let mut wanted = next;
-            let done = walk(&located, |met| {
-                if met.header.index < wanted {
+            let done = walk(&located, |entry| {
+                if entry.header.index < wanted {
                     return false;
                 }
-                bytes += met.header.frame_len();
+                bytes += entry.header.frame_len();
                 full = bytes > max_bytes && !frames.is_empty();
                 if full {
                     return true;
                 }
-                match frame_of(&located.source, met) {
+                match frame_of(&located.source, entry) {
                     Ok(frame) => frames.push(frame),
                     Err(error) => failed = Some(error),
                 }
@@ -266,6 +273,7 @@ impl LogReader {
                 failed.is_some() || wanted > to_inclusive || wanted >= located.until
             });
             next = wanted;
+
             match failed.map_or(done.map(|_| ()), Err) {
                 Err(error) if frames.is_empty() => return Err(error),
                 Err(_) => break,
@@ -283,14 +291,15 @@ impl LogReader {
     /// [`ReadError::Trimmed`] if the record is before the first entry (`index` is then the entry
     /// before the log's first entry); [`ReadError::Damaged`].
     pub fn index_of_offset(&self, offset: u64) -> Result<Option<u64>, ReadError> {
-        let located = {
+        let lookup = {
             let index = self.shared.read();
             if offset < index.base.next_offset {
                 return Err(ReadError::Trimmed { index: index.base.index, first: index.base.index + 1 });
             }
             index.look_up(|point| point.base_offset, offset)
         };
-        let Some(lookup) = located else { return Ok(None) };
+        let Some(lookup) = lookup else { return Ok(None) };
+
         let mut located = self.resolve(lookup, |point| point.base_offset, offset)?;
         approach(&mut located, offset, |header| header.base_offset, |point| point.base_offset);
         self.find(located, |header| header.kind == Kind::Records && header.next_offset() > offset)
@@ -318,6 +327,7 @@ impl LogReader {
                 self.resolve(lookup, |point| point.index, first)?
             }
         };
+
         if let Some(older) = timestamp_ms.checked_sub(1) {
             approach(&mut located, older, |header| header.timestamp_ms, |point| point.timestamp_ms);
         }
@@ -341,10 +351,11 @@ impl LogReader {
             byte = left;
         }
         let Some(lookup) = lookup else { return Ok(None) };
+
         let located = self.resolve(lookup, |point| point.position, byte)?;
-        let is_there = |met: &Met| met.frame_at + met.header.frame_len() as u64 > byte;
-        let met = walk(&located, |met| is_there(met) || met.header.index + 1 >= located.until)?;
-        frame_of(&located.source, &met).map(Some)
+        let covers_byte = |entry: &ScannedEntry| entry.frame_at + entry.header.frame_len() as u64 > byte;
+        let entry = walk(&located, |entry| covers_byte(entry) || entry.header.index + 1 >= located.until)?;
+        frame_of(&located.source, &entry).map(Some)
     }
 
     /// Lists candidate trim points up to the entry `upto`, ascending: the start of each segment,
@@ -354,13 +365,15 @@ impl LogReader {
     /// # Errors
     /// [`ReadError::Damaged`].
     pub fn waypoints(&self, upto: &LogBase) -> Result<Vec<Waypoint>, ReadError> {
-        let (mut found, mut starts, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut starts = Vec::new();
+        let mut bytes = 0;
         {
             let index = self.shared.read();
             for segment in &index.segments {
                 let points = segment.points.known();
                 let Some(first) = points.first().map(|point| point.position) else { continue };
-                starts.push((segment.view.id, first, bytes));
+                starts.push(SegmentStart { id: segment.view.id, position: first, bytes_before: bytes });
                 found.extend(points.iter().filter(|point| point.index <= upto.index).map(|point| Waypoint {
                     index: point.index.saturating_sub(1),
                     next_offset: point.base_offset,
@@ -370,12 +383,14 @@ impl LogReader {
                 bytes += segment.view.written().saturating_sub(first);
             }
         }
+
         if upto.index < self.last_index() {
             let located = self.locate_near(upto.index + 1)?;
-            let at = walk(&located, |met| met.header.index > upto.index)?.frame_at;
-            let start = starts.iter().find(|(id, _, _)| *id == located.source.view.id);
-            bytes = start.map_or(0, |(_, first, bytes)| bytes + at.saturating_sub(*first));
+            let at = walk(&located, |entry| entry.header.index > upto.index)?.frame_at;
+            let start = starts.iter().find(|start| start.id == located.source.view.id);
+            bytes = start.map_or(0, |start| start.bytes_before + at.saturating_sub(start.position));
         }
+
         let LogBase { index, next_offset, timestamp_ms, .. } = *upto;
         found.push(Waypoint { index, next_offset, bytes, timestamp_ms });
         Ok(found)
@@ -390,6 +405,7 @@ impl LogReader {
                 |segment: &&SegmentIndex| segment.range().is_some_and(|(first, last)| first <= to && last >= from);
             index.segments.iter().filter(holds).map(|held| (Arc::clone(&held.view), held.points.clone())).collect()
         };
+
         for (view, points) in holding {
             let points = points.to_vec(&view);
             let after_start = points.partition_point(|point| point.index <= from);
@@ -408,8 +424,15 @@ impl LogReader {
         let bytes = index.segments.iter().map(|segment| segment.view.written()).sum();
         let segments = index.segments.len() as u64;
         drop(index);
-        let (held_segments, held_bytes) = self.shared.held();
-        ReaderStats { segments, bytes, held_segments, held_bytes, held_limit_bytes: self.shared.held_limit_bytes }
+
+        let held = self.shared.held();
+        ReaderStats {
+            segments,
+            bytes,
+            held_segments: held.segments,
+            held_bytes: held.bytes,
+            held_limit_bytes: self.shared.held_limit_bytes,
+        }
     }
 
     fn locate(&self, wanted: u64) -> Result<Located, ReadError> {
@@ -450,9 +473,9 @@ impl LogReader {
     /// accepts.
     fn find(&self, mut located: Located, wanted: impl Fn(&Header) -> bool) -> Result<Option<u64>, ReadError> {
         loop {
-            let met = walk(&located, |met| wanted(&met.header) || met.header.index + 1 >= located.until)?;
-            if wanted(&met.header) {
-                return Ok(Some(met.header.index));
+            let entry = walk(&located, |entry| wanted(&entry.header) || entry.header.index + 1 >= located.until)?;
+            if wanted(&entry.header) {
+                return Ok(Some(entry.header.index));
             }
             located = match self.locate(located.until) {
                 Ok(located) => located,
@@ -461,6 +484,15 @@ impl LogReader {
             };
         }
     }
+}
+
+/// Where a segment's entries begin.
+struct SegmentStart {
+    id: u64,
+    /// File position of the segment's first entry.
+    position: u64,
+    /// Size of the log before the segment's first entry.
+    bytes_before: u64,
 }
 
 /// The last index point at or before entry `wanted`.
@@ -474,12 +506,12 @@ fn nearer(mut located: Located, wanted: u64) -> Located {
     located
 }
 
-fn frame_of(source: &Source, met: &Met) -> Result<Frame, ReadError> {
-    let end = met.frame_at + met.header.frame_len() as u64;
-    let index = met.header.index;
-    let bytes = source.slice(met.frame_at, end);
-    let bytes = bytes.map_err(|cause| unread(source.view.id, (met.frame_at, end), (index, index), &cause))?;
+fn frame_of(source: &Source, entry: &ScannedEntry) -> Result<Frame, ReadError> {
+    let end = entry.frame_at + entry.header.frame_len() as u64;
+    let index = entry.header.index;
+    let bytes = source.slice(entry.frame_at, end);
+    let bytes = bytes.map_err(|cause| read_error(source.view.id, entry.frame_at..end, index..=index, &cause))?;
     Frame::parse(bytes).map(|(frame, _)| frame).map_err(|_| {
-        ReadError::Damaged(Damage::new(source.view.id, met.frame_at..end, index..=index, "frame header is damaged"))
+        ReadError::Damaged(Damage::new(source.view.id, entry.frame_at..end, index..=index, "frame header is damaged"))
     })
 }

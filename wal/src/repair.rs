@@ -50,7 +50,7 @@ use graven_frame::{Frame, HEADER_BYTES, Header};
 use crate::disk::{Disk, DiskFile};
 use crate::error::{OpenError, SegmentId};
 use crate::format::{OPENING_BYTES, PREFIX_BYTES, segment_name};
-use crate::log::{follows, settled_options};
+use crate::log::{InvalidOption, follows, settled_options};
 use crate::open::{Surveyed, identify, io_at, judge, list_segments, lock, survey};
 use crate::recovery::RecordsIn;
 use crate::types::{HardState, Identity, LogBase, Options};
@@ -63,7 +63,7 @@ use plan::{find_start, hole_without_loss, holes, plan};
 use refused::{hides_records, note_refused, rewrite_prepared};
 use replacement::put_in_place;
 use sequence::Sequence;
-use survey::{Run, Segment, entry_of, lost_segment, read_segment};
+use survey::{Highest, Run, Segment, entry_of, lost_segment, read_segment};
 
 pub use at_start::{is_requested, request_at_start, withdraw_request};
 pub use error::RepairError;
@@ -208,7 +208,7 @@ pub struct LogRepair<D: Disk> {
     base: LogBase,
     known_commit: u64,
     hard_state: HardState,
-    laid: Laid<D>,
+    state: RepairState<D>,
     memberships: Vec<Frame>,
     options: Options,
     origin: Option<LogBase>,
@@ -237,21 +237,21 @@ impl<D: Disk> LogRepair<D> {
     /// # Errors
     /// As [`LogRepair::open`].
     pub fn open_behind(disk: D, options: Options, origin: Option<LogBase>) -> Result<LogRepair<D>, OpenError> {
-        let options = settled_options(&options).map_err(|(setting, why)| OpenError::Config { setting, why })?;
+        let options = settled_options(&options).map_err(InvalidOption::into_open_error)?;
         list_segments(&disk)?;
         let lock = lock(&disk)?;
+
         let tolerant = TolerantDisk::new(disk);
         let found = examine(&tolerant, &options, origin)?;
         let memberships = memberships_of(&tolerant, &found.segments);
-        let (identity, base) = (found.identity, found.sequence.base);
-        let (known_commit, hard_state) = (found.sequence.known_commit, found.sequence.hard_state);
+
         Ok(LogRepair {
-            laid: lay_out(&tolerant, found, options.segment_bytes),
+            identity: found.identity,
+            base: found.sequence.base,
+            known_commit: found.sequence.known_commit,
+            hard_state: found.sequence.hard_state,
+            state: initial_state(&tolerant, found, options.segment_bytes),
             tolerant,
-            identity,
-            base,
-            known_commit,
-            hard_state,
             memberships,
             options,
             origin,
@@ -265,15 +265,15 @@ impl<D: Disk> LogRepair<D> {
     /// stable.
     #[must_use]
     pub fn holes(&self) -> &[Hole] {
-        &self.laid.holes
+        &self.state.holes
     }
 
     /// The range of entries to fetch next from another node. `None` if nothing is missing, except
     /// perhaps at a damaged end of the log.
     #[must_use]
     pub fn wanted(&self) -> Option<Wanted> {
-        self.laid.gap_of.iter().enumerate().find_map(|(hole, gap)| {
-            let filling = &self.laid.gaps[(*gap)?];
+        self.state.gap_of.iter().enumerate().find_map(|(hole, gap)| {
+            let filling = &self.state.gaps[(*gap)?];
             let last = filling.gap.last.filter(|_| !filling.filled)?;
             Some(Wanted { hole, first: filling.tail.index + 1, last })
         })
@@ -289,7 +289,7 @@ impl<D: Disk> LogRepair<D> {
     /// log is not damaged.
     #[must_use]
     pub fn kept_before_tail(&self) -> Option<u64> {
-        self.damaged_tail().map(|gap| self.laid.gaps[gap].gap.before.index)
+        self.damaged_tail().map(|gap| self.state.gaps[gap].gap.before.index)
     }
 
     /// The readable membership entries, newest first, at most [`MOST_MEMBERSHIPS`], including
@@ -304,7 +304,7 @@ impl<D: Disk> LogRepair<D> {
     /// as missing entries arrive, and is final once all entries have arrived.
     #[must_use]
     pub fn hard_state_certain(&self) -> bool {
-        self.laid.hidden.iter().all(|hidden| hidden.ruled_out)
+        self.state.hidden.iter().all(|hidden| hidden.ruled_out)
     }
 
     /// The cluster and node that own the log, as stored in its segment headers.
@@ -341,24 +341,26 @@ impl<D: Disk> LogRepair<D> {
     /// unless the mismatch suggests that they are from a different log; then they must be fetched
     /// again. A refusal does not change the log's files.
     pub fn fill(&mut self, hole: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
-        let Some(found) = self.laid.holes.get(hole) else { return Err(RepairError::NoSuchHole { hole }) };
-        let (segment, first) = (found.segment.0, found.first);
+        let Some(found) = self.state.holes.get(hole) else { return Err(RepairError::NoSuchHole { hole }) };
+        let segment = found.segment.0;
+        let first = found.first;
         let group = self.group_of(segment).ok_or(RepairError::NoSuchHole { hole })?;
-        let gap = self.laid.gap_of[hole];
-        if gap.is_some_and(|gap| self.laid.gaps[gap].gap.last.is_none()) {
+        let gap = self.state.gap_of[hole];
+        if gap.is_some_and(|gap| self.state.gaps[gap].gap.last.is_none()) {
             return Err(RepairError::Tail);
         }
-        if self.laid.in_place[group] {
+        if self.state.in_place[group] {
             return frames.first().map_or(Ok(Filled { next: first, done: true }), |frame| {
                 Err(RepairError::Refused { index: frame.header().index, what: "the hole is complete" })
             });
         }
+
         let waits = self.advance(group)?;
         let filled = match (gap, waits) {
             (Some(gap), At::Gap(waits)) if gap == waits => self.put(group, gap, frames)?,
-            (Some(gap), _) if self.laid.gaps[gap].filled && frames.is_empty() => self.laid.gaps[gap].progress(),
+            (Some(gap), _) if self.state.gaps[gap].filled && frames.is_empty() => self.state.gaps[gap].progress(),
             (Some(_), At::Gap(waits)) => {
-                let first = self.laid.gap_of.iter().position(|gap| *gap == Some(waits)).unwrap_or(0);
+                let first = self.state.gap_of.iter().position(|gap| *gap == Some(waits)).unwrap_or(0);
                 return Err(RepairError::Order { hole, first });
             }
             _ => match frames.first() {
@@ -369,6 +371,7 @@ impl<D: Disk> LogRepair<D> {
                 }
             },
         };
+
         if self.advance(group)? == At::Done {
             self.put_in_place(group)?;
         }
@@ -382,30 +385,37 @@ impl<D: Disk> LogRepair<D> {
     /// [`RepairError::NoTail`] if the end is not damaged, or damage before the end is not repaired
     /// yet; disk errors.
     pub fn cut_tail(&mut self) -> Result<Marker, RepairError> {
-        let (Some(gap), None) = (self.damaged_tail(), self.wanted()) else { return Err(RepairError::NoTail) };
-        let places = &self.laid.gaps[gap].gap.places;
+        let gap = self.damaged_tail().ok_or(RepairError::NoTail)?;
+        if self.wanted().is_some() {
+            return Err(RepairError::NoTail);
+        }
+
+        let places = &self.state.gaps[gap].gap.places;
         let group = places.first().and_then(|place| self.group_of(place.segment)).ok_or(RepairError::NoTail)?;
         let room = places.iter().fold(0_u64, |sum, place| sum.saturating_add(place.room));
         if self.advance(group)? != At::Gap(gap) {
             return Err(RepairError::NoTail);
         }
-        for hidden in self.laid.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
+
+        for hidden in self.state.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
             hidden.ruled_out = !hides_pair(hidden.broken.from, hidden.broken.room, &[]);
         }
-        let kept = self.laid.gaps[gap].gap.before.index;
+
+        let kept = self.state.gaps[gap].gap.before.index;
         let marker = Marker {
             last_kept: kept,
-            highest_index: self.laid.highest.0.max(kept),
+            highest_index: self.state.highest.index.max(kept),
             possible_index: if room == NO_LAST {
                 u64::MAX
             } else {
-                (kept + room / LEAST_FRAME_RECORD).max(self.laid.highest.0)
+                (kept + room / LEAST_FRAME_RECORD).max(self.state.highest.index)
             },
-            highest_term: self.laid.highest.1.max(self.hard_state.term),
+            highest_term: self.state.highest.term.max(self.hard_state.term),
             hard_state_certain: self.hard_state_certain(),
         };
         let marker = marker.write(self.tolerant.inner())?;
-        self.laid.gaps[gap].filled = true;
+        self.state.gaps[gap].filled = true;
+
         if self.advance(group)? == At::Done {
             self.put_in_place(group)?;
         }
@@ -417,45 +427,46 @@ impl<D: Disk> LogRepair<D> {
     /// # Errors
     /// Disk errors.
     pub fn finish(mut self) -> Result<Repaired, RepairError> {
-        for group in 0..self.laid.builders.len() {
-            if !self.laid.in_place[group] && self.advance(group)? == At::Done {
+        for group in 0..self.state.builders.len() {
+            if !self.state.in_place[group] && self.advance(group)? == At::Done {
                 self.put_in_place(group)?;
             }
         }
-        for place in &self.laid.prepared {
+        for place in &self.state.prepared {
             rewrite_prepared(self.tolerant.inner(), place).map_err(io_of("write", place.segment.0))?;
         }
+
         let left = |hole: &&Hole| {
-            let is_replaced = self.group_of(hole.segment.0).is_some_and(|group| self.laid.in_place[group]);
-            !is_replaced && !self.laid.prepared.iter().any(|place| place.segment == hole.segment)
+            let is_replaced = self.group_of(hole.segment.0).is_some_and(|group| self.state.in_place[group]);
+            !is_replaced && !self.state.prepared.iter().any(|place| place.segment == hole.segment)
         };
         Ok(Repaired {
             entries: self.entries,
             quarantine: self.quarantine.clone(),
             hard_state_certain: self.hard_state_certain(),
-            left: self.laid.holes.iter().filter(left).cloned().collect(),
+            left: self.state.holes.iter().filter(left).cloned().collect(),
         })
     }
 
     /// Position in `gaps` of the entries missing at the end of the log; `None` if the end is intact
     /// or already truncated.
     fn damaged_tail(&self) -> Option<usize> {
-        self.laid.gaps.iter().position(|filling| filling.gap.last.is_none() && !filling.filled)
+        self.state.gaps.iter().position(|filling| filling.gap.last.is_none() && !filling.filled)
     }
 
     fn group_of(&self, segment: u64) -> Option<usize> {
-        self.laid.builders.iter().position(|builder| builder.group.holds(segment))
+        self.state.builders.iter().position(|builder| builder.group.holds(segment))
     }
 
     fn advance(&mut self, group: usize) -> Result<At, RepairError> {
-        self.laid.builders[group].advance(&self.laid.gaps)
+        self.state.builders[group].advance(&self.state.gaps)
     }
 
     fn put(&mut self, group: usize, gap: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
-        let filled = self.laid.builders[group].fill(&mut self.laid.gaps, gap, frames)?;
+        let filled = self.state.builders[group].fill(&mut self.state.gaps, gap, frames)?;
         if filled.done {
-            let extents = &self.laid.gaps[gap].extents;
-            for hidden in self.laid.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
+            let extents = &self.state.gaps[gap].extents;
+            for hidden in self.state.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
                 hidden.ruled_out = !hides_pair(hidden.broken.from, hidden.broken.room, extents);
             }
         }
@@ -465,11 +476,11 @@ impl<D: Disk> LogRepair<D> {
     /// Replaces the damaged files of one group of interdependent segments by renaming the rebuilt
     /// files over them.
     fn put_in_place(&mut self, group: usize) -> Result<(), RepairError> {
-        let builder = &self.laid.builders[group];
-        if self.laid.hidden.iter().any(|hidden| !hidden.ruled_out && builder.group.holds(hidden.broken.segment)) {
+        let builder = &self.state.builders[group];
+        if self.state.hidden.iter().any(|hidden| !hidden.ruled_out && builder.group.holds(hidden.broken.segment)) {
             let tail = builder.whole.last().map_or(0, |last| last.tail.index);
-            let highest_term = self.laid.highest.1.max(self.hard_state.term);
-            let index = self.laid.highest.0.max(tail);
+            let highest_term = self.state.highest.term.max(self.hard_state.term);
+            let index = self.state.highest.index.max(tail);
             // Once the damaged bytes are replaced, nothing shows that a vote may have been lost. So
             // record the possible loss in the marker file first.
             Marker {
@@ -481,14 +492,16 @@ impl<D: Disk> LogRepair<D> {
             }
             .write(self.tolerant.inner())?;
         }
+
         self.quarantine = Some(builder.keep_damaged(self.quarantine.clone())?);
         for target in builder.group.targets.iter().rev() {
             put_in_place(self.tolerant.inner(), target.id).map_err(io_of("put in place", target.id))?;
         }
+
         let gaps: BTreeSet<usize> = builder.group.gaps().collect();
-        self.entries += gaps.into_iter().map(|gap| self.laid.gaps[gap].taken()).sum::<u64>();
-        self.laid.in_place[group] = true;
-        self.laid.builders[group].whole.clear();
+        self.entries += gaps.into_iter().map(|gap| self.state.gaps[gap].taken()).sum::<u64>();
+        self.state.in_place[group] = true;
+        self.state.builders[group].whole.clear();
         self.update_readable(group);
         Ok(())
     }
@@ -497,8 +510,8 @@ impl<D: Disk> LogRepair<D> {
 impl<D: Disk> std::fmt::Debug for LogRepair<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LogRepair")
-            .field("holes", &self.laid.holes)
-            .field("in_place", &self.laid.in_place)
+            .field("holes", &self.state.holes)
+            .field("in_place", &self.state.in_place)
             .finish_non_exhaustive()
     }
 }
@@ -512,7 +525,7 @@ pub fn find_holes<D: Disk>(disk: &D, origin: Option<LogBase>) -> Result<Vec<Hole
     let options = Options::default();
     let tolerant = TolerantDisk::new(disk.clone());
     let found = examine(&tolerant, &options, origin)?;
-    Ok(lay_out(&tolerant, found, options.segment_bytes).holes)
+    Ok(initial_state(&tolerant, found, options.segment_bytes).holes)
 }
 
 struct Found {
@@ -524,7 +537,7 @@ struct Found {
 }
 
 /// The working state of a repair: the damage found, and the progress of the replacement segments.
-struct Laid<D: Disk> {
+struct RepairState<D: Disk> {
     holes: Vec<Hole>,
     /// For each hole (element of `holes`), the position in `gaps` of the hole's range of missing
     /// entries; `None` if the hole lost no entries.
@@ -540,29 +553,32 @@ struct Laid<D: Disk> {
     /// Unreadable ranges in preallocated spare files, which hold no entries.
     prepared: Vec<Place>,
     /// The highest log index and the highest Raft term found anywhere in the damaged log.
-    highest: (u64, u64),
+    highest: Highest,
 }
 
-fn lay_out<D: Disk>(disk: &TolerantDisk<D>, found: Found, segment_bytes: u64) -> Laid<D> {
+fn initial_state<D: Disk>(disk: &TolerantDisk<D>, found: Found, segment_bytes: u64) -> RepairState<D> {
     let Found { identity, segments, sequence, start, prepared } = found;
     let plan = plan(&sequence, &segments, start, segment_bytes);
     let of_prepared = prepared.iter().map(|place| (hole_without_loss(*place, UNREADABLE), None));
     let (holes, gap_of) = holes(&plan, &sequence.spare).into_iter().chain(of_prepared).unzip();
     let gaps: Vec<Filling> = plan.gaps.into_iter().map(Filling::new).collect();
     let hidden = sequence.hidden.iter().map(|broken| hidden_in(broken, &gaps)).collect();
-    let mut highest = (sequence.known_commit, sequence.hard_state.term);
+
+    let mut highest = Highest { index: sequence.known_commit, term: sequence.hard_state.term };
     for segment in &segments {
         let named = segment.opening.map_or(0, |opening| opening.base.index);
         let sealed = segment.footer.as_ref().map_or(0, |footer| footer.tail.index);
-        highest = (highest.0.max(segment.highest.0).max(named).max(sealed), highest.1.max(segment.highest.1));
+        highest = highest.merge(segment.highest);
+        highest.index = highest.index.max(named).max(sealed);
     }
+
     let readable = sequence.pieces.into_iter().filter_map(|piece| match piece {
         sequence::Piece::Run(run) => Some(run),
         sequence::Piece::Gap(_) => None,
     });
     let in_place = vec![false; plan.groups.len()];
     let builders = plan.groups.into_iter().map(|group| Builder::new(disk, identity, group.into())).collect();
-    Laid { holes, gap_of, gaps, builders, in_place, hidden, readable: readable.collect(), prepared, highest }
+    RepairState { holes, gap_of, gaps, builders, in_place, hidden, readable: readable.collect(), prepared, highest }
 }
 
 fn examine<D: Disk>(
@@ -574,23 +590,25 @@ fn examine<D: Disk>(
     let identity = identify(&surveyed, options)?;
     let mut segments = read_segments(tolerant, &surveyed, &identity)?;
     let prepared = note_refused(tolerant, &mut segments);
+
     let mut start = find_start(&segments);
     if let Some(origin) = origin.filter(|origin| origin.index < start.index)
         && segments[0].id > 1
     {
-        let behind = segments[0].id;
+        let first_id = segments[0].id;
         // Segment files are missing at the start of the log. If the log was never trimmed, all ids
         // from 1 are missing; otherwise only the directly preceding segment is known to be missing.
-        let lost = if origin.index == 0 { behind.saturating_sub(LOST_FIRST_MAX).max(1) } else { behind - 1 };
-        segments.splice(0..0, (lost..behind).map(|id| lost_segment(id, true, "the file is missing")));
+        let lost = if origin.index == 0 { first_id.saturating_sub(LOST_FIRST_MAX).max(1) } else { first_id - 1 };
+        segments.splice(0..0, (lost..first_id).map(|id| lost_segment(id, true, "the file is missing")));
         start = origin;
     }
     if let Some(origin) = origin.filter(|origin| origin.index > 0)
-        && !begins_behind(&segments[0], &start)
-        && begin_behind(tolerant, &mut segments[0], &origin)?
+        && !begins_after(&segments[0], &start)
+        && begin_after(tolerant, &mut segments[0], &origin)?
     {
         start = origin;
     }
+
     let mut sequence = Sequence::new(start);
     for (nth, segment) in segments.iter().enumerate() {
         sequence.segment(segment, nth == 0, &|run, index| entry_of(tolerant, run, index))?;
@@ -601,15 +619,15 @@ fn examine<D: Disk>(
 
 /// Whether `start` can be trusted as the entry just before `segment`. False if the file's header
 /// block is lost and its first entry does not follow from `start`.
-fn begins_behind(segment: &Segment, start: &LogBase) -> bool {
+fn begins_after(segment: &Segment, start: &LogBase) -> bool {
     let continues = segment.runs().next().is_some_and(|run| follows(start, &run.head).is_ok());
-    !segment.there || segment.opening.is_some() || continues
+    !segment.file_exists || segment.opening.is_some() || continues
 }
 
 /// Drops the entries up to `origin` from a segment whose header block is lost. Those entries are
 /// already trimmed, and cannot be verified without the header. Returns false, changing nothing, if
 /// the segment's entry at that index differs from `origin`.
-fn begin_behind<D: Disk>(
+fn begin_after<D: Disk>(
     tolerant: &TolerantDisk<D>,
     segment: &mut Segment,
     origin: &LogBase,
@@ -619,7 +637,7 @@ fn begin_behind<D: Disk>(
             && run.head.index <= origin.index
             && origin.index < run.tail.index
         {
-            match survey::behind(tolerant, run, origin)? {
+            match survey::run_after(tolerant, run, origin)? {
                 Some(rest) => *run = rest,
                 None => return Ok(false),
             }
@@ -650,11 +668,13 @@ fn read_segments<D: Disk>(
             read_segment(&file, id, opening, closed, &|at| tolerant.refuses(&segment_name(id), at))
         }
     };
+
     let mut end = read(last, false)?;
     let unfinished = |found: &&Surveyed| found.id > last && found.records != RecordsIn::None;
     let next = surveyed.iter().find(|segment| segment.id == last + 1);
     let written = surveyed.iter().filter(unfinished).map(|found| found.id).max();
-    let (sealed, ready) = (end.footer.is_some(), end.footer.as_ref().is_some_and(|footer| footer.successor_ready));
+    let sealed = end.footer.is_some();
+    let ready = end.footer.as_ref().is_some_and(|footer| footer.successor_ready);
     if let Some(written) = written.filter(|written| !(sealed && *written == last + 1)) {
         // A later file has records, so the log extends to that file and all earlier segments had
         // been sealed.
@@ -668,7 +688,8 @@ fn read_segments<D: Disk>(
             None => lost_segment(last, false, "the file is missing"),
             Some(next) => {
                 let mut lost = lost_segment(last, false, crate::open::SHORTER);
-                (lost.there, lost.len) = (true, next.len);
+                lost.file_exists = true;
+                lost.len = next.len;
                 lost
             }
         };
@@ -676,6 +697,7 @@ fn read_segments<D: Disk>(
         last += 1;
         end = read(last, false)?;
     }
+
     let mut segments = Vec::new();
     for id in surveyed[0].id..last {
         segments.push(read(id, true)?);
@@ -688,9 +710,9 @@ fn memberships_of<D: Disk>(tolerant: &TolerantDisk<D>, segments: &[Segment]) -> 
     let mut found = Vec::new();
     for segment in segments.iter().rev() {
         let Ok(file) = tolerant.open(&segment_name(segment.id), None) else { continue };
-        for (at, len, _) in segment.memberships.iter().rev().filter(|(_, len, _)| *len <= MEMBERSHIP_BYTES) {
-            let mut bytes = vec![0; *len];
-            if file.read_exact_at(*at, &mut bytes).is_err() {
+        for membership in segment.memberships.iter().rev().filter(|membership| membership.len <= MEMBERSHIP_BYTES) {
+            let mut bytes = vec![0; membership.len];
+            if file.read_exact_at(membership.at, &mut bytes).is_err() {
                 continue;
             }
             if let Ok((frame, _)) = Frame::parse(Bytes::from(bytes))

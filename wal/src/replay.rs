@@ -16,7 +16,7 @@ use crate::index::{LogIndex, SegmentIndex};
 use crate::log::follows;
 use crate::open::{SHORTER, io_at};
 use crate::recovery::{AfterBoundary, AtBoundary, Found, Link, Verdict, verdict};
-use crate::scan::{Behind, Content, Probe, Record, Scanner, WINDOW_BYTES};
+use crate::scan::{Content, Probe, Record, RestOfFile, Scanner, WINDOW_BYTES};
 use crate::types::{HardState, LogBase, RecoveryReport};
 use crate::view::{Maps, Source, View};
 
@@ -36,9 +36,23 @@ pub(crate) struct Replay {
     /// Whether damaged ranges were skipped. If so, a missing predecessor of an entry is not
     /// reported as a new error.
     pub(crate) holes: bool,
-    /// Segment, file position and index of an entry whose predecessor was in a deleted segment.
-    /// That is an error unless a reset record follows and discards the entry.
-    pub(crate) unanchored: Option<(u64, u64, u64)>,
+    pub(crate) unanchored: Option<Unanchored>,
+}
+
+/// An entry whose predecessor was in a deleted segment. Such an entry is an error unless a reset
+/// record follows and discards it.
+#[derive(Clone, Copy)]
+pub(crate) struct Unanchored {
+    pub(crate) segment: u64,
+    /// File position of the entry's record.
+    pub(crate) at: u64,
+    pub(crate) index: u64,
+}
+
+impl Unanchored {
+    pub(crate) fn error(self) -> OpenError {
+        OpenError::WrongChain { segment: SegmentId(self.segment), at: self.at, index: self.index }
+    }
 }
 
 /// Where and how the log ends in its last segment, as found by recovery.
@@ -52,7 +66,7 @@ pub(crate) struct Ended {
     pub(crate) sealed: bool,
     /// See [`Footer::successor_ready`].
     pub(crate) successor_ready: bool,
-    pub(crate) why: Why,
+    pub(crate) ending: Ending,
     /// Whether the file is reused, and old records follow the end of the log.
     pub(crate) recycled: bool,
     /// Pending writes that repair hard states with one damaged copy. Each element holds a file
@@ -62,7 +76,7 @@ pub(crate) struct Ended {
 
 /// Whether the log ends cleanly or in a torn write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum Ending {
     Clean,
     Torn { used_to: u64 },
 }
@@ -76,7 +90,16 @@ struct Stop {
     repairs: Vec<(u64, Vec<u8>)>,
     healed: Vec<(u64, u64)>,
     /// Why the scan stopped; `None` if the scan reached the footer.
-    broken: Option<(Verdict, Behind, &'static str)>,
+    broken: Option<NoRecord>,
+}
+
+/// A file position without a valid record, at which a scan stopped.
+#[derive(Clone, Copy)]
+struct NoRecord {
+    verdict: Verdict,
+    rest: RestOfFile,
+    /// A description for the damage report.
+    what: &'static str,
 }
 
 impl Replay {
@@ -116,30 +139,38 @@ impl Replay {
         self.last_segment = id;
         self.hard_state = opening.hard_state;
         self.known_commit = self.known_commit.max(opening.known_commit);
+
         if len < opening.capacity {
             let lost = next.map_or(self.tail.index + 1..=self.tail.index + 1, |next| {
                 self.lost_up_to(next.base.index, next.base.term)
             });
             return Err(OpenError::Damaged(Damage::new(id, len..opening.capacity, lost, SHORTER)));
         }
+
         let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
         let mut scanner = Scanner::new(&file, id, Some(opening.salt), opening.capacity);
         let view = Arc::new(View::new(id, opening.salt, opening.capacity, opening.capacity, &self.maps));
         let entries = SegmentIndex::new(Arc::clone(&view), opening.capacity, opening.base);
+
         let known = match next {
             Some(next) => known_by_footer(&mut scanner, next)?,
             None => None,
         };
         let sealed_well = known.is_some();
-        if let (Some((footer, end)), false) = (known, self.deep) {
+        if !self.deep
+            && let Some((footer, end)) = known
+        {
             view.written.store(end, Ordering::Release);
             self.hard_state = footer.hard_state;
             self.known_commit = self.known_commit.max(footer.known_commit);
             self.tail = footer.tail;
-            self.unanchored = self.unanchored.filter(|_| !footer.reset);
+            if footer.reset {
+                self.unanchored = None;
+            }
             self.index.push_sealed(entries, footer);
             return Ok(());
         }
+
         self.report.scanned_segments += 1;
         self.index.segments.push(entries);
         let stop = self.walk(disk, &mut scanner, next.is_some())?;
@@ -158,7 +189,7 @@ impl Replay {
     /// contiguous log.
     pub(crate) fn check_anchored(&self) -> Result<(), OpenError> {
         match self.unanchored {
-            Some((segment, at, index)) => Err(OpenError::WrongChain { segment: SegmentId(segment), at, index }),
+            Some(entry) => Err(entry.error()),
             // All checksums are right, but the segments are from different logs.
             None if self.index.check().is_err() => Err(OpenError::WrongChain {
                 segment: SegmentId(self.index.segments.first().map_or(0, |segment| segment.view.id)),
@@ -173,18 +204,19 @@ impl Replay {
     /// the entry named in the next segment's header block. Reports a damaged footer or trailer.
     fn close_scanned(&mut self, id: u64, stop: &Stop, next: &Opening, sealed_well: bool) -> Result<(), OpenError> {
         if self.tail != next.base {
-            let (to, what) =
-                stop.broken.map_or((stop.at, "the segment does not lead to the next one"), |(_, behind, what)| {
-                    (behind.next.unwrap_or(behind.used_to), what)
-                });
-            let lost = match stop.broken.and_then(|(_, behind, _)| behind.next_entry) {
+            let (to, what) = match stop.broken {
+                Some(NoRecord { rest, what, .. }) => (rest.next.unwrap_or(rest.used_to), what),
+                None => (stop.at, "the segment does not lead to the next one"),
+            };
+            let lost = match stop.broken.and_then(|broken| broken.rest.next_entry) {
                 Some(entry) => self.lost_before(&entry),
                 None => self.lost_up_to(next.base.index, next.base.term),
             };
             return Err(OpenError::Damaged(Damage::new(id, stop.at..to, lost, what)));
         }
+
         let (from, to) = match stop.broken {
-            Some((_, behind, _)) => (stop.at, behind.used_to.max(stop.at)),
+            Some(NoRecord { rest, .. }) => (stop.at, rest.used_to.max(stop.at)),
             // The scan reached an intact footer, so any damage is in the trailer, which points to
             // the footer.
             None => {
@@ -195,6 +227,7 @@ impl Replay {
         if sealed_well && stop.broken.is_none() {
             return Ok(());
         }
+
         let what = if sealed_well {
             "a control record is damaged; no entry is lost"
         } else {
@@ -205,13 +238,18 @@ impl Replay {
     }
 
     fn end(&mut self, view: Arc<View>, capacity: u64, stop: Stop) {
-        let mut why = Why::Clean;
-        let recycled = stop.broken.as_ref().is_some_and(|(_, behind, _)| behind.stale);
+        let mut ending = Ending::Clean;
+        let recycled = stop.broken.as_ref().is_some_and(|broken| broken.rest.stale);
         match stop.broken {
-            Some((Verdict::Torn, behind, _)) => why = Why::Torn { used_to: behind.cut_to(stop.at) },
-            Some((Verdict::EndBeforeStale, behind, _)) => self.report.stale_bytes = behind.used_to - stop.at,
+            Some(NoRecord { verdict: Verdict::Torn, rest, .. }) => {
+                ending = Ending::Torn { used_to: rest.cut_to(stop.at) }
+            }
+            Some(NoRecord { verdict: Verdict::EndBeforeStale, rest, .. }) => {
+                self.report.stale_bytes = rest.used_to - stop.at
+            }
             _ => {}
         }
+
         self.ended = Some(Ended {
             view,
             capacity,
@@ -219,7 +257,7 @@ impl Replay {
             proven: stop.proven,
             sealed: stop.sealed,
             successor_ready: stop.successor_ready,
-            why,
+            ending,
             recycled,
             repairs: stop.repairs,
         });
@@ -229,7 +267,8 @@ impl Replay {
     /// unsynced hard state, the bad copy may just be a torn write.
     fn report_healed(&mut self, id: u64, stop: &Stop, closed: bool) {
         let what = "one of two copies of a hard state is damaged; the other one was used";
-        let (first_index, last_index) = (self.tail.index + 1, self.tail.index);
+        let first_index = self.tail.index + 1;
+        let last_index = self.tail.index;
         for (from, to) in stop.healed.iter().copied().filter(|(from, _)| closed || *from < stop.proven) {
             self.report.healed.push(Damage { segment: SegmentId(id), from, to, first_index, last_index, what });
         }
@@ -248,19 +287,25 @@ impl Replay {
             healed: Vec::new(),
             broken: None,
         };
+
         loop {
             let at = stop.at;
             let probe = scanner.probe(at).map_err(io_at("read", id, at))?;
-            let (found, behind) = self.found(disk, scanner, &probe, &stop, closed)?;
+            let (found, rest) = self.found(disk, scanner, &probe, &stop, closed)?;
             match (verdict(found), probe) {
                 (Verdict::Accept | Verdict::Supersede, Probe::Good(record)) => {
-                    if let (Link::Unanchored, Content::Frame(header)) = (found.link, &record.content) {
-                        self.unanchored = Some((id, at, header.index));
+                    if found.link == Link::Unanchored
+                        && let Content::Frame(header) = &record.content
+                    {
+                        self.unanchored = Some(Unanchored { segment: id, at, index: header.index });
                     }
+
                     stop.at = record.end;
                     stop.proven = stop.proven.max(record.watermark);
                     stop.sealed = self.take(&record);
-                    if let (Content::HardState(hard_state), Some(range)) = (&record.content, record.healed) {
+                    if let Content::HardState(hard_state) = &record.content
+                        && let Some(range) = record.healed
+                    {
                         stop.repairs.push(record.prefix.both_copies(*hard_state));
                         stop.healed.push(range);
                     }
@@ -279,14 +324,14 @@ impl Replay {
                 }
                 (verdict, probe) => {
                     let what = probe.flaw();
-                    stop.broken = Some((verdict, behind, what));
+                    stop.broken = Some(NoRecord { verdict, rest, what });
                     // Report damage here only for the last segment. For earlier segments the caller
                     // reports the damage, because the next segment's header shows which entries are
                     // lost.
                     if verdict == Verdict::Damaged && !closed {
-                        let to = behind.next.unwrap_or(behind.used_to);
+                        let to = rest.next.unwrap_or(rest.used_to);
                         let unknown = self.tail.index + 1..=self.tail.index + 1;
-                        let lost = behind.next_entry.map_or(unknown, |entry| self.lost_before(&entry));
+                        let lost = rest.next_entry.map_or(unknown, |entry| self.lost_before(&entry));
                         return Err(OpenError::Damaged(Damage::new(id, at..to, lost, what)));
                     }
                     return Ok(stop);
@@ -304,7 +349,7 @@ impl Replay {
         probe: &Probe,
         stop: &Stop,
         closed: bool,
-    ) -> Result<(Found, Behind), OpenError> {
+    ) -> Result<(Found, RestOfFile), OpenError> {
         let mut found = Found { here: AtBoundary::Control, link: Link::None, after: AfterBoundary::Nothing };
         found.here = match probe {
             Probe::Good(Record { content: Content::Frame(header), .. }) => {
@@ -318,21 +363,22 @@ impl Replay {
             Probe::Bad(_) => AtBoundary::Broken,
         };
         if matches!(found.here, AtBoundary::Frame | AtBoundary::Control | AtBoundary::Newer) {
-            return Ok((found, Behind::default()));
+            return Ok((found, RestOfFile::default()));
         }
-        let behind = scanner.behind(stop.at).map_err(io_at("read", scanner.segment, stop.at))?;
-        found.after = if closed || stop.proven.max(behind.watermark) > stop.at {
+
+        let rest = scanner.scan_rest(stop.at).map_err(io_at("read", scanner.segment, stop.at))?;
+        found.after = if closed || stop.proven.max(rest.watermark) > stop.at {
             AfterBoundary::Proven
-        } else if behind.next.is_some() {
+        } else if rest.next.is_some() {
             AfterBoundary::Unproven
-        } else if behind.stale {
+        } else if rest.stale {
             AfterBoundary::Stale
-        } else if behind.used_to > stop.at {
+        } else if rest.used_to > stop.at {
             AfterBoundary::Bytes
         } else {
             AfterBoundary::Nothing
         };
-        Ok((found, behind))
+        Ok((found, rest))
     }
 
     fn link<D: Disk>(&self, disk: &D, scanner: &mut Scanner<'_, D::File>, header: &Header) -> Result<Link, OpenError> {
@@ -345,12 +391,15 @@ impl Replay {
         if header.index <= self.index.base.index {
             let starts_here =
                 self.index.segments.len() == 1 && !self.index.segments.iter().any(|segment| segment.reset);
-            return Ok(match starts_here {
-                true if header.index <= self.known_commit => Link::Settled,
-                true => Link::Unanchored,
-                false => Link::None,
+            return Ok(if !starts_here {
+                Link::None
+            } else if header.index <= self.known_commit {
+                Link::Settled
+            } else {
+                Link::Unanchored
             });
         }
+
         let before = match self.entry(disk, scanner, header.index - 1) {
             // The preceding entry is in a damaged range that was already reported.
             Err(OpenError::Damaged(_)) if self.holes => return Ok(Link::Earlier),
@@ -380,6 +429,7 @@ impl Replay {
             ReadError::Damaged(damage) => OpenError::Damaged(damage),
             error => io_at("look up an entry in", scanner.segment, 0)(io::Error::other(error)),
         })?;
+
         let Source { view, .. } = located.source;
         let id = view.id;
         if id == scanner.segment {
@@ -444,9 +494,9 @@ fn known_by_footer<F: DiskFile>(
     let trailer_at = scanner.len - TRAILER_BYTES;
     // Limit the read-ahead to the footer's size, because opening the log reads the footer of every
     // sealed segment.
-    scanner.at_once = footer_bytes_at_most(scanner.len);
+    scanner.read_ahead_bytes = footer_bytes_at_most(scanner.len);
     let found = footer_by_trailer(scanner, trailer_at);
-    scanner.at_once = WINDOW_BYTES;
+    scanner.read_ahead_bytes = WINDOW_BYTES;
     Ok(found?.filter(|(footer, _)| footer.tail == next.base))
 }
 
@@ -478,7 +528,8 @@ fn footer_by_trailer<F: DiskFile>(
 /// Scans from file position `from` to the entry `index`. Skips damage on the way, but fails if that
 /// entry itself is damaged.
 fn walk_to<F: DiskFile>(scanner: &mut Scanner<'_, F>, from: u64, index: u64) -> Result<Option<LogBase>, OpenError> {
-    let (mut at, id) = (from, scanner.segment);
+    let mut at = from;
+    let id = scanner.segment;
     let mut broken = None;
     loop {
         match scanner.probe(at).map_err(io_at("read", id, at))? {
@@ -489,17 +540,18 @@ fn walk_to<F: DiskFile>(scanner: &mut Scanner<'_, F>, from: u64, index: u64) -> 
             Probe::Good(Record { content: Content::Footer(_), .. }) => break,
             Probe::Good(record) => at = record.end,
             _ => {
-                let behind = scanner.behind(at).map_err(io_at("read", id, at))?;
-                let to = behind.next.unwrap_or(behind.used_to);
-                broken = Some((at, to));
-                match behind.next {
+                let rest = scanner.scan_rest(at).map_err(io_at("read", id, at))?;
+                let to = rest.next.unwrap_or(rest.used_to);
+                broken = Some(at..to);
+                match rest.next {
                     Some(next) => at = next,
                     None => break,
                 }
             }
         }
     }
+
     let what = "an entry that a later one continues cannot be read";
-    let damage = |(from, to)| Damage { segment: SegmentId(id), from, to, first_index: index, last_index: index, what };
-    broken.map_or(Ok(None), |range| Err(OpenError::Damaged(damage(range))))
+
+    broken.map_or(Ok(None), |range| Err(OpenError::Damaged(Damage::new(id, range, index..=index, what))))
 }

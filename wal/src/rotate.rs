@@ -11,8 +11,8 @@ use crate::format::{
     Footer, OPENING_BYTES, Opening, POINT_BYTES, PREFIX_BYTES, RecordKind, TRAILER_BYTES, encode_trailer, extent,
     segment_name,
 };
-use crate::index::SegmentIndex;
-use crate::log::{Active, PADDING, Wal};
+use crate::index::{Releasable, SegmentIndex};
+use crate::log::{Active, PADDING, RetiredMirror, Wal};
 use crate::map::Mirror;
 use crate::pool::{Failure, Prepared};
 use crate::types::{Counters, SyncMethod};
@@ -72,10 +72,11 @@ impl<D: Disk> Wal<D> {
     /// the file is about to be deleted and has no readers.
     fn release_step_with(&mut self, before_removal: impl FnOnce(&D, &str)) -> Result<bool, AppendError> {
         self.check_open()?;
-        let Some((id, capacity)) = self.shared.read().releasable(self.release_to) else {
+        let Some(Releasable { id, capacity }) = self.shared.read().releasable(self.release_to) else {
             self.shared.sweep_held(&self.counters);
             return Ok(false);
         };
+
         // Sync before deleting: the segment may be obsolete only because of an unsynced reset or
         // overwrite. A power failure could then lose both the old entries and the new entries.
         self.sync()?;
@@ -92,6 +93,7 @@ impl<D: Disk> Wal<D> {
         // Remove the segment from the sparse index first, so that no new reader can find it.
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
         assert!(released.range().is_none_or(|(_, last)| last < self.release_to), "segment {id} has needed entries");
+
         let leases = released.view.release();
         let unread = leases.iter().all(|lease| lease.strong_count() == 0);
         // Order all reads through the dropped memory maps before any write into the reused file.
@@ -106,6 +108,7 @@ impl<D: Disk> Wal<D> {
             Counters::sub(&self.counters.segments, 1);
             return Ok(());
         }
+
         if unread {
             before_removal(&self.disk, &segment_name(id));
         }
@@ -130,6 +133,7 @@ impl<D: Disk> Wal<D> {
         let Some(next) = self.pool.take(&self.counters) else {
             return Err(AppendError::DiskFull { segment_bytes: capacity });
         };
+
         let begun = self.begin(next);
         begun.map_err(|failure| self.close_for(failure))?;
         Counters::add(&self.counters.rotations, 1);
@@ -155,6 +159,7 @@ impl<D: Disk> Wal<D> {
             // first record of this segment.
             block.resize(block.len() + PREFIX_BYTES, 0);
         }
+
         let durable = self.options.sync == SyncMethod::Dsync;
         let (file, map, mirror) = if self.options.sync == SyncMethod::Direct {
             let mirror = self.take_mirror(capacity).map_err(Failure::at("take memory for", id, 0))?;
@@ -166,6 +171,7 @@ impl<D: Disk> Wal<D> {
         };
         let view = Arc::new(View::new(id, salt, capacity, OPENING_BYTES, self.shared.maps()));
         view.set_map(map);
+
         let mut active = Active {
             view: Arc::clone(&view),
             file,
@@ -179,6 +185,7 @@ impl<D: Disk> Wal<D> {
             mirror,
         };
         active.write_at(0, &mut [IoSlice::new(&block)]).map_err(Failure::at("write", id, 0))?;
+
         // The header block is not synced here, but together with the first records. A power failure
         // before that sync may tear the header and leave records intact. Recovery then treats the
         // segment as unused, which is safe: none of its records was acknowledged.
@@ -197,10 +204,12 @@ impl<D: Disk> Wal<D> {
         let end = at + extent(payload.len());
         let padding = &PADDING[..(end - at) as usize - PREFIX_BYTES - payload.len()];
         self.write(&mut [IoSlice::new(&prefix), IoSlice::new(&payload), IoSlice::new(padding)], end)?;
+
         let trailer_at = self.active.capacity - TRAILER_BYTES;
         let trailer = self.trailer(trailer_at, at);
         let written = self.active.write_at(trailer_at, &mut [IoSlice::new(&trailer)]);
         written.map_err(|cause| self.close_for(Failure::at("write", self.active.view.id, trailer_at)(cause)))?;
+
         self.active.sealed = true;
         if let Some(segment) = self.shared.write().segments.last_mut() {
             segment.leave_points_in_file(points_at);
@@ -212,7 +221,7 @@ impl<D: Disk> Wal<D> {
     /// Returns a buffer for the in-memory copy of the next segment. Reuses the previous segment's
     /// buffer unless readers still borrow from it.
     fn take_mirror(&mut self, capacity: u64) -> io::Result<Mirror> {
-        if let Some((mut mirror, lease, written)) = self.retired.take() {
+        if let Some(RetiredMirror { mut mirror, lease, written }) = self.retired.take() {
             // The lease is a weak reference to the buffer, and would make `is_unborrowed` fail.
             // Keep the lease only if readers still hold strong references to the buffer.
             let lease_of_borrowed = (lease.strong_count() > 1).then_some(lease);
@@ -232,7 +241,10 @@ impl<D: Disk> Wal<D> {
         let mirror = self.active.mirror.take();
         let Active { view, written, .. } = &self.active;
         match mirror {
-            Some(mirror) => self.retired = view.take_map().map(|map| (mirror, map.lease(), *written)),
+            Some(mirror) => {
+                self.retired =
+                    view.take_map().map(|map| RetiredMirror { mirror, lease: map.lease(), written: *written })
+            }
             None => view.close_map(),
         }
         // Map the file now, so that readers at the end of the log need not wait for the mapping. On
@@ -278,6 +290,7 @@ impl<D: Disk> Wal<D> {
             successor_ready: true,
             ..Footer::default()
         };
+
         let mut points = Vec::new();
         if let Some(segment) = index.segments.last() {
             footer.reset = segment.reset;

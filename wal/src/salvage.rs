@@ -84,10 +84,13 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
         Consent::DryRun => check_unlocked(disk).map(|()| None)?,
         Consent::AcceptDataLoss => Some(lock(disk)?),
     };
+
     // Read past unreadable blocks: hard states and entries after them matter for the plan.
     let disk = TolerantDisk::new(disk.clone());
     let (mut plan, work) = plan(&disk)?;
-    if let (Some(work), Consent::AcceptDataLoss) = (work, consent) {
+    if consent == Consent::AcceptDataLoss
+        && let Some(work) = work
+    {
         work.run(&disk, &plan)?;
         plan.done = true;
     }
@@ -105,21 +108,22 @@ struct Work {
     /// The highest known commit index, capped at the index of the last remaining entry.
     known_commit: u64,
     /// False if the damage is a missing segment file, so that there is nothing to quarantine.
-    there: bool,
+    file_exists: bool,
 }
 
 fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), OpenError> {
     let surveyed = survey(disk, &list_segments(disk)?)?;
     let identity = identify(&surveyed, &Options::default())?;
     let verdicts = judge(&surveyed, &identity);
+
     // Read every record: damage in a sealed segment does not keep the log from opening, but readers
     // would hit that damage later.
     let mut replay = Replay { deep: true, ..Replay::new(disk) };
     let whole = replay_all(disk, &surveyed, &verdicts, &mut replay).and_then(|()| check_end(disk, &replay));
     let Err(reason) = whole else {
-        let (base, tail) = (replay.index.base, replay.tail);
-        return Ok((plan_of(None, base, tail, replay.hard_state), None));
+        return Ok((plan_of(None, replay.index.base, replay.tail, replay.hard_state), None));
     };
+
     let Some((segment, at)) = place_of(disk, &reason, &mut replay, &surveyed)? else { return Err(reason) };
     let file = surveyed.iter().find(|found| found.id == segment);
     let opening = begun(&surveyed, &verdicts)
@@ -130,7 +134,7 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
         // The damage is at the very start of the log, so there is nothing to salvage.
         return Err(reason);
     }
-    let last = replay.index.segments.last().filter(|last| last.view.id == segment);
+
     let mut plan = plan_of(Some(reason.to_string()), replay.index.base, replay.tail, replay.hard_state);
     let mut highest = 0;
     for found in surveyed.iter().filter(|found| found.id >= segment) {
@@ -143,13 +147,18 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
         plan.hard_state = higher(plan.hard_state, opening.hard_state);
         highest = highest.max(opening.base.index);
     }
+
     plan.loses = (highest > replay.tail.index).then_some((replay.tail.index + 1, highest));
     plan.cut = Some((SegmentId(segment), if opening.is_some() { at } else { 0 }));
     // Quarantine every later segment that was written to, even if only by a torn first write.
     let written = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| **verdict != SegmentVerdict::Prepared);
     plan.moved = written.map(|(found, _)| SegmentId(found.id)).filter(|id| id.0 > segment).collect();
     plan.quarantine = Some(quarantine_name(disk)?);
-    let items = last.map_or((0, 0, 0), |last| (last.runs.len(), last.memberships.len(), last.points.len()));
+
+    let footer_len = match replay.index.segments.last().filter(|last| last.view.id == segment) {
+        Some(last) => Footer::payload_len(last.runs.len() + 1, last.memberships.len() + 1, last.points.len() + 1),
+        None => Footer::payload_len(1, 1, 1),
+    };
     let fresh = Opening {
         segment,
         salt: disk.random().map_err(io_at("draw a salt for", segment, 0))?,
@@ -162,9 +171,9 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
     let work = Work {
         opening: opening.copied().unwrap_or(fresh),
         kept: if opening.is_some() { at } else { OPENING_BYTES },
-        footer_bytes: extent(Footer::payload_len(items.0 + 1, items.1 + 1, items.2 + 1)),
+        footer_bytes: extent(footer_len),
         known_commit: replay.known_commit.min(replay.tail.index),
-        there: file.is_some(),
+        file_exists: file.is_some(),
     };
     Ok((plan, Some(work)))
 }
@@ -241,6 +250,7 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenE
     let mut seen = Seen::default();
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
     let salt = found.good().filter(|_| found.is_own()).map(|opening| opening.salt);
+
     let mut window = vec![0; STEP_BYTES + RECORD_HEAD];
     let mut start = from.next_multiple_of(BOUNDARY);
     while start < found.len {
@@ -252,6 +262,7 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenE
             if !ours || prefix.position != start + step as u64 {
                 continue;
             }
+
             let payload = &place[PREFIX_BYTES..];
             match prefix.kind {
                 RecordKind::HardState if crc32fast::hash(&payload[..SMALL_PAYLOAD]) == prefix.body_crc => {
@@ -294,15 +305,17 @@ impl Work {
         let name = segment_name(id);
         disk.create_dir(quarantine).map_err(io_at("make a directory for", id, 0))?;
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
-        if self.there {
+        if self.file_exists {
             keep_aside(disk, quarantine, id).map_err(io_at("keep a copy of", id, 0))?;
         }
+
         self.replace(disk, &name, plan.hard_state).map_err(io_at("replace", id, self.kept))?;
+
         // The truncated segment is durable now. If power fails before all later segments are moved,
         // the log refuses to open, and another salvage moves the rest.
-        for SegmentId(behind) in plan.moved.iter().rev() {
-            let from = segment_name(*behind);
-            disk.rename(&from, &format!("{quarantine}/{from}")).map_err(io_at("move", *behind, 0))?;
+        for SegmentId(later) in plan.moved.iter().rev() {
+            let from = segment_name(*later);
+            disk.rename(&from, &format!("{quarantine}/{from}")).map_err(io_at("move", *later, 0))?;
         }
         disk.sync_subdir(quarantine).map_err(io_at("sync the directory for", id, 0))?;
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))
@@ -328,9 +341,11 @@ impl Work {
             payload_len: payload.len() as u32,
         };
         let (at, record) = prefix.both_copies(hard_state);
+
         // Make the segment longer if necessary, so that the next records and the footer still fit.
         let room = record.len() as u64 + 4 * TWIN_BLOCK + SMALL_RECORD + self.footer_bytes + TRAILER_BYTES;
         let capacity = self.opening.capacity.max((self.kept + room).next_multiple_of(TWIN_BLOCK));
+
         let file = disk.create(REPLACEMENT, WriteMode::Buffered)?;
         file.allocate(capacity)?;
         file.write_at(0, &Opening { capacity, ..self.opening }.encode())?;
@@ -339,6 +354,7 @@ impl Work {
         }
         file.write_at(at, &record)?;
         file.sync_data()?;
+
         disk.rename(REPLACEMENT, name)?;
         disk.sync_dir()
     }
@@ -361,10 +377,10 @@ fn copy_range<F: DiskFile>(source: &F, copy: &F, from: u64, to: u64) -> io::Resu
     let mut buffer = vec![0; STEP_BYTES.min((to - from) as usize)];
     let mut next = from;
     while next < to {
-        let some = buffer.len().min((to - next) as usize);
-        source.read_exact_at(next, &mut buffer[..some])?;
-        copy.write_at(next, &buffer[..some])?;
-        next += some as u64;
+        let len = buffer.len().min((to - next) as usize);
+        source.read_exact_at(next, &mut buffer[..len])?;
+        copy.write_at(next, &buffer[..len])?;
+        next += len as u64;
     }
     Ok(())
 }

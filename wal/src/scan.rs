@@ -27,7 +27,7 @@ pub(crate) struct Scanner<'a, F> {
     start: u64,
     window: Vec<u8>,
     /// Read-ahead: the least number of bytes to fetch with each read of the file.
-    pub(crate) at_once: usize,
+    pub(crate) read_ahead_bytes: usize,
 }
 
 /// What was found at a file position where a record should begin.
@@ -86,7 +86,7 @@ pub(crate) enum Content {
 /// Summary of the rest of a segment file, after a position without a valid record. Old records from
 /// an earlier use of the file count only for `used_to` and `stale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Behind {
+pub(crate) struct RestOfFile {
     /// File position of the first intact record prefix after the invalid bytes.
     pub(crate) next: Option<u64>,
     /// Header of the first log entry after the invalid bytes.
@@ -101,7 +101,7 @@ pub(crate) struct Behind {
     pub(crate) stale: bool,
 }
 
-impl Behind {
+impl RestOfFile {
     /// The end of the range to erase for a torn write that began at `at`.
     pub(crate) fn cut_to(&self, at: u64) -> u64 {
         if self.stale {
@@ -119,7 +119,7 @@ pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
 impl<'a, F: DiskFile> Scanner<'a, F> {
     pub(crate) fn new(file: &'a F, segment: u64, salt: Option<u64>, len: u64) -> Scanner<'a, F> {
-        Scanner { file, segment, salt, len, start: 0, window: Vec::new(), at_once: WINDOW_BYTES }
+        Scanner { file, segment, salt, len, start: 0, window: Vec::new(), read_ahead_bytes: WINDOW_BYTES }
     }
 
     /// Reads up to `len` bytes at `at`; fewer only at the end of the file.
@@ -127,7 +127,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         let len = len.min(self.len.saturating_sub(at) as usize);
         let inside = at >= self.start && at + len as u64 <= self.start + self.window.len() as u64;
         if !inside {
-            let want = len.max(self.at_once).min(self.len.saturating_sub(at) as usize);
+            let want = len.max(self.read_ahead_bytes).min(self.len.saturating_sub(at) as usize);
             self.window.resize(want, 0);
             self.start = at;
             let read = self.file.read_at(at, &mut self.window)?;
@@ -148,6 +148,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             Some(bytes) => Prefix::decode(bytes),
             None => PrefixFound::Zero,
         };
+
         let broken = match found {
             PrefixFound::Good(prefix) => match self.place(&prefix, at) {
                 Place::Ours => match self.content(&prefix)? {
@@ -161,6 +162,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             PrefixFound::Zero => Probe::Zero,
             PrefixFound::Bad => Probe::Bad("no record prefix"),
         };
+
         match broken {
             Probe::Newer(_) => Ok(broken),
             _ => Ok(self.twin(at)?.unwrap_or(broken)),
@@ -195,7 +197,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         let Some(prefix) = self.own_prefix(twin_of(at))?.filter(|prefix| prefix.second_copy_of(at)) else {
             return Ok(None);
         };
-        let Some(hard_state) = self.small(&prefix)?.as_ref().and_then(|payload| decode_hard_state(payload)) else {
+        let Some(hard_state) = self.small_payload(&prefix)?.as_ref().and_then(|payload| decode_hard_state(payload))
+        else {
             return Ok(None);
         };
         let healed = Some((at, at + (PREFIX_BYTES + SMALL_PAYLOAD) as u64));
@@ -206,7 +209,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     fn place(&self, prefix: &Prefix, at: u64) -> Place {
-        if prefix.segment != self.segment || self.is_of_another_life(prefix) {
+        if prefix.segment != self.segment || self.has_other_salt(prefix) {
             Place::Stale
         } else if prefix.position != at {
             Place::Moved
@@ -219,7 +222,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         matches!(self.place(prefix, prefix.position), Place::Ours)
     }
 
-    fn is_of_another_life(&self, prefix: &Prefix) -> bool {
+    fn has_other_salt(&self, prefix: &Prefix) -> bool {
         self.salt.is_some_and(|salt| salt != prefix.salt)
     }
 
@@ -227,6 +230,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         if prefix.end() > self.len {
             return Ok(Err(Flaw::Bad("a record longer than its segment")));
         }
+
         let whole = |content: Option<Content>| {
             content.map(|content| (content, None)).ok_or(Flaw::Bad("record content is damaged"))
         };
@@ -238,8 +242,9 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                 Err(Flaw::Bad("a hard state that names another place"))
             }
             RecordKind::HardState if prefix.copy == 0 => {
-                let (first, second) = (self.small(prefix)?, self.second_copy(prefix)?);
-                let healed = match (&first, second) {
+                let first = self.small_payload(prefix)?;
+                let second_is_intact = self.second_copy(prefix)?;
+                let healed = match (&first, second_is_intact) {
                     (Some(_), true) => None,
                     (Some(_), false) => Some((twin_of(prefix.position), prefix.end())),
                     (None, _) => Some((prefix.position, prefix.position + (PREFIX_BYTES + SMALL_PAYLOAD) as u64)),
@@ -251,12 +256,12 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             }
             RecordKind::HardState => Err(Flaw::Bad("the second copy of a hard state without the first")),
             RecordKind::SyncPoint => whole((prefix.payload_len == 0).then_some(Content::SyncPoint)),
-            RecordKind::Reset => {
-                whole(self.small(prefix)?.as_ref().and_then(|payload| decode_reset(payload)).map(Content::Reset))
-            }
-            RecordKind::Trailer => {
-                whole(self.small(prefix)?.as_ref().and_then(|payload| decode_trailer(payload)).map(Content::Trailer))
-            }
+            RecordKind::Reset => whole(
+                self.small_payload(prefix)?.as_ref().and_then(|payload| decode_reset(payload)).map(Content::Reset),
+            ),
+            RecordKind::Trailer => whole(
+                self.small_payload(prefix)?.as_ref().and_then(|payload| decode_trailer(payload)).map(Content::Trailer),
+            ),
             RecordKind::Footer => {
                 let at = prefix.position + PREFIX_BYTES as u64;
                 let payload = self.bytes(at, prefix.payload_len as usize)?;
@@ -276,6 +281,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             }
             Err(_) => return Ok(Err(Flaw::Bad("frame header is damaged"))),
         };
+
         let same = header.frame_len() == prefix.payload_len as usize
             && header.body_crc == prefix.body_crc
             && head_crc(bytes) == prefix.head_crc;
@@ -288,7 +294,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         })
     }
 
-    fn small(&mut self, prefix: &Prefix) -> io::Result<Option<[u8; SMALL_PAYLOAD]>> {
+    fn small_payload(&mut self, prefix: &Prefix) -> io::Result<Option<[u8; SMALL_PAYLOAD]>> {
         if prefix.payload_len as usize != SMALL_PAYLOAD {
             return Ok(None);
         }
@@ -298,25 +304,28 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
 
     fn second_copy(&mut self, first: &Prefix) -> io::Result<bool> {
         let expected = Prefix { copy: 1, position: twin_of(first.position), ..*first };
-        Ok(self.own_prefix(expected.position)? == Some(expected) && self.small(&expected)?.is_some())
+        Ok(self.own_prefix(expected.position)? == Some(expected) && self.small_payload(&expected)?.is_some())
     }
 
     /// Scans the file from `at` to its end for record prefixes and nonzero bytes.
-    pub(crate) fn behind(&mut self, at: u64) -> io::Result<Behind> {
-        let mut behind = Behind { used_to: at, ours_to: at, ..Behind::default() };
+    pub(crate) fn scan_rest(&mut self, at: u64) -> io::Result<RestOfFile> {
+        let mut rest = RestOfFile { used_to: at, ours_to: at, ..RestOfFile::default() };
         let file_end = self.len;
         let mut next = at;
         while next < self.len {
-            let (segment, salt) = (self.segment, self.salt);
+            let segment = self.segment;
+            let salt = self.salt;
             let bytes = self.bytes(next, WINDOW_BYTES)?;
             if bytes.is_empty() {
                 break;
             }
+
             let len = bytes.len();
             if !is_zero(bytes) {
                 let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-                behind.used_to = next + used as u64;
-                let mut entries = Vec::new();
+                rest.used_to = next + used as u64;
+
+                let mut first_entry = None;
                 for (step, place) in bytes.chunks(BOUNDARY as usize).enumerate() {
                     let position = next + step as u64 * BOUNDARY;
                     if !Prefix::looks_like(place) {
@@ -327,27 +336,31 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                         || salt.is_some_and(|salt| salt != prefix.salt)
                         || prefix.position != position
                     {
-                        behind.stale |= prefix.position == position;
+                        rest.stale |= prefix.position == position;
                         continue;
                     }
-                    behind.ours_to = behind.ours_to.max(prefix.end().min(file_end));
+
+                    rest.ours_to = rest.ours_to.max(prefix.end().min(file_end));
                     if position == at {
                         continue;
                     }
-                    behind.next = behind.next.or(Some(position));
-                    behind.watermark = behind.watermark.max(prefix.watermark);
-                    if prefix.kind == RecordKind::Frame && entries.is_empty() {
-                        entries.push(position);
+                    rest.next = rest.next.or(Some(position));
+                    rest.watermark = rest.watermark.max(prefix.watermark);
+                    if prefix.kind == RecordKind::Frame && first_entry.is_none() {
+                        first_entry = Some(position);
                     }
                 }
-                if let (None, Some(entry)) = (behind.next_entry, entries.first()) {
+
+                if rest.next_entry.is_none()
+                    && let Some(entry) = first_entry
+                {
                     let head = self.bytes(entry + PREFIX_BYTES as u64, HEADER_BYTES)?;
-                    behind.next_entry = decode_header(head).ok();
+                    rest.next_entry = decode_header(head).ok();
                 }
             }
             next += len as u64;
         }
-        Ok(behind)
+        Ok(rest)
     }
 
     /// Finds the first valid record after `at` and before `to`, ignoring the segment's trailer. A
@@ -357,6 +370,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         while next < to {
             let bytes = self.bytes(next, WINDOW_BYTES)?;
             let len = bytes.len() as u64;
+
             let mut candidates = Vec::new();
             for (step, place) in bytes.chunks(BOUNDARY as usize).enumerate() {
                 let position = next + step as u64 * BOUNDARY;
@@ -370,13 +384,14 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                     candidates.push(prefix);
                 }
             }
+
             for prefix in candidates {
                 if !self.is_ours(&prefix) {
                     continue;
                 }
                 if prefix.kind == RecordKind::HardState && prefix.copy == 1 {
                     if let Some(hard_state) =
-                        self.small(&prefix)?.as_ref().and_then(|payload| decode_hard_state(payload))
+                        self.small_payload(&prefix)?.as_ref().and_then(|payload| decode_hard_state(payload))
                     {
                         return Ok(Some(NextGood::SecondCopy(prefix, hard_state)));
                     }
@@ -384,6 +399,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                     return Ok(Some(NextGood::Record(prefix.position)));
                 }
             }
+
             if len == 0 {
                 break;
             }
@@ -398,17 +414,18 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         let whole = self.len;
         let start = OPENING_BYTES.min(whole);
         self.len = whole.min(NEAR_START);
-        let near = self.behind(start);
+        let near = self.scan_rest(start);
         self.len = whole;
         if near?.ours_to <= start {
             return Ok((RecordsIn::None, 0));
         }
-        let behind = self.behind(start)?;
-        // `Scanner::behind` skips the record at `start`, so separately read the synced file
+
+        let rest = self.scan_rest(start)?;
+        // `Scanner::scan_rest` skips the record at `start`, so separately read the synced file
         // position (watermark) that this record stores.
         let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
-        let proven = behind.watermark.max(first) > 0;
-        Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))
+        let proven = rest.watermark.max(first) > 0;
+        Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, rest.cut_to(start)))
     }
 }
 

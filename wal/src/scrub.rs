@@ -65,10 +65,19 @@ pub struct ScrubPosition {
     /// Id of the segment to scrub next. If that segment was trimmed, scrubbing continues with the
     /// following segment.
     segment: u64,
-    /// Where scrubbing resumes within the segment: the segment's salt (a random number in its
-    /// header), the file position, and the last entry verified. A changed salt means that the file
-    /// was rewritten, so scrubbing restarts at the file's beginning.
-    inside: Option<(u64, u64, LogBase)>,
+    inside: Option<ResumePoint>,
+}
+
+/// Where scrubbing resumes within a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ResumePoint {
+    /// The random number in the segment's header. A changed salt means that the file was rewritten,
+    /// so scrubbing restarts at the file's beginning.
+    salt: u64,
+    /// File position of the next record.
+    at: u64,
+    /// The last entry verified.
+    tail: LogBase,
 }
 
 /// The progress made by one call of [`LogReader::scrub`].
@@ -133,22 +142,24 @@ impl LogReader {
     /// [`ScrubError::Damaged`] describes the first damage in a segment.
     pub fn scrub(&self, from: ScrubPosition, max_bytes: u64) -> Result<ScrubStep, ScrubError> {
         let Some(sealed) = self.sealed_from(from.segment) else { return Ok(ScrubStep { next: None, bytes: 0 }) };
-        let start = from.inside.filter(|(salt, _, _)| from.segment == sealed.id && *salt == sealed.salt);
+        let start = from.inside.filter(|point| from.segment == sealed.id && point.salt == sealed.salt);
         let file = match self.files().open(sealed.id) {
             Ok(file) => file,
             Err(_) if !self.still_there(&sealed) => return Ok(step(Some(after(&sealed)), 0)),
             Err(cause) => return Err(ScrubError::Io { segment: SegmentId(sealed.id), cause }),
         };
+
         let mut scrub = Scrub {
             scanner: Scanner::new(&file, sealed.id, Some(sealed.salt), sealed.capacity),
-            at: start.map_or(OPENING_BYTES, |(_, at, _)| at),
-            tail: start.map_or(sealed.opened_at, |(_, _, tail)| tail),
+            at: start.map_or(OPENING_BYTES, |point| point.at),
+            tail: start.map_or(sealed.opened_at, |point| point.tail),
             sealed: &sealed,
             bytes: 0,
         };
-        scrub.scanner.at_once = (max_bytes.clamp(64 << 10, 1 << 20)) as usize;
+        scrub.scanner.read_ahead_bytes = (max_bytes.clamp(64 << 10, 1 << 20)) as usize;
         let found = if start.is_none() { scrub.opening() } else { Ok(()) };
         let found = found.and_then(|()| scrub.records(max_bytes));
+
         let bytes = scrub.bytes;
         match found {
             Ok(Some(inside)) => Ok(step(Some(ScrubPosition { segment: sealed.id, inside: Some(inside) }), bytes)),
@@ -163,7 +174,8 @@ impl LogReader {
         let index = self.shared().read();
         let [sealed @ .., _] = index.segments.as_slice() else { return None };
         let nth = sealed.iter().position(|segment| segment.view.id >= from)?;
-        let (segment, next) = (&sealed[nth], &index.segments[nth + 1]);
+        let segment = &sealed[nth];
+        let next = &index.segments[nth + 1];
         Some(Sealed {
             id: segment.view.id,
             salt: segment.view.salt,
@@ -218,13 +230,14 @@ impl Scrub<'_> {
 
     /// Verifies records. Returns the position to continue from, or `None` at the end of the
     /// segment.
-    fn records(&mut self, max_bytes: u64) -> Result<Option<(u64, u64, LogBase)>, Damage> {
-        let mut any = false;
+    fn records(&mut self, max_bytes: u64) -> Result<Option<ResumePoint>, Damage> {
+        let mut has_progressed = false;
         while self.at < self.sealed.written {
-            if any && self.bytes >= max_bytes {
-                return Ok(Some((self.sealed.salt, self.at, self.tail)));
+            if has_progressed && self.bytes >= max_bytes {
+                return Ok(Some(ResumePoint { salt: self.sealed.salt, at: self.at, tail: self.tail }));
             }
-            any = true;
+            has_progressed = true;
+
             let at = self.at;
             let record = match self.scanner.probe(at) {
                 Ok(Probe::Good(record)) => record,
@@ -235,6 +248,7 @@ impl Scrub<'_> {
             if let Some((from, to)) = record.healed {
                 return Err(self.damage(from, to, "one of two copies of a hard state is damaged"));
             }
+
             self.bytes += record.end - at;
             self.at = record.end;
             match &record.content {

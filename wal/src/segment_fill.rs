@@ -27,6 +27,14 @@ pub(crate) struct Fill {
     last_index: u64,
 }
 
+/// A move to a new segment in the course of one append.
+pub(crate) struct Rotation {
+    /// The position of the new segment's first frame among the appended frames.
+    pub(crate) first_frame: usize,
+    /// The new segment's minimum capacity.
+    pub(crate) capacity: u64,
+}
+
 impl Fill {
     /// Measures the active segment, whose next record goes to file position `position`.
     pub(crate) fn of(index: &LogIndex, position: u64, sealed: bool, capacity: u64) -> Fill {
@@ -71,21 +79,20 @@ impl Fill {
         !self.sealed && self.position + bytes + PREFIX_BYTES as u64 + footer + TRAILER_BYTES <= self.capacity
     }
 
-    /// Splits `frames` over segments. Returns, for each new segment, the position in `frames` of
-    /// the segment's first frame, and the segment's minimum capacity.
-    pub(crate) fn plan(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<(usize, u64)> {
-        let mut cuts = Vec::new();
+    /// Splits `frames` over segments. Returns one rotation for each new segment.
+    pub(crate) fn plan(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<Rotation> {
+        let mut rotations = Vec::new();
         for (at, frame) in frames.iter().enumerate() {
             let with = self.with(frame.header());
             self = if with.takes(0) {
                 with
             } else {
                 let capacity = segment_bytes.max(least_capacity(frame.encoded_len()));
-                cuts.push((at, capacity));
+                rotations.push(Rotation { first_frame: at, capacity });
                 Fill::fresh(capacity, self.last_index).with(frame.header())
             };
         }
-        cuts
+        rotations
     }
 
     /// The segment's fill level after appending this entry, even if that exceeds the capacity.

@@ -80,7 +80,7 @@ struct State {
     locked: bool,
     random: u64,
     capacity: Option<u64>,
-    faults: Vec<(Op, u64, Fault)>,
+    faults: Vec<ScheduledFault>,
     /// Injected faults. Each is paired with the number of the modifying disk call (counted by
     /// `changes`) that it makes fail.
     change_faults: Vec<(u64, Fault)>,
@@ -89,6 +89,13 @@ struct State {
     power_off_after: Option<u64>,
     no_direct: bool,
     evicted: bool,
+}
+
+/// A fault that is injected into call number `call` of the kind `op`.
+struct ScheduledFault {
+    op: Op,
+    call: u64,
+    fault: Fault,
 }
 
 #[derive(Default, Clone)]
@@ -146,6 +153,7 @@ impl SimDisk {
             }
             change.apply(&mut names);
         }
+
         let mut after = State { random: next_random(&mut random), ..State::default() };
         for (name, file) in names {
             let image = state.files[file].after_crash(&mut random);
@@ -160,7 +168,7 @@ impl SimDisk {
     pub fn fail_nth(&self, op: Op, nth: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.calls.get(&op).copied().unwrap_or(0) + nth;
-        state.faults.push((op, at, fault));
+        state.faults.push(ScheduledFault { op, call: at, fault });
     }
 
     /// The unsynced changes, which a crash could lose. [`SimDisk::crash_keeping`] identifies
@@ -198,6 +206,7 @@ impl SimDisk {
                 change.apply(&mut names);
             }
         }
+
         let mut images = BTreeMap::new();
         for (file, _) in state.reachable() {
             let image = &state.files[file];
@@ -211,6 +220,7 @@ impl SimDisk {
             bytes.truncate(len as usize);
             images.insert(file, Image { refused: image.refused.clone(), ..Image::settled(bytes, len) });
         }
+
         let mut after = State { random: state.random, ..State::default() };
         for (name, file) in names {
             let Some(image) = images.get(&file) else { continue };
@@ -280,6 +290,7 @@ impl SimDisk {
     pub fn rot(&self, name: &str, at: u64, change: impl Fn(&mut u8)) {
         let mut state = self.state();
         let Some(file) = state.live.get(name).copied() else { return };
+
         let image = &mut state.files[file];
         let at = at as usize;
         for bytes in [&mut image.live, &mut image.durable] {
@@ -383,6 +394,7 @@ impl State {
         let call = self.calls.entry(op).or_default();
         *call += 1;
         let call = *call;
+
         if op != Op::Read {
             if self.power_off_after.is_some_and(|last| self.changes >= last) {
                 return Err((Fault::Io, io::Error::other("the power is gone")));
@@ -394,9 +406,10 @@ impl State {
                 return Err((fault, fault.error()));
             }
         }
-        match self.faults.iter().position(|(what, at, _)| *what == op && *at == call) {
+
+        match self.faults.iter().position(|scheduled| scheduled.op == op && scheduled.call == call) {
             Some(at) => {
-                let (_, _, fault) = self.faults.swap_remove(at);
+                let fault = self.faults.swap_remove(at).fault;
                 Err((fault, fault.error()))
             }
             None => Ok(()),
@@ -468,12 +481,12 @@ impl Image {
     }
 
     fn read(&self, at: u64, into: &mut [u8]) -> usize {
-        let there = into.len().min(self.len.saturating_sub(at) as usize);
+        let available = into.len().min(self.len.saturating_sub(at) as usize);
         let stored = self.live.get(at as usize..).unwrap_or_default();
-        let copied = there.min(stored.len());
+        let copied = available.min(stored.len());
         into[..copied].copy_from_slice(&stored[..copied]);
-        into[copied..there].fill(0);
-        there
+        into[copied..available].fill(0);
+        available
     }
 
     /// Sectors that were changed since the last sync.
@@ -504,6 +517,7 @@ impl Image {
                 copy_sector(&self.live, &mut kept, *sector);
             }
         }
+
         let len = if self.len > self.durable_len && next_random(random).is_multiple_of(2) {
             self.durable_len
         } else {
@@ -669,8 +683,8 @@ impl DiskFile for SimFile {
         let into = match state.enter(Op::Read) {
             Ok(()) => into,
             Err((Fault::Short, _)) => {
-                let some = next_random(&mut state.random) % (into.len() as u64).max(1);
-                &mut into[..some as usize]
+                let part_len = next_random(&mut state.random) % (into.len() as u64).max(1);
+                &mut into[..part_len as usize]
             }
             Err((_, error)) => return Err(error),
         };
@@ -687,24 +701,28 @@ impl DiskFile for SimFile {
             // Reject unaligned direct I/O with `EINVAL`, as Linux does.
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         let mut state = self.disk.state();
         let failed = state.enter(Op::Write).err();
         let total: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
-        let (len, used) = (state.files[self.file].len, state.used());
+        let len = state.files[self.file].len;
+        let used = state.used();
         let grows = (at + total).saturating_sub(len);
         if failed.is_none() && state.capacity.is_some_and(|capacity| grows > 0 && used + grows > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.files[self.file].rewrite(at, at + total)?;
+
         // A write with an injected fault still writes a random prefix of its bytes.
         let mut left = if failed.is_some() { next_random(&mut state.random) % (total + 1) } else { total };
         let mut next = at;
         for slice in slices.iter() {
-            let some = left.min(slice.len() as u64) as usize;
-            state.files[self.file].write(next, &slice[..some]);
-            next += some as u64;
-            left -= some as u64;
+            let part_len = left.min(slice.len() as u64) as usize;
+            state.files[self.file].write(next, &slice[..part_len]);
+            next += part_len as u64;
+            left -= part_len as u64;
         }
+
         if let Some((_, error)) = failed {
             return Err(error);
         }
@@ -716,14 +734,14 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.state();
-        let power = state.power_off_after.is_some_and(|last| state.changes >= last);
+        let is_powered_off = state.power_off_after.is_some_and(|last| state.changes >= last);
         match state.enter(Op::Sync) {
             Ok(()) => {
                 state.files[self.file].sync();
                 Ok(())
             }
             Err((_, error)) => {
-                if !power {
+                if !is_powered_off {
                     // As on Linux, a failed sync marks the pages clean without writing them.
                     state.files[self.file].dirty.clear();
                 }

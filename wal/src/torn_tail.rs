@@ -37,7 +37,8 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(CUT_AREA, WriteMode::Buffered)?,
         opened => opened?,
     };
-    let (len, wanted) = (area.len()?, used(&area)? + CUT_AREA_BYTES);
+    let len = area.len()?;
+    let wanted = used(&area)? + CUT_AREA_BYTES;
     if len < wanted {
         area.allocate(wanted)?;
         // Sync the allocation, or the file could survive a power failure without its space.
@@ -52,33 +53,37 @@ pub(crate) fn save<D: Disk>(
     disk: &D,
     file: &D::File,
     id: u64,
-    (from, to): (u64, u64),
+    from: u64,
+    to: u64,
     report: &mut RecoveryReport,
 ) -> Result<(), OpenError> {
     report.torn_bytes += to - from;
     let read = |cause| io_at("read", id, from)(cause);
-    let files = disk.list().map_err(read)?.iter().filter(|name| name.starts_with(CUT_PREFIX)).count();
+    let file_count = disk.list().map_err(read)?.iter().filter(|name| name.starts_with(CUT_PREFIX)).count();
+
     let mut name = format!("{CUT_PREFIX}{id:016x}-{from:x}");
     let mut number = 1;
     let saved = loop {
-        match keeps(disk, &name, file, from, to).map_err(read)? {
+        match is_copy_of(disk, &name, file, from, to).map_err(read)? {
             // A copy of this torn write already exists: an earlier recovery saved the copy, and
             // crashed before truncating the log.
             Some(true) => break Ok(()),
-            None if files >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
+            None if file_count >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
             None => break write(disk, &name, file, from, to),
             Some(false) => number += 1,
         }
         name = format!("{CUT_PREFIX}{id:016x}-{from:x}-{number}");
     };
+
     let saved = match saved {
         Err(cause) if is_full(&cause) => {
             let _ = disk.remove(&name);
             name = CUT_AREA.to_owned();
-            append(disk, file, (id, from, to))
+            append(disk, file, id, from, to)
         }
         saved => saved,
     };
+
     match saved {
         Ok(()) => report.saved_as = Some(name),
         Err(cause) if is_full(&cause) => {
@@ -92,7 +97,7 @@ pub(crate) fn save<D: Disk>(
 fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<()> {
     let kept = disk.create(name, WriteMode::Buffered)?;
     kept.allocate(to - from)?;
-    copy(file, &kept, (from, to), 0)?;
+    copy(file, &kept, from, to, 0)?;
     kept.sync_data()?;
     // A power failure before this sync is harmless: the log is not truncated yet, so the next
     // recovery saves the same bytes again.
@@ -100,9 +105,10 @@ fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> i
 }
 
 /// Appends a torn write to the shared file [`CUT_AREA`], which grows if the disk has space.
-fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) -> io::Result<()> {
-    let taken = reserve(disk);
+fn append<D: Disk>(disk: &D, file: &D::File, id: u64, from: u64, to: u64) -> io::Result<()> {
+    let reserved = reserve(disk);
     let area = disk.open(CUT_AREA, Some(WriteMode::Buffered))?;
+
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(b"GRVC");
     header[4..8].copy_from_slice(&crc_of(file, from, to)?.to_le_bytes());
@@ -111,23 +117,26 @@ fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) ->
     }
     let crc = crc32fast::hash(&header[..32]);
     header[32..].copy_from_slice(&crc.to_le_bytes());
+
     let mut at = 0;
-    while let Some((there, end)) = kept_at(&area, at)? {
-        if there == header {
+    while let Some((stored, end)) = kept_at(&area, at)? {
+        if stored == header {
             // A copy of this torn write already exists: an earlier recovery saved the copy, and
             // crashed before truncating the log.
             return area.sync_data();
         }
         at = end;
     }
+
     let end = at + BLOCK_BYTES + (to - from).next_multiple_of(BLOCK_BYTES);
     if end > area.len()? {
-        taken?;
+        reserved?;
         area.allocate(end)?;
         area.sync_data()?;
     }
+
     // Write and sync the data before its header, so that a valid header implies complete data.
-    copy(file, &area, (from, to), at + BLOCK_BYTES)?;
+    copy(file, &area, from, to, at + BLOCK_BYTES)?;
     area.sync_data()?;
     area.write_at(at, &header)?;
     area.sync_data()
@@ -149,15 +158,17 @@ fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYT
     if at + BLOCK_BYTES > len {
         return Ok(None);
     }
-    let mut there = [0; HEADER_BYTES];
-    area.read_exact_at(at, &mut there)?;
-    if !there.starts_with(b"GRVC") || crc32fast::hash(&there[..32]).to_le_bytes() != there[32..] {
+
+    let mut stored = [0; HEADER_BYTES];
+    area.read_exact_at(at, &mut stored)?;
+    if !stored.starts_with(b"GRVC") || crc32fast::hash(&stored[..32]).to_le_bytes() != stored[32..] {
         return Ok(None);
     }
+
     let mut bytes = [0; 8];
-    bytes.copy_from_slice(&there[24..32]);
+    bytes.copy_from_slice(&stored[24..32]);
     let end = at + BLOCK_BYTES + u64::from_le_bytes(bytes).min(len).next_multiple_of(BLOCK_BYTES);
-    Ok(Some((there, end)))
+    Ok(Some((stored, end)))
 }
 
 /// Size of the header before each torn write in the file [`CUT_AREA`].
@@ -174,7 +185,7 @@ fn crc_of<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<u32> {
     Ok(hasher.finalize())
 }
 
-fn copy<F: DiskFile>(file: &F, kept: &F, (from, to): (u64, u64), at: u64) -> io::Result<()> {
+fn copy<F: DiskFile>(file: &F, kept: &F, from: u64, to: u64, at: u64) -> io::Result<()> {
     pieces(file, from, to, |next, piece| kept.write_at(at + (next - from), piece))
 }
 
@@ -188,16 +199,16 @@ fn pieces<F: DiskFile>(
     let mut buffer = vec![0; STEP_BYTES.min(to - from) as usize];
     let mut next = from;
     while next < to {
-        let some = buffer.len().min((to - next) as usize);
-        file.read_exact_at(next, &mut buffer[..some])?;
-        take(next, &buffer[..some])?;
-        next += some as u64;
+        let len = buffer.len().min((to - next) as usize);
+        file.read_exact_at(next, &mut buffer[..len])?;
+        take(next, &buffer[..len])?;
+        next += len as u64;
     }
     Ok(())
 }
 
 /// Whether the file `name` equals the bytes `from..to` of `file`; `None` if `name` does not exist.
-fn keeps<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<Option<bool>> {
+fn is_copy_of<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<Option<bool>> {
     let kept = match disk.open(name, None) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
@@ -205,11 +216,12 @@ fn keeps<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> i
     if kept.len()? != to - from {
         return Ok(Some(false));
     }
+
     let mut same = true;
-    let mut there = vec![0; STEP_BYTES.min(to - from) as usize];
+    let mut stored = vec![0; STEP_BYTES.min(to - from) as usize];
     pieces(file, from, to, |next, piece| {
-        kept.read_exact_at(next - from, &mut there[..piece.len()])?;
-        same &= there[..piece.len()] == *piece;
+        kept.read_exact_at(next - from, &mut stored[..piece.len()])?;
+        same &= stored[..piece.len()] == *piece;
         Ok(())
     })?;
     Ok(Some(same))

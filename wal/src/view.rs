@@ -11,6 +11,7 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io;
+use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -82,8 +83,7 @@ impl Maps {
 
 impl View {
     pub(crate) fn new(id: u64, salt: u64, capacity: u64, written: u64, maps: &Arc<Maps>) -> View {
-        let (written, maps) = (AtomicU64::new(written), Arc::clone(maps));
-        View { id, salt, capacity, written, maps, map: Mutex::default() }
+        View { id, salt, capacity, written: AtomicU64::new(written), maps: Arc::clone(maps), map: Mutex::default() }
     }
 
     pub(crate) fn written(&self) -> u64 {
@@ -127,6 +127,7 @@ impl View {
         let view: Arc<dyn std::any::Any + Send + Sync> = Arc::clone(&self) as _;
         let lease = Arc::downgrade(&view);
         drop(view);
+
         self.close_map();
         let mut leases = self.lock().borrowed.clone();
         match Arc::into_inner(self) {
@@ -196,8 +197,9 @@ impl Source {
         if start <= from && to <= end {
             return Ok(());
         }
-        let goes_on = start <= from && from < end + READ_ON_BYTES;
-        let ahead = from + if goes_on { READ_ON_BYTES } else { LOOK_UP_BYTES };
+
+        let is_sequential = start <= from && from < end + READ_ON_BYTES;
+        let ahead = from + if is_sequential { READ_ON_BYTES } else { LOOK_UP_BYTES };
         let ahead = ahead.min(self.ahead_to).max(to);
         match self.map.load(from, ahead) {
             Ok(()) => self.loaded.set((from, ahead)),
@@ -228,17 +230,16 @@ impl Source {
 
 /// Converts an I/O error from reading a segment into a [`ReadError`]. Only a media error or a
 /// missing file counts as damage; other errors, such as a lack of memory, may be temporary.
-pub(crate) fn unread(
+pub(crate) fn read_error(
     segment: u64,
-    (from, to): (u64, u64),
-    (first_index, last_index): (u64, u64),
+    bytes: Range<u64>,
+    entries: RangeInclusive<u64>,
     cause: &io::Error,
 ) -> ReadError {
-    let segment = SegmentId(segment);
     let what = match cause.kind() {
         io::ErrorKind::NotFound => "the file is missing",
         _ if is_unreadable(cause) => UNREADABLE,
-        _ => return ReadError::Unavailable { segment, cause: cause.to_string() },
+        _ => return ReadError::Unavailable { segment: SegmentId(segment), cause: cause.to_string() },
     };
-    ReadError::Damaged(Damage { segment, from, to, first_index, last_index, what })
+    ReadError::Damaged(Damage::new(segment, bytes, entries, what))
 }

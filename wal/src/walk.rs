@@ -17,7 +17,7 @@ use crate::format::{BOUNDARY, PREFIX_BYTES, Point, Prefix, PrefixFound, RecordKi
 use crate::index::Located;
 use crate::view::{Source, UNREADABLE};
 
-pub(crate) struct Met {
+pub(crate) struct ScannedEntry {
     pub(crate) header: Header,
     /// File position of the entry's frame, just after the record prefix.
     pub(crate) frame_at: u64,
@@ -45,12 +45,15 @@ pub(crate) fn approach(
     key_of: impl Fn(&Point) -> u64,
 ) {
     let written = located.source.written;
-    let (mut low, mut high) = (located.position, located.next.map_or(written, |next| next.position).min(written));
+    let mut low = located.position;
+    let mut high = located.next.map_or(written, |next| next.position).min(written);
     let entries = located.until.saturating_sub(located.index).max(1);
     if high.saturating_sub(low) / entries > LOOK_BYTES {
         return;
     }
-    let (mut low_key, mut high_key) = (key_of(&located.point), located.next.as_ref().map(key_of));
+
+    let mut low_key = key_of(&located.point);
+    let mut high_key = located.next.as_ref().map(key_of);
     let mut guess = true;
     while high.saturating_sub(low) > NEAR_BYTES && wanted.saturating_sub(low_key) > NEAR_KEYS {
         // Interpolation may converge slowly for unevenly distributed keys, so every other step
@@ -64,11 +67,14 @@ pub(crate) fn approach(
             _ => low + (high - low) / 2,
         };
         guess = !guess;
+
         let aim = aim.clamp(low + 1, high - BOUNDARY).next_multiple_of(BOUNDARY);
-        match record_behind(&located.source, aim, high.min(aim + LOOK_BYTES)) {
+        match first_entry_in(&located.source, aim, high.min(aim + LOOK_BYTES)) {
             Some((at, header)) if header.index < located.until && key(&header) <= wanted => {
-                (low, low_key) = (at, key(&header));
-                (located.position, located.index) = (at, header.index);
+                low = at;
+                low_key = key(&header);
+                located.position = at;
+                located.index = header.index;
             }
             Some((_, header)) => {
                 high = aim;
@@ -80,7 +86,7 @@ pub(crate) fn approach(
 }
 
 /// Finds the first log entry whose record begins in the byte range `from..to`.
-fn record_behind(source: &Source, from: u64, to: u64) -> Option<(u64, Header)> {
+fn first_entry_in(source: &Source, from: u64, to: u64) -> Option<(u64, Header)> {
     let mut at = from;
     let mut bytes = [0; PREFIX_BYTES + HEADER_BYTES];
     while at < to && at + bytes.len() as u64 <= source.written {
@@ -90,6 +96,7 @@ fn record_behind(source: &Source, from: u64, to: u64) -> Option<(u64, Header)> {
             at += BOUNDARY;
             continue;
         }
+
         source.copy(at, &mut bytes).ok()?;
         let (prefix, head) = bytes.split_at(PREFIX_BYTES);
         let prefix = match prefix.first_chunk().map(Prefix::decode) {
@@ -114,23 +121,26 @@ fn is_at(prefix: &Prefix, source: &Source, at: u64) -> bool {
 
 /// Scans entry headers from `located` on, and returns the first entry for which `stop` is true.
 /// `stop` must accept an entry before index `located.until`.
-pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Result<Met, ReadError> {
+pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&ScannedEntry) -> bool) -> Result<ScannedEntry, ReadError> {
     let source = &located.source;
     let written = source.written;
-    let (mut at, mut index) = (located.position, located.index);
+    let mut at = located.position;
+    let mut index = located.index;
     loop {
         let prefix_bytes = at..at + PREFIX_BYTES as u64;
         let damaged = |what| Err(ReadError::Damaged(Damage::new(source.view.id, prefix_bytes, index..=index, what)));
+
         let mut bytes = [0; PREFIX_BYTES + HEADER_BYTES];
         if at + PREFIX_BYTES as u64 > written {
             return damaged("the segment ends before the entry");
         }
         // The last record may be shorter than a frame header, so do not read past the written
         // bytes.
-        let there = bytes.len().min((written - at) as usize);
-        if source.copy(at, &mut bytes[..there]).is_err() {
+        let len = bytes.len().min((written - at) as usize);
+        if source.copy(at, &mut bytes[..len]).is_err() {
             return damaged(UNREADABLE);
         }
+
         let (prefix, head) = bytes.split_at(PREFIX_BYTES);
         let prefix = match prefix.first_chunk().map(Prefix::decode) {
             Some(PrefixFound::Good(prefix)) if is_at(&prefix, source, at) => prefix,
@@ -147,14 +157,15 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
         if prefix.end() > written {
             return damaged("the segment ends inside the record");
         }
+
         if prefix.kind == RecordKind::Frame {
             let Ok(header) = decode_header(head) else { return damaged("frame header is damaged") };
             if header.index != index || header.frame_len() != prefix.payload_len as usize {
                 return damaged("another entry is there");
             }
-            let met = Met { header, frame_at: at + PREFIX_BYTES as u64 };
-            if stop(&met) {
-                return Ok(met);
+            let entry = ScannedEntry { header, frame_at: at + PREFIX_BYTES as u64 };
+            if stop(&entry) {
+                return Ok(entry);
             }
             index += 1;
         }

@@ -116,6 +116,7 @@ impl Body {
         if first.len() == range.len() {
             return first;
         }
+
         let mut joined = BytesMut::with_capacity(range.len());
         joined.extend_from_slice(&first);
         parts.for_each(|part| joined.extend_from_slice(&part));
@@ -157,26 +158,30 @@ impl Body {
         let chunk = self.chunks().get(place.chunk)?;
         match chunk.get(at - place.start..).and_then(|rest| rest.first_chunk()) {
             Some(bytes) => Some(*bytes),
-            None => self.read_on(place, at),
+            None => self.read_across_chunks(place, at),
         }
     }
 
     /// Slow path of [`Body::read`], for bytes that do not lie entirely in the chunk `place`.
     #[cold]
-    fn read_on<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
+    fn read_across_chunks<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
         if at.checked_add(N).is_none_or(|end| end > self.len) {
             return None;
         }
+
         let chunks = self.chunks();
         while at - place.start >= chunks[place.chunk].len() {
             place.start += chunks[place.chunk].len();
             place.chunk += 1;
         }
-        let (mut from, mut filled, mut bytes) = (at - place.start, 0, [0; N]);
+
+        let mut from = at - place.start;
+        let mut filled = 0;
+        let mut bytes = [0; N];
         for chunk in &chunks[place.chunk..] {
-            let some = (chunk.len() - from).min(N - filled);
-            bytes[filled..filled + some].copy_from_slice(&chunk[from..from + some]);
-            filled += some;
+            let len = (chunk.len() - from).min(N - filled);
+            bytes[filled..filled + len].copy_from_slice(&chunk[from..from + len]);
+            filled += len;
             if filled == N {
                 break;
             }
@@ -190,14 +195,15 @@ impl Body {
     }
 
     fn parts(&self, place: Place, range: Range<usize>) -> impl Iterator<Item = Bytes> + '_ {
-        let mut start = place.start;
-        let chunks = self.chunks().iter().skip(place.chunk).map(move |chunk| {
-            start += chunk.len();
-            (start - chunk.len(), chunk)
+        let chunks = self.chunks().iter().skip(place.chunk).scan(place.start, |next_start, chunk| {
+            let start = *next_start;
+            *next_start += chunk.len();
+            Some((start, chunk))
         });
-        let (from, to) = (range.start, range.end);
-        chunks.take_while(move |(start, _)| *start < to).filter_map(move |(start, chunk)| {
-            let (from, to) = (from.max(start), to.min(start + chunk.len()));
+
+        chunks.take_while(move |(start, _)| *start < range.end).filter_map(move |(start, chunk)| {
+            let from = range.start.max(start);
+            let to = range.end.min(start + chunk.len());
             (from < to).then(|| chunk.slice(from - start..to - start))
         })
     }
@@ -232,7 +238,8 @@ impl fmt::Debug for Body {
 /// The CRC32 of two concatenated byte strings, from the CRC of each.
 ///
 /// ```
-/// let (a, b) = (b"gra", b"ven");
+/// let a = b"gra";
+/// let b = b"ven";
 /// let whole = graven_frame::combine_crc(crc32fast::hash(a), crc32fast::hash(b), b.len());
 /// assert_eq!(whole, crc32fast::hash(b"graven"));
 /// ```

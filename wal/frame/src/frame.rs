@@ -54,6 +54,7 @@ impl Frame {
             chain: Chain::START,
         };
         header.chain = header.chain_after(prev);
+
         let head = header.encode();
         if let Err(error) = decode_header(&head) {
             panic!("entry {} would have an invalid frame: {error}", spec.index);
@@ -127,7 +128,11 @@ impl Frame {
         if self.header.kind != Kind::Records {
             return Ok(());
         }
-        let (mut count, mut at, mut place, groups_len) = (0, 0, Place::default(), self.groups_len());
+
+        let mut count = 0;
+        let mut at = 0;
+        let mut place = Place::default();
+        let groups_len = self.groups_len();
         while at < groups_len {
             let group = decode_group_header(&self.body, &mut place, at)?;
             let end = RecordCursor::new(place, at, &group).finish(&self.body)?;
@@ -138,6 +143,7 @@ impl Frame {
             at += group.len as usize;
             count += u64::from(group.count);
         }
+
         if at > groups_len {
             Err(FrameError::Malformed { what: "a group reaches into the command section", at: groups_len })
         } else if count == u64::from(self.header.count) {
@@ -190,7 +196,8 @@ impl Frame {
     /// [`Frame::groups`], because this iterator skips the other records without checking their
     /// lengths. Empty for a control entry. Ends after the first error.
     pub fn group_starts(&self) -> impl Iterator<Item = Result<(GroupHeader, RecordRef<'_>), FrameError>> {
-        let (mut at, mut place) = (self.first_group_at(), Place::default());
+        let mut at = self.first_group_at();
+        let mut place = Place::default();
         let end = self.groups_len();
         std::iter::from_fn(move || {
             let start = (at < end).then(|| self.group_start(&mut place, at))?;
@@ -209,8 +216,15 @@ impl Frame {
     /// after the first error.
     #[must_use]
     pub fn records(&self) -> Records<'_> {
-        let (at, offset) = (self.first_group_at(), self.header.base_offset);
-        Records { frame: self, at, place: Place::default(), cursor: None, offset, fence: None, in_group: 0 }
+        Records {
+            frame: self,
+            at: self.first_group_at(),
+            place: Place::default(),
+            cursor: None,
+            offset: self.header.base_offset,
+            fence: None,
+            in_group: 0,
+        }
     }
 
     /// The offset in the body at which iteration over records starts. For a control entry, which
@@ -222,7 +236,8 @@ impl Frame {
 
 /// Whether any record in `body` has more metadata than [`MAX_META_BYTES`].
 fn has_large_meta(body: &Body) -> Result<bool, FrameError> {
-    let (mut at, mut place) = (0, Place::default());
+    let mut at = 0;
+    let mut place = Place::default();
     while body.len() - at > MAX_META_BYTES {
         let group = decode_group_header(body, &mut place, at)?;
         if group.len as usize > MAX_META_BYTES && RecordCursor::new(place, at, &group).finish(body)?.has_large_meta {
@@ -301,6 +316,7 @@ impl<'a> Records<'a> {
                 self.place = cursor.place();
                 self.cursor = None;
             }
+
             if self.at >= self.frame.groups_len() {
                 return if self.offset == header.next_offset() || self.frame.header.kind != Kind::Records {
                     Ok(None)
@@ -308,9 +324,11 @@ impl<'a> Records<'a> {
                     Err(FrameError::Malformed { what: "fewer records than the header says", at: self.at })
                 };
             }
+
             let group = decode_group_header(body, &mut self.place, self.at)?;
             self.cursor = Some(RecordCursor::new(self.place, self.at, &group));
-            (self.fence, self.in_group) = (group.fence, 0);
+            self.fence = group.fence;
+            self.in_group = 0;
             self.at += group.len as usize;
         }
     }

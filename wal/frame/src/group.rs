@@ -84,10 +84,8 @@ impl<'a> RecordRef<'a> {
     #[inline]
     #[must_use]
     pub fn meta(&self) -> Bytes {
-        match self.at.meta..self.at.payload {
-            none if none.is_empty() => Bytes::new(),
-            some => self.body.slice_at(self.at.place, some),
-        }
+        let range = self.at.meta..self.at.payload;
+        if range.is_empty() { Bytes::new() } else { self.body.slice_at(self.at.place, range) }
     }
 
     /// The record's payload. Copied only if it spans several buffers.
@@ -181,9 +179,11 @@ impl Group {
     pub fn with_first_meta(&self, meta: &[u8], fence: Option<u64>) -> Group {
         const FRONT: usize = GROUP_HEADER_BYTES + RECORD_HEADER_BYTES;
         let front = self.body.slice(0..FRONT);
-        let before = FRONT + read_u32(&front, FRONT - 4) as usize;
-        let header = GroupHeader { len: (self.body.len() - before + FRONT + meta.len()) as u32, fence, ..self.header };
-        let rest = self.body.share(before..self.body.len());
+        let payload_at = FRONT + read_u32(&front, FRONT - 4) as usize;
+        let header =
+            GroupHeader { len: (self.body.len() - payload_at + FRONT + meta.len()) as u32, fence, ..self.header };
+        let rest = self.body.share(payload_at..self.body.len());
+
         let is_copied = rest.len() <= COPIED_BYTES_MAX;
         let mut changed = Vec::with_capacity(FRONT + meta.len() + if is_copied { rest.len() } else { 0 });
         changed.extend_from_slice(&front);
@@ -191,12 +191,14 @@ impl Group {
         changed[32..40].copy_from_slice(&fence.unwrap_or(0).to_le_bytes());
         changed[FRONT - 4..].copy_from_slice(&(meta.len() as u32).to_le_bytes());
         changed.extend_from_slice(meta);
+
         // If the original's CRC is cached, derive the new CRC from it incrementally, so that the
         // payloads need not be read.
         let crc = self.crc.get().map_or_else(OnceLock::new, |crc| {
-            let difference = self.body.share(0..before).crc() ^ crc32fast::hash(&changed);
+            let difference = self.body.share(0..payload_at).crc() ^ crc32fast::hash(&changed);
             OnceLock::from(crc ^ combine_crc(difference, 0, rest.len()))
         });
+
         let body = if is_copied {
             rest.chunks().iter().for_each(|chunk| changed.extend_from_slice(chunk));
             Body::from(Bytes::from(changed))
@@ -254,15 +256,16 @@ pub(crate) fn decode_group_header(body: &Body, place: &mut Place, at: usize) -> 
     let Some(head) = body.read::<GROUP_HEADER_BYTES>(place, at) else {
         return Err(FrameError::Truncated { need: at + GROUP_HEADER_BYTES, have: body.len() });
     };
-    let some = |at: usize| Some(read_u64(&head, at)).filter(|number| *number != 0);
+    let nonzero_at = |at: usize| Some(read_u64(&head, at)).filter(|number| *number != 0);
     let header = GroupHeader {
         len: read_u32(&head, 0),
         count: read_u32(&head, 4),
-        session: some(8),
-        sequence: some(16),
-        expected_offset: some(24).map(|plus_one| plus_one - 1),
-        fence: some(32),
+        session: nonzero_at(8),
+        sequence: nonzero_at(16),
+        expected_offset: nonzero_at(24).map(|plus_one| plus_one - 1),
+        fence: nonzero_at(32),
     };
+
     if header.len as usize > MAX_GROUP_BYTES {
         return Err(FrameError::TooLarge {
             what: "append group",
@@ -273,8 +276,8 @@ pub(crate) fn decode_group_header(body: &Body, place: &mut Place, at: usize) -> 
     if header.count == 0 {
         return Err(FrameError::Malformed { what: "group without a record", at: at + 4 });
     }
-    let least = GROUP_HEADER_BYTES as u64 + u64::from(header.count) * RECORD_HEADER_BYTES as u64;
-    if u64::from(header.len) < least {
+    let min_len = GROUP_HEADER_BYTES as u64 + u64::from(header.count) * RECORD_HEADER_BYTES as u64;
+    if u64::from(header.len) < min_len {
         return Err(FrameError::Malformed { what: "more records than the group can hold", at: at + 4 });
     }
     if header.session.is_some() != header.sequence.is_some() {
@@ -315,7 +318,8 @@ impl RecordCursor {
     /// A cursor at the first record of the append call whose header is at byte `start`. The call's
     /// records must lie within the body.
     pub(crate) fn new(place: Place, start: usize, header: &GroupHeader) -> RecordCursor {
-        let (at, end) = (start + GROUP_HEADER_BYTES, start + header.len as usize);
+        let at = start + GROUP_HEADER_BYTES;
+        let end = start + header.len as usize;
         RecordCursor { at, end, left: header.count, place, has_large_meta: false }
     }
 
@@ -341,11 +345,14 @@ impl RecordCursor {
                 Err(FrameError::Malformed { what: "bytes after the last record of a group", at: self.at })
             };
         }
+
         let fits = self.at + RECORD_HEADER_BYTES <= self.end;
         let Some(head) = body.read::<RECORD_HEADER_BYTES>(&mut self.place, self.at).filter(|_| fits) else {
             return Err(FrameError::Truncated { need: self.at + RECORD_HEADER_BYTES, have: self.end });
         };
-        let (payload_len, meta_len) = (read_u32(&head, 0) as usize, read_u32(&head, 4) as usize);
+
+        let payload_len = read_u32(&head, 0) as usize;
+        let meta_len = read_u32(&head, 4) as usize;
         if payload_len > MAX_RECORD_BYTES {
             return Err(FrameError::TooLarge {
                 what: "record",
@@ -355,11 +362,15 @@ impl RecordCursor {
         }
         if meta_len > MAX_META_BYTES {
             if meta_len > MAX_LARGE_META_BYTES {
-                let (size, limit) = (meta_len as u64, MAX_LARGE_META_BYTES as u64);
-                return Err(FrameError::TooLarge { what: "record meta", size, limit });
+                return Err(FrameError::TooLarge {
+                    what: "record meta",
+                    size: meta_len as u64,
+                    limit: MAX_LARGE_META_BYTES as u64,
+                });
             }
             self.has_large_meta = true;
         }
+
         let meta = self.at + RECORD_HEADER_BYTES;
         let at = RecordAt { place: self.place, meta, payload: meta + meta_len, end: meta + meta_len + payload_len };
         if at.end > self.end {
@@ -408,6 +419,7 @@ impl GroupBuilder {
         if size > MAX_GROUP_BYTES {
             return Err(RecordError::GroupFull { size, limit: MAX_GROUP_BYTES });
         }
+
         if self.buffer.is_empty() {
             self.buffer.put_bytes(0, GROUP_HEADER_BYTES);
         }
@@ -444,6 +456,7 @@ impl GroupBuilder {
         for number in [spec.session, spec.sequence, spec.fence] {
             assert_ne!(number, Some(0), "session, sequence and fence count from 1");
         }
+
         let mut buffer = self.buffer.split();
         let header = GroupHeader {
             len: buffer.len() as u32,
@@ -453,6 +466,7 @@ impl GroupBuilder {
             expected_offset: spec.expected_offset,
             fence: spec.fence,
         };
+
         let expected_plus_one =
             spec.expected_offset.map(|offset| offset.checked_add(1).expect("no log reaches offset u64::MAX"));
         let numbers = [spec.session, spec.sequence, expected_plus_one, spec.fence];
@@ -461,6 +475,7 @@ impl GroupBuilder {
         for (slot, number) in buffer[8..40].chunks_exact_mut(8).zip(numbers) {
             slot.copy_from_slice(&number.unwrap_or(0).to_le_bytes());
         }
+
         let has_large_meta = std::mem::take(&mut self.has_large_meta);
         Group { header, body: Body::from(buffer.freeze()), crc: OnceLock::new(), has_large_meta }
     }

@@ -65,10 +65,11 @@ impl Frame {
     /// # Errors
     /// The section is malformed.
     pub fn commands(&self) -> Result<Vec<Frame>, FrameError> {
-        let (entry, mut commands) = (self.header(), Vec::new());
+        let entry = self.header();
         if !entry.has_commands() {
-            return Ok(commands);
+            return Ok(Vec::new());
         }
+
         let malformed = FrameError::Malformed { what: "command section", at: self.groups_len() };
         let section = self.section().concat();
         let is_placed = entry.kind == Kind::Records || entry.kind == Kind::Cursor && self.groups_len() == 0;
@@ -76,9 +77,12 @@ impl Frame {
         if !is_placed || !section.starts_with(MAGIC) || read_u32(&section, end) as usize != section.len() {
             return Err(malformed);
         }
+
+        let mut commands = Vec::new();
         let mut at = MAGIC.len();
         while at < end {
-            let (start, len) = (at + LEN_BYTES, read_u32(&section, at));
+            let start = at + LEN_BYTES;
+            let len = read_u32(&section, at);
             at = start.checked_add(len as usize).filter(|next| *next <= end).ok_or(malformed)?;
             let body = Body::from(section.slice(start..at));
             let header = Header {
@@ -100,7 +104,8 @@ impl Frame {
     /// its CRC too.
     #[must_use]
     pub fn without_commands(&self) -> Frame {
-        let (entry, section) = (self.header(), self.section());
+        let entry = self.header();
+        let section = self.section();
         let groups = self.body().share(0..self.groups_len());
         let crc = groups.crc();
         let damage = combine_crc(crc, section.crc(), section.len()) ^ entry.body_crc;

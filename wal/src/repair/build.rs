@@ -10,7 +10,7 @@ use crate::error::SegmentId;
 use crate::format::{Opening, PREFIX_BYTES, extent, segment_name};
 use crate::log::follows;
 use crate::repair::error::io_of;
-use crate::repair::plan::{Group, Item, Target};
+use crate::repair::plan::{GapRef, Group, Item, RaftState, Target};
 use crate::repair::replacement::Replacement;
 use crate::repair::sequence::{Gap, leads_to};
 use crate::repair::survey::Run;
@@ -42,7 +42,8 @@ impl Filling {
     }
 
     fn start_over(&mut self) {
-        (self.tail, self.filled) = (self.gap.before, false);
+        self.tail = self.gap.before;
+        self.filled = false;
         self.extents.clear();
     }
 
@@ -63,6 +64,7 @@ impl Filling {
         if frame.verify(None).is_err() {
             return Err(Unfit::Batch("its body does not match its checksum"));
         }
+
         follows(&self.tail, header).map_err(Unfit::Branch)?;
         match &self.gap.after {
             Some(after) if self.gap.last == Some(header.index) => {
@@ -101,10 +103,8 @@ pub(crate) struct Builder<D: Disk> {
     item: usize,
     current: Option<Replacement<D::File>>,
     tail: LogBase,
-    /// `Some` while a range of missing entries continues from the previous segment. Holds the
-    /// range's position in the list of gaps, and the id of the last segment that the range may
-    /// extend to.
-    carried: Option<(usize, u64)>,
+    /// A range of missing entries that continues from the previous segment.
+    carried: Option<GapRef>,
     pub(crate) whole: Vec<Replacement<D::File>>,
 }
 
@@ -118,8 +118,18 @@ pub(crate) enum At {
 
 impl<D: Disk> Builder<D> {
     pub(crate) fn new(disk: &TolerantDisk<D>, identity: Identity, group: Arc<Group>) -> Builder<D> {
-        let (disk, tail) = (disk.clone(), group.start);
-        Builder { disk, identity, group, target: 0, item: 0, current: None, tail, carried: None, whole: Vec::new() }
+        let tail = group.start;
+        Builder {
+            disk: disk.clone(),
+            identity,
+            group,
+            target: 0,
+            item: 0,
+            current: None,
+            tail,
+            carried: None,
+            whole: Vec::new(),
+        }
     }
 
     /// Copies intact entries into the replacement files, up to the first entry that has not been
@@ -128,14 +138,15 @@ impl<D: Disk> Builder<D> {
         let group = Arc::clone(&self.group);
         while let Some(target) = group.targets.get(self.target) {
             self.begin(target)?;
-            if let Some((number, _)) = self.carried {
+            if let Some(GapRef { number, .. }) = self.carried {
                 if !gaps[number].filled {
                     return Ok(At::Gap(number));
                 }
                 self.carried = None;
             }
+
             match target.items.get(self.item) {
-                Some(Item::Gap(number, _)) if !gaps[*number].filled => return Ok(At::Gap(*number)),
+                Some(Item::Gap(gap)) if !gaps[gap.number].filled => return Ok(At::Gap(gap.number)),
                 Some(Item::Gap(..)) => self.item += 1,
                 Some(Item::Run(run)) => {
                     self.copy(run)?;
@@ -183,7 +194,7 @@ impl<D: Disk> Builder<D> {
         // This sync makes the new quarantine directory durable, and also the names of the
         // replacement files.
         self.disk.sync_dir().map_err(io_of("sync", 0))?;
-        for target in self.group.targets.iter().filter(|target| target.there) {
+        for target in self.group.targets.iter().filter(|target| target.file_exists) {
             keep_aside(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
         }
         Ok(quarantine)
@@ -193,6 +204,7 @@ impl<D: Disk> Builder<D> {
         if self.current.is_some() {
             return Ok(());
         }
+
         let salt = match target.salt {
             Some(salt) => salt,
             None => self.disk.random().map_err(io_of("generate a salt for", target.id))?,
@@ -202,11 +214,12 @@ impl<D: Disk> Builder<D> {
             salt,
             identity: self.identity,
             capacity: target.capacity,
-            hard_state: target.hard_states.0,
+            hard_state: target.at_start.hard_state,
             base: self.tail,
-            known_commit: target.known_commits.0.min(self.tail.index),
+            known_commit: target.at_start.known_commit.min(self.tail.index),
         };
         let opening = target.opening.map_or(fresh, |opening| Opening { base: self.tail, ..opening });
+
         let begun = Replacement::begin(self.disk.inner(), opening);
         self.current = Some(begun.map_err(io_of("create the replacement of", target.id))?);
         Ok(())
@@ -214,16 +227,18 @@ impl<D: Disk> Builder<D> {
 
     fn end(&mut self, target: &Target) -> Result<(), RepairError> {
         let Some(mut current) = self.current.take() else { return Ok(()) };
-        let (hard_state, commit) = (target.hard_states.1, target.known_commits.1);
+        let RaftState { hard_state, known_commit } = target.at_end;
         let ended = if target.closed {
-            current.close(hard_state, commit.min(current.tail.index), self.group.log_base)
+            current.close(hard_state, known_commit.min(current.tail.index), self.group.log_base)
         } else {
-            current.leave_open(hard_state, commit)
+            current.leave_open(hard_state, known_commit)
         };
         ended.map_err(io_of("write the replacement of", target.id))?;
+
         self.tail = current.tail;
         self.whole.push(current);
-        (self.target, self.item) = (self.target + 1, 0);
+        self.target += 1;
+        self.item = 0;
         Ok(())
     }
 
@@ -234,6 +249,7 @@ impl<D: Disk> Builder<D> {
         let file = self.disk.open(&segment_name(id), None).map_err(io_of("open", id))?;
         let len = file.len().map_err(io_of("open", id))?;
         let mut scanner = Scanner::new(&file, id, Some(run.salt), len);
+
         let mut at = run.from;
         while at < run.to {
             let probe = scanner.probe(at).map_err(io_of("read", id))?;
@@ -248,6 +264,7 @@ impl<D: Disk> Builder<D> {
             }
             at = record.end;
         }
+
         if current.tail != run.tail {
             return Err(RepairError::Changed { segment: SegmentId(id), at });
         }
@@ -258,25 +275,28 @@ impl<D: Disk> Builder<D> {
     fn push(&mut self, frame: &Frame) -> Result<(), RepairError> {
         let group = Arc::clone(&self.group);
         let Some(target) = group.targets.get(self.target) else { return Ok(()) };
-        let (gap, alone) = match (self.carried, target.items.get(self.item)) {
+        let (gap, is_last_item) = match (self.carried, target.items.get(self.item)) {
             (Some(carried), rest) => (Some(carried), rest.is_none()),
-            (None, Some(Item::Gap(number, until))) => (Some((*number, *until)), target.items.len() == self.item + 1),
+            (None, Some(Item::Gap(gap))) => (Some(*gap), target.items.len() == self.item + 1),
             _ => (None, false),
         };
+
         // If the replacement file is full and the damage extends into the next segment, move on to
         // that segment. The last damaged segment grows to take all remaining entries.
-        if let (Some((number, until)), Some(current)) = (gap, &self.current)
-            && alone
-            && target.id < until
+        if let Some(gap) = gap
+            && let Some(current) = &self.current
+            && is_last_item
+            && target.id < gap.last_segment
             && current.tail.index > current.opening.base.index
             && !current.takes(frame.encoded_len())
         {
             self.end(target)?;
             if let Some(next) = group.targets.get(self.target) {
                 self.begin(next)?;
-                self.carried = Some((number, until));
+                self.carried = Some(gap);
             }
         }
+
         let Some(current) = &mut self.current else { return Ok(()) };
         let id = current.opening.segment;
         let head: &[u8] = &frame.head()[..HEADER_BYTES];

@@ -4,7 +4,7 @@
 use crate::disk::Disk;
 use crate::repair::error::{RepairError, io_of};
 use crate::repair::survey::entry_of;
-use crate::repair::{Laid, LogRepair, examine, lay_out, remove_unfinished};
+use crate::repair::{LogRepair, RepairState, examine, initial_state, remove_unfinished};
 
 impl<D: Disk> LogRepair<D> {
     /// Tells the repair that entries up to `index` are committed, as known from a checkpoint.
@@ -12,7 +12,7 @@ impl<D: Disk> LogRepair<D> {
     /// the end of the log, the `recovering` marker file records the loss.
     pub fn note_committed(&mut self, index: u64) {
         self.known_commit = self.known_commit.max(index);
-        self.laid.highest.0 = self.laid.highest.0.max(index);
+        self.state.highest.index = self.state.highest.index.max(index);
     }
 
     /// Gives up on the missing entries of [`LogRepair::wanted`]: they and all later entries now
@@ -29,18 +29,20 @@ impl<D: Disk> LogRepair<D> {
     /// known to be committed; disk errors.
     pub fn give_up(&mut self, hole: usize) -> Result<(), RepairError> {
         let Some(wanted) = self.wanted().filter(|wanted| wanted.hole == hole) else { return Err(RepairError::NoTail) };
-        let first = self.laid.holes[wanted.hole].first;
+        let first = self.state.holes[wanted.hole].first;
         if first <= self.known_commit || first <= self.base.index {
             return Err(RepairError::NoTail);
         }
+
         let tolerant = &self.tolerant;
         let mut found = examine(tolerant, &self.options, self.origin)?;
         if !found.sequence.end_before(first, &|run, index| entry_of(tolerant, run, index))? {
             return Err(RepairError::NoTail);
         }
-        let laid = lay_out(tolerant, found, self.options.segment_bytes);
-        let highest = (self.laid.highest.0.max(laid.highest.0), self.laid.highest.1.max(laid.highest.1));
-        self.laid = Laid { highest, prepared: std::mem::take(&mut self.laid.prepared), ..laid };
+
+        let state = initial_state(tolerant, found, self.options.segment_bytes);
+        let highest = self.state.highest.merge(state.highest);
+        self.state = RepairState { highest, prepared: std::mem::take(&mut self.state.prepared), ..state };
         Ok(())
     }
 
@@ -50,7 +52,7 @@ impl<D: Disk> LogRepair<D> {
     /// # Errors
     /// Disk errors. Remaining files are removed when the log is opened.
     pub fn abandon(self) -> Result<(), RepairError> {
-        drop(self.laid);
+        drop(self.state);
         remove_unfinished(self.tolerant.inner()).map_err(io_of("remove an unfinished replacement from", 0))
     }
 }

@@ -38,6 +38,7 @@ pub(crate) fn hides_pair(from: u64, room: u64, extents: &[u64]) -> bool {
     // If the fetched entries are larger than the damaged range, some of them were stored elsewhere.
     // Be conservative and ignore all entry sizes.
     let (rest, extents) = if taken <= room { (room - taken, extents) } else { (room, [].as_slice()) };
+
     let mut start = from;
     let borders = |start: u64| {
         let border = start.saturating_add(COPY_BYTES).checked_next_multiple_of(TWIN_BLOCK);

@@ -103,16 +103,17 @@ impl Marker {
     pub(crate) fn write<D: Disk>(mut self, disk: &D) -> Result<Marker, MarkerError> {
         match Marker::read(disk) {
             Ok(None) => {}
-            Ok(Some(there)) => {
-                self.last_kept = self.last_kept.min(there.last_kept);
-                self.highest_index = self.highest_index.max(there.highest_index);
-                self.possible_index = self.possible_index.max(there.possible_index);
-                self.highest_term = self.highest_term.max(there.highest_term);
-                self.hard_state_certain &= there.hard_state_certain;
+            Ok(Some(existing)) => {
+                self.last_kept = self.last_kept.min(existing.last_kept);
+                self.highest_index = self.highest_index.max(existing.highest_index);
+                self.possible_index = self.possible_index.max(existing.possible_index);
+                self.highest_term = self.highest_term.max(existing.highest_term);
+                self.hard_state_certain &= existing.hard_state_certain;
             }
             Err(MarkerError::Damaged) => self.hard_state_certain = false,
             Err(error) => return Err(error),
         }
+
         disk.remove_unfinished(UNFINISHED_MARKER).map_err(io_in("write"))?;
         let file = disk.create(UNFINISHED_MARKER, WriteMode::Buffered).map_err(io_in("create"))?;
         file.write_at(0, &self.encode()).map_err(io_in("write"))?;
@@ -141,6 +142,7 @@ impl Marker {
         if content[..8] != MAGIC || crc32fast::hash(content).to_le_bytes() != *crc {
             return Err(MarkerError::Damaged);
         }
+
         let u32_at = |at: usize| content[at..at + 4].first_chunk().copied().map_or(0, u32::from_le_bytes);
         let u64_at = |at: usize| content[at..at + 8].first_chunk().copied().map_or(0, u64::from_le_bytes);
         let seen = u32_at(8);

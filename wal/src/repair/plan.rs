@@ -17,25 +17,37 @@ use crate::types::{HardState, LogBase};
 pub(crate) struct Target {
     pub(crate) id: u64,
     /// False if the segment's file is missing, so that there is nothing to quarantine.
-    pub(crate) there: bool,
+    pub(crate) file_exists: bool,
     pub(crate) opening: Option<Opening>,
     pub(crate) salt: Option<u64>,
     pub(crate) capacity: u64,
     pub(crate) closed: bool,
     pub(crate) items: Vec<Item>,
-    /// The hard states (term and vote) at the start and at the end of the segment.
-    pub(crate) hard_states: (HardState, HardState),
-    pub(crate) known_commits: (u64, u64),
+    pub(crate) at_start: RaftState,
+    pub(crate) at_end: RaftState,
+}
+
+/// The hard state (term and vote) and the known commit index at one position of the log.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct RaftState {
+    pub(crate) hard_state: HardState,
+    pub(crate) known_commit: u64,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum Item {
     Reset(LogBase),
     Run(Run),
-    /// A range of missing entries to fetch from another node. The first field is the range's
-    /// position in [`Plan::gaps`]; the second is the id of the last segment that the entries may be
-    /// written to.
-    Gap(usize, u64),
+    Gap(GapRef),
+}
+
+/// A range of missing entries to fetch from another node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GapRef {
+    /// The range's position in [`Plan::gaps`].
+    pub(crate) number: usize,
+    /// The id of the last segment that the entries may be written to.
+    pub(crate) last_segment: u64,
 }
 
 #[derive(Debug)]
@@ -56,7 +68,7 @@ impl Group {
     /// group's segments.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = usize> + '_ {
         let items = self.targets.iter().flat_map(|target| &target.items);
-        items.filter_map(|item| if let Item::Gap(number, _) = item { Some(*number) } else { None })
+        items.filter_map(|item| if let Item::Gap(gap) = item { Some(gap.number) } else { None })
     }
 }
 
@@ -77,43 +89,48 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
         })
         .collect();
     let mut plan = Plan { groups: Vec::new(), gaps };
-    let mut known = (HardState::default(), 0);
+
+    let mut known = RaftState::default();
     // The entry that will precede the current segment after the repair; `None` if that entry has
     // yet to be fetched.
     let mut tail = Some(start);
     let mut group: Option<Group> = None;
     for (at, segment) in segments.iter().enumerate() {
-        let before = segment
-            .opening
-            .map_or(known, |opening| (higher(known.0, opening.hard_state), opening.known_commit.max(known.1)));
+        let before = segment.opening.map_or(known, |opening| RaftState {
+            hard_state: higher(known.hard_state, opening.hard_state),
+            known_commit: opening.known_commit.max(known.known_commit),
+        });
         known = at_end(segment, before, segments.get(at + 1));
+
         let spanned =
             plan.gaps.iter().any(|gap| spans(gap).is_some_and(|(from, to)| from < segment.id && segment.id <= to));
         let fits = segment.opening.is_some_and(|opening| Some(opening.base) == tail);
-        let damaged =
-            !segment.there || segment.parts.iter().any(|(part, _)| matches!(part, Part::Hidden(_) | Part::Spare(_)));
+        let damaged = !segment.file_exists
+            || segment.parts.iter().any(|(part, _)| matches!(part, Part::Hidden(_) | Part::Spare(_)));
         let continues = group.is_some() && (spanned || !fits);
         if !continues {
             plan.groups.extend(group.take());
         }
-        if !(damaged || spanned || !fits) {
+        if fits && !damaged && !spanned {
             tail = segment.footer.as_ref().map(|footer| footer.tail);
             continue;
         }
+
         let items = items_of(sequence, segment.id);
         let starts = tail;
         tail = match items.last() {
             Some(Item::Run(run)) => Some(run.tail),
             Some(Item::Reset(base)) => Some(*base),
-            Some(Item::Gap(number, _)) => match plan.gaps[*number].after {
+            Some(Item::Gap(gap)) => match plan.gaps[gap.number].after {
                 Some(After::Base(base)) => Some(base),
                 _ => None,
             },
             None => tail,
         };
+
         let target = Target {
             id: segment.id,
-            there: segment.there,
+            file_exists: segment.file_exists,
             opening: segment.opening,
             salt: segment.salt,
             capacity: segment.opening.map_or(segment.len.max(segment_bytes), |opening| opening.capacity),
@@ -121,8 +138,11 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
             // the preceding segment is sealed.
             closed: segment.closed || segment.footer.is_some(),
             items,
-            hard_states: (before.0, known.0),
-            known_commits: (segment.opening.map_or(before.1, |opening| opening.known_commit), known.1),
+            at_start: RaftState {
+                hard_state: before.hard_state,
+                known_commit: segment.opening.map_or(before.known_commit, |opening| opening.known_commit),
+            },
+            at_end: known,
         };
         let log_base = sequence.base;
         group
@@ -130,15 +150,16 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
             .targets
             .push(target);
     }
+
     plan.groups.extend(group);
     plan
 }
 
 /// The hard state and known commit index at the end of a segment.
-fn at_end(segment: &Segment, before: (HardState, u64), next: Option<&Segment>) -> (HardState, u64) {
-    let (mut hard_state, mut commit) = before;
+fn at_end(segment: &Segment, before: RaftState, next: Option<&Segment>) -> RaftState {
+    let RaftState { mut hard_state, mut known_commit } = before;
     for (part, known) in &segment.parts {
-        commit = commit.max(*known);
+        known_commit = known_commit.max(*known);
         if let Part::HardState(found) | Part::Sealed(_, found) = part {
             hard_state = higher(hard_state, *found);
         }
@@ -146,7 +167,7 @@ fn at_end(segment: &Segment, before: (HardState, u64), next: Option<&Segment>) -
     if let Some(opening) = next.and_then(|next| next.opening) {
         hard_state = higher(hard_state, opening.hard_state);
     }
-    (hard_state, commit)
+    RaftState { hard_state, known_commit }
 }
 
 /// The ids of the first and the last segment that may have held this range of missing entries.
@@ -159,6 +180,7 @@ fn items_of(sequence: &Sequence, segment: u64) -> Vec<Item> {
     if sequence.reset_in == Some(segment) {
         items.push(Item::Reset(sequence.base));
     }
+
     let mut number = 0;
     for piece in &sequence.pieces {
         match piece {
@@ -168,7 +190,7 @@ fn items_of(sequence: &Sequence, segment: u64) -> Vec<Item> {
                 if let Some((from, to)) = spans(gap)
                     && from == segment
                 {
-                    items.push(Item::Gap(number, to));
+                    items.push(Item::Gap(GapRef { number, last_segment: to }));
                 }
                 number += 1;
             }
@@ -199,6 +221,7 @@ pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)>
         };
         holes.push((hole, Some(number)));
     }
+
     let mut seen: Vec<Broken> = Vec::new();
     for broken in spare.iter().filter(|broken| plan.groups.iter().any(|group| group.holds(broken.segment))) {
         if seen.contains(broken) {
@@ -207,6 +230,7 @@ pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)>
         seen.push(*broken);
         holes.push((hole_without_loss(place(broken), broken.what), None));
     }
+
     holes.sort_by_key(|(hole, _)| (hole.segment, hole.from));
     holes
 }
@@ -214,8 +238,18 @@ pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)>
 /// Builds the report for a damaged range that lost no entries.
 pub(crate) fn hole_without_loss(place: Place, what: &'static str) -> Hole {
     let Place { segment, from, to } = place;
-    let (before, places) = (LogBase::default(), vec![place]);
-    Hole { segment, from, to, places, first: 1, last: Some(0), before, after: None, what }
+
+    Hole {
+        segment,
+        from,
+        to,
+        places: vec![place],
+        first: 1,
+        last: Some(0),
+        before: LogBase::default(),
+        after: None,
+        what,
+    }
 }
 
 /// Determines the entry just before the first segment, normally from its header block. If that
@@ -226,6 +260,7 @@ pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     if let Some(opening) = &first.opening {
         return opening.base;
     }
+
     let head = first.runs().next().map(|run| run.head);
     let mut named: Vec<LogBase> =
         segments.iter().filter_map(|segment| segment.footer.as_ref()).map(|footer| footer.base).collect();
@@ -233,6 +268,7 @@ pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     if let Some(base) = head.and_then(|head| named.iter().find(|base| crate::log::follows(base, &head).is_ok())) {
         return *base;
     }
+
     let below = head.map_or(u64::MAX, |head| head.index);
     let next =
         segments.iter().skip(1).find_map(|segment| segment.opening).map_or(u64::MAX, |opening| opening.base.index);

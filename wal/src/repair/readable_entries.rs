@@ -68,6 +68,7 @@ impl<D: Disk> ReadableEntries<D> {
         if first <= self.base {
             return Err(EntryUnavailable::Trimmed { first: self.base + 1 });
         }
+
         let after = self.runs.partition_point(|run| run.head.index <= first);
         let run = after.checked_sub(1).and_then(|at| self.runs.get(at)).filter(|run| first <= run.tail.index);
         let Some(run) = run else {
@@ -76,6 +77,7 @@ impl<D: Disk> ReadableEntries<D> {
                 _ => EntryUnavailable::Damaged { index: first },
             });
         };
+
         match self.read(run, first, last.min(run.tail.index), max_bytes) {
             Ok(frames) if !frames.is_empty() => Ok(frames),
             _ => Err(EntryUnavailable::Damaged { index: first }),
@@ -85,9 +87,11 @@ impl<D: Disk> ReadableEntries<D> {
     fn read(&self, run: &Run, first: u64, last: u64, max_bytes: usize) -> io::Result<Vec<Frame>> {
         let file = self.disk.open(&segment_name(run.segment), None)?;
         let mut scanner = Scanner::new(&file, run.segment, Some(run.salt), file.len()?);
-        scanner.at_once = WINDOW_BYTES;
-        let (mut at, mut index) = self.cursor(run, first).unwrap_or((run.from, run.head.index));
-        let (mut frames, mut bytes) = (Vec::<Frame>::new(), 0);
+        scanner.read_ahead_bytes = WINDOW_BYTES;
+
+        let Cursor { mut at, mut index, .. } = self.cursor(run, first);
+        let mut frames = Vec::<Frame>::new();
+        let mut bytes = 0;
         while at < run.to && index <= last {
             let Probe::Good(record) = scanner.probe(at)? else { break };
             if let Content::Frame(header) = &record.content {
@@ -99,6 +103,7 @@ impl<D: Disk> ReadableEntries<D> {
                     if !frames.is_empty() && bytes + len > max_bytes {
                         break;
                     }
+
                     let content = Bytes::copy_from_slice(scanner.bytes(at + PREFIX_BYTES as u64, len)?);
                     let before = frames.last().map(|frame| frame.header().chain);
                     let Ok((frame, _)) = Frame::parse(content) else { break };
@@ -112,15 +117,18 @@ impl<D: Disk> ReadableEntries<D> {
             }
             at = record.end;
         }
+
         self.remember(Cursor { segment: run.segment, from: run.from, index, at });
         Ok(frames)
     }
 
-    /// The nearest cached read position at or before entry `first`.
-    fn cursor(&self, run: &Run, first: u64) -> Option<(u64, u64)> {
+    /// The nearest cached read position at or before entry `first`, or else the start of `run`.
+    fn cursor(&self, run: &Run, first: u64) -> Cursor {
         let cursors = self.cursors.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_run = |it: &&Cursor| (it.segment, it.from) == (run.segment, run.from) && it.index <= first;
-        cursors.iter().filter(of_run).max_by_key(|it| it.index).map(|it| (it.at, it.index))
+        let of_run =
+            |cursor: &&Cursor| (cursor.segment, cursor.from) == (run.segment, run.from) && cursor.index <= first;
+        let start = Cursor { segment: run.segment, from: run.from, index: run.head.index, at: run.from };
+        cursors.iter().filter(of_run).max_by_key(|cursor| cursor.index).copied().unwrap_or(start)
     }
 
     fn remember(&self, cursor: Cursor) {
@@ -143,20 +151,21 @@ impl<D: Disk> LogRepair<D> {
     /// used on any thread during the repair.
     #[must_use]
     pub fn readable_entries(&self) -> ReadableEntries<D> {
-        let read = self.laid.readable.last().map_or(self.base.index, |run| run.tail.index);
-        let named = self.laid.gaps.iter().filter_map(|filling| filling.gap.last).max().unwrap_or(0);
+        let read = self.state.readable.last().map_or(self.base.index, |run| run.tail.index);
+        let named = self.state.gaps.iter().filter_map(|filling| filling.gap.last).max().unwrap_or(0);
         ReadableEntries {
             disk: self.tolerant.inner().clone(),
             base: self.base.index,
             end: (!self.has_damaged_tail()).then_some(read.max(named)),
-            runs: self.laid.readable.as_slice().into(),
+            runs: self.state.readable.as_slice().into(),
             cursors: Arc::default(),
         }
     }
 
     /// Rescans the segments that were just replaced, because their entries may have moved.
     pub(super) fn update_readable(&mut self, group: usize) {
-        let (group, readable) = (&self.laid.builders[group].group, &mut self.laid.readable);
+        let group = &self.state.builders[group].group;
+        let readable = &mut self.state.readable;
         readable.retain(|run| !group.holds(run.segment));
         for target in &group.targets {
             // Skip a segment that cannot be read; opening the log will report the damage.

@@ -9,25 +9,25 @@ use crate::open::Surveyed;
 use crate::recovery::RecordsIn;
 use crate::repair::Place;
 use crate::repair::survey::{Part, Segment};
-use crate::repair::tolerant_disk::TolerantDisk;
+use crate::repair::tolerant_disk::{Refused, TolerantDisk};
 use crate::view::UNREADABLE;
 
 /// Records every unreadable block as damage of its segment, even if it held no records. Returns the
 /// unreadable ranges of spare files, which are not in `segments`.
 pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [Segment]) -> Vec<Place> {
     let mut prepared = Vec::new();
-    for refused in tolerant.refused() {
-        let (from, to, what) = (refused.from, refused.to, UNREADABLE);
-        let Some(segment) = segments.iter_mut().find(|segment| segment_name(segment.id) == refused.name) else {
-            prepared.extend(segment_of(&refused.name).map(|id| Place { segment: SegmentId(id), from, to }));
+    for Refused { name, from, to } in tolerant.refused() {
+        let Some(segment) = segments.iter_mut().find(|segment| segment_name(segment.id) == name) else {
+            prepared.extend(segment_of(&name).map(|id| Place { segment: SegmentId(id), from, to }));
             continue;
         };
+
         let known = segment.parts.iter().any(|(part, _)| match part {
             Part::Hidden(broken) | Part::Spare(broken) => broken.from <= from && to <= broken.to,
             _ => false,
         });
         if !known {
-            segment.parts.push((Part::spare(segment.id, from, to, what), 0));
+            segment.parts.push((Part::spare(segment.id, from, to, UNREADABLE), 0));
         }
     }
     prepared

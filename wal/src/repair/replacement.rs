@@ -86,8 +86,8 @@ impl<F: DiskFile> Replacement<F> {
     }
 
     fn closing_bytes(&self) -> u64 {
-        let items = (self.runs.len() + 1, self.memberships.len() + 1, self.points.len() + 1);
-        extent(Footer::payload_len(items.0, items.1, items.2)) + TRAILER_BYTES + SMALL_RECORD
+        let footer_len = Footer::payload_len(self.runs.len() + 1, self.memberships.len() + 1, self.points.len() + 1);
+        extent(footer_len) + TRAILER_BYTES + SMALL_RECORD
     }
 
     /// Appends an entry whose encoded frame is the concatenation of `pieces`. `known_commit` is the
@@ -102,8 +102,10 @@ impl<F: DiskFile> Replacement<F> {
         if head.len() < graven_frame::HEADER_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
+
         self.known_commit = self.known_commit.max(known_commit);
-        let (at, len) = (self.at, header.frame_len());
+        let at = self.at;
+        let len = header.frame_len();
         let mut prefix = self.prefix(RecordKind::Frame, at, len, header.body_crc);
         prefix.head_crc = head_crc(&head);
         self.put(&prefix.encode())?;
@@ -117,8 +119,7 @@ impl<F: DiskFile> Replacement<F> {
 
     fn index(&mut self, header: &Header, at: u64) {
         if self.points.last().is_none_or(|point| at - point.position >= POINT_SPACING) {
-            let (base_offset, timestamp_ms) = (header.base_offset, header.timestamp_ms);
-            self.points.push(Point { index: header.index, position: at, base_offset, timestamp_ms });
+            self.points.push(Point::of(header, at));
         }
         if self.runs.last().is_none_or(|run| run.term != header.term) {
             self.runs.push(TermRun { term: header.term, first_index: header.index });
@@ -131,7 +132,8 @@ impl<F: DiskFile> Replacement<F> {
 
     pub(crate) fn reset(&mut self, base: LogBase) -> io::Result<()> {
         self.small(RecordKind::Reset, &encode_reset(&base))?;
-        (self.tail, self.reset) = (base, Some(base));
+        self.tail = base;
+        self.reset = Some(base);
         Ok(())
     }
 
@@ -140,6 +142,7 @@ impl<F: DiskFile> Replacement<F> {
     pub(crate) fn close(&mut self, hard_state: HardState, known_commit: u64, log_base: LogBase) -> io::Result<()> {
         self.known_commit = self.known_commit.max(known_commit);
         self.write_hard_state(hard_state)?;
+
         let footer = Footer {
             reset: self.reset.is_some(),
             base: self.reset.unwrap_or(log_base),
@@ -153,6 +156,7 @@ impl<F: DiskFile> Replacement<F> {
             memberships: self.memberships.clone(),
             ..Footer::default()
         };
+
         let payload = footer.encode(&self.points);
         let at = self.at;
         let points_at = at + (PREFIX_BYTES + payload.len() - self.points.len() * crate::format::POINT_BYTES) as u64;
@@ -161,11 +165,13 @@ impl<F: DiskFile> Replacement<F> {
         self.put(&payload)?;
         let end = at + extent(payload.len());
         self.pad(end)?;
+
         let capacity = self.opening.capacity.max((end + TRAILER_BYTES).next_multiple_of(TWIN_BLOCK));
         let trailer = encode_trailer(at);
         let trailer_at = capacity - TRAILER_BYTES;
         let prefix = self.prefix(RecordKind::Trailer, trailer_at, trailer.len(), crc32fast::hash(&trailer));
         let trailer = [prefix.encode().as_slice(), &trailer].concat();
+
         self.settle(capacity, Some((trailer_at, trailer)))?;
         self.closed = Some(Closed { last: self.tail.index, points: self.points.clone(), points_at, end, capacity });
         Ok(())

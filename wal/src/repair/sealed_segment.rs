@@ -77,11 +77,13 @@ impl<D: Disk> Wal<D> {
         if self.repairing.upgrade().is_some() {
             return Err(refuse("another segment is being repaired"));
         }
+
         let index = self.shared.read();
-        let at = index.segments.iter().position(|there| there.view.id == segment.0);
+        let at = index.segments.iter().position(|indexed| indexed.view.id == segment.0);
         let at = at.ok_or(RepairError::Gone { segment })?;
         let next = index.segments.get(at + 1).ok_or_else(|| refuse("it is the active segment"))?.opened_at;
         let SegmentIndex { view, opened_at, .. } = &index.segments[at];
+
         let token = Arc::new(());
         self.repairing = Arc::downgrade(&token);
         Ok(SegmentRepair {
@@ -108,21 +110,29 @@ impl<D: Disk> Wal<D> {
         let segment = SegmentId(repair.id);
         let refuse = |what| RepairError::NotSealed { segment, what };
         let whole = repair.work.take().and_then(|mut work| work.builder.whole.pop());
-        let (Some(whole), Some(quarantine)) = (whole, repair.quarantine.take()) else {
+        let Some((whole, quarantine)) = whole.zip(repair.quarantine.take()) else {
             return Err(refuse("its replacement is not complete"));
         };
         let Some(closed) = whole.closed.clone() else { return Err(refuse("its replacement is not complete")) };
-        let is_it = |there: &SegmentIndex| there.view.id == repair.id && there.view.salt == repair.salt;
-        let before = self.shared.read().segments.iter().find(|there| is_it(there)).map(|there| Arc::clone(&there.view));
-        let Some(before) = before else {
+
+        let is_repaired = |indexed: &SegmentIndex| indexed.view.id == repair.id && indexed.view.salt == repair.salt;
+        let old_view = self
+            .shared
+            .read()
+            .segments
+            .iter()
+            .find(|indexed| is_repaired(indexed))
+            .map(|indexed| Arc::clone(&indexed.view));
+        let Some(old_view) = old_view else {
             // The segment was trimmed, so its replacement is not needed.
             self.disk.remove(&replacement_name(repair.id)).map_err(io_of("remove the replacement of", repair.id))?;
             return Err(RepairError::Gone { segment });
         };
+
         // Map the old file before the rename, because readers that already did their index lookup
         // hold positions in the old file. If mapping fails, those readers could not have read the
         // file anyway.
-        let _ = before.map();
+        let _ = old_view.map();
         if let Err(cause) = put_in_place(&self.disk, repair.id) {
             // It is unknown whether the rename is durable. After a failed sync of the directory,
             // later syncs prove nothing, so close the log.
@@ -130,17 +140,19 @@ impl<D: Disk> Wal<D> {
             self.close_for(Failure::at("put in place", repair.id, 0)(cause));
             return Err(io_of("put in place", repair.id)(kind.into()));
         }
+
         let view = View::new(repair.id, repair.salt, closed.capacity, closed.end, self.shared.maps());
         let mut index = self.shared.write();
-        let Some(there) = index.segments.iter_mut().find(|there| is_it(there)) else {
+        let Some(indexed) = index.segments.iter_mut().find(|indexed| is_repaired(indexed)) else {
             return Err(RepairError::Gone { segment });
         };
-        let capacity = there.capacity;
-        there.view = Arc::new(view);
-        there.points = points_of(&closed, there.last);
-        there.capacity = closed.capacity;
+        let capacity = indexed.capacity;
+        indexed.view = Arc::new(view);
+        indexed.points = points_of(&closed, indexed.last);
+        indexed.capacity = closed.capacity;
         drop(index);
-        self.shared.hold(before.release(), capacity);
+
+        self.shared.hold(old_view.release(), capacity);
         Counters::add(&self.counters.bytes_on_disk, closed.capacity.saturating_sub(capacity));
         Ok(quarantine)
     }
@@ -210,17 +222,23 @@ impl<D: Disk> SegmentRepair<D> {
         let ours = ours.filter(|opening| opening.base == self.opened_at);
         let mut segment = read_segment(&file, self.id, ours, true, &|_| false)?;
         segment.salt = Some(self.salt);
-        let behind = self.opening_of(self.id + 1)?.filter(|opening| opening.base == self.next);
-        let behind = behind.ok_or_else(|| refuse("the opening block of the next segment is damaged too"))?;
+
+        let next_opening = self.opening_of(self.id + 1)?.filter(|opening| opening.base == self.next);
+        let next_opening =
+            next_opening.ok_or_else(|| refuse("the opening block of the next segment is damaged too"))?;
         let next = self.tolerant.open(&segment_name(self.id + 1), None).map_err(io_of("open", self.id + 1))?;
         let mut stub = crate::repair::survey::lost_segment(self.id + 1, false, "");
-        (stub.there, stub.opening, stub.len) = (true, Some(behind), next.len().map_err(io_of("open", self.id + 1))?);
+        stub.file_exists = true;
+        stub.opening = Some(next_opening);
+        stub.len = next.len().map_err(io_of("open", self.id + 1))?;
         stub.parts.clear();
+
         let mut sequence = Sequence::new(self.opened_at);
-        let again = |run: &Run, index| entry_of(&self.tolerant, run, index);
-        sequence.segment(&segment, true, &again)?;
-        sequence.segment(&stub, false, &again)?;
+        let read_again = |run: &Run, index| entry_of(&self.tolerant, run, index);
+        sequence.segment(&segment, true, &read_again)?;
+        sequence.segment(&stub, false, &read_again)?;
         sequence.close().map_err(|_| refuse("its first entries replace earlier ones"))?;
+
         let segments = [segment, stub];
         let plan = plan(&sequence, &segments, self.opened_at, segments[0].len);
         let mut groups = plan.groups.into_iter();

@@ -14,6 +14,7 @@ use crate::error::{OpenError, SegmentId};
 use crate::log::follows;
 use crate::repair::After;
 use crate::repair::survey::{Broken, Part, Run, Segment};
+use crate::replay::Unanchored;
 use crate::types::{HardState, LogBase};
 
 /// The reconstructed content of a damaged log: runs of intact entries and ranges of missing entries
@@ -37,9 +38,7 @@ pub(crate) struct Sequence {
     /// entries.
     passed: Vec<Broken>,
     any_damage: bool,
-    /// The segment, file position and index of an entry whose predecessor was in a deleted segment.
-    /// The repair fails at this entry, unless a later reset record discards that part of the log.
-    unanchored: Option<(u64, u64, u64)>,
+    unanchored: Option<Unanchored>,
 }
 
 #[derive(Debug, Clone)]
@@ -109,20 +108,33 @@ impl Sequence {
     ///
     /// # Errors
     /// [`OpenError::WrongChain`] if the data is intact but from different logs; disk errors.
-    pub(crate) fn segment(&mut self, segment: &Segment, first: bool, again: &ReadAgain<'_>) -> Result<(), OpenError> {
+    pub(crate) fn segment(
+        &mut self,
+        segment: &Segment,
+        first: bool,
+        read_again: &ReadAgain<'_>,
+    ) -> Result<(), OpenError> {
         let id = segment.id;
         if let Some(opening) = &segment.opening {
             if !first {
-                self.anchor(opening.base, id, again)?;
+                self.anchor(opening.base, id, read_again)?;
             }
             self.known_commit = self.known_commit.max(opening.known_commit);
             self.add_hard_state(opening.hard_state);
         } else if first {
             // The first segment's header block is lost, and that block held the only copy of the
             // hard state at the start of the log.
-            let (from, to, room) = (0, 0, super::NO_LAST);
-            self.hidden.push(Broken { segment: id, from, to, room, frames_only: false, what: "the first opening" });
+
+            self.hidden.push(Broken {
+                segment: id,
+                from: 0,
+                to: 0,
+                room: super::NO_LAST,
+                frames_only: false,
+                what: "the first opening",
+            });
         }
+
         for (part, commit) in &segment.parts {
             match part {
                 Part::Hidden(broken) => {
@@ -146,10 +158,10 @@ impl Sequence {
                     self.any_damage = true;
                     self.spare.push(*broken);
                 }
-                Part::Run(run) => self.run(run, again)?,
+                Part::Run(run) => self.run(run, read_again)?,
                 Part::HardState(hard_state) => self.add_hard_state(*hard_state),
                 Part::Sealed(tail, hard_state) => {
-                    self.anchor(*tail, id, again)?;
+                    self.anchor(*tail, id, read_again)?;
                     self.add_hard_state(*hard_state);
                 }
                 Part::Reset(base) => self.reset(*base, id),
@@ -165,19 +177,20 @@ impl Sequence {
     /// # Errors
     /// As [`Sequence::segment`].
     pub(crate) fn close(&mut self) -> Result<(), OpenError> {
-        if let Some((segment, at, index)) = self.unanchored {
-            return Err(OpenError::WrongChain { segment: SegmentId(segment), at, index });
+        if let Some(entry) = self.unanchored {
+            return Err(entry.error());
         }
         if self.doubt.take().is_none() {
             return Ok(());
         }
+
         let places = std::mem::take(&mut self.passed);
-        let before = self.tail();
-        let Some(before) = before else { return Ok(()) };
+        let Some(before) = self.tail() else { return Ok(()) };
         if places.iter().all(|place| place.room < super::LEAST_FRAME_RECORD) && self.known_commit <= before.index {
             self.spare.extend(places);
             return Ok(());
         }
+
         let gap = Gap { before, first: before.index + 1, last: None, after: None, places, only_above: before.index };
         self.pieces.push(Piece::Gap(gap));
         Ok(())
@@ -189,13 +202,13 @@ impl Sequence {
     ///
     /// # Errors
     /// As [`Sequence::segment`].
-    pub(crate) fn end_before(&mut self, from: u64, again: &ReadAgain<'_>) -> Result<bool, OpenError> {
+    pub(crate) fn end_before(&mut self, from: u64, read_again: &ReadAgain<'_>) -> Result<bool, OpenError> {
         let gap = self.pieces.iter().find_map(|piece| match piece {
             Piece::Gap(gap) if gap.first == from => Some(gap.clone()),
             _ => None,
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
-        self.cut(from, again)?;
+        self.cut(from, read_again)?;
         // `cut` moved the damaged byte ranges of this gap (range of missing entries) to `spare`,
         // the list of harmless damage. Remove those ranges from `spare`, because the gap is added
         // back below.
@@ -222,7 +235,9 @@ impl Sequence {
             self.drop_piece(piece);
         }
         self.confirm();
-        (self.base, self.reset_in, self.unanchored) = (base, Some(segment), None);
+        self.base = base;
+        self.reset_in = Some(segment);
+        self.unanchored = None;
     }
 
     fn drop_piece(&mut self, piece: Piece) {
@@ -241,14 +256,14 @@ impl Sequence {
         self.spare.extend(passed);
     }
 
-    fn run(&mut self, run: &Run, again: &ReadAgain<'_>) -> Result<(), OpenError> {
+    fn run(&mut self, run: &Run, read_again: &ReadAgain<'_>) -> Result<(), OpenError> {
         let head = &run.head;
         let wrong = || OpenError::WrongChain { segment: SegmentId(run.segment), at: run.from, index: head.index };
         if head.index <= self.base.index {
             if self.reset_in.is_none() {
                 // These entries start before the log's first index. That is valid only if a later
                 // reset record discards them.
-                self.unanchored = Some((run.segment, run.from, head.index));
+                self.unanchored = Some(Unanchored { segment: run.segment, at: run.from, index: head.index });
                 return Ok(());
             }
             return Err(wrong());
@@ -256,19 +271,21 @@ impl Sequence {
         if self.unanchored.is_some() {
             return Ok(());
         }
-        match self.known(head.index - 1, again)? {
+
+        match self.known(head.index - 1, read_again)? {
             Known::Entry(before) if follows(&before, head).is_ok() => {
-                self.cut(head.index, again)?;
+                self.cut(head.index, read_again)?;
                 self.confirm();
             }
             Known::InGap if self.doubt.is_none() => {
-                self.cut(head.index, again)?;
+                self.cut(head.index, read_again)?;
                 if let Some(Piece::Gap(gap)) = self.pieces.last_mut() {
-                    (gap.last, gap.after) = (Some(head.index - 1), Some(After::Entry(*head)));
+                    gap.last = Some(head.index - 1);
+                    gap.after = Some(After::Entry(*head));
                 }
             }
             _ if self.doubt.is_none() => return Err(wrong()),
-            _ => self.open_gap(head.index - 1, head.term, After::Entry(*head), again, &wrong)?,
+            _ => self.open_gap(head.index - 1, head.term, After::Entry(*head), read_again, &wrong)?,
         }
         self.pieces.push(Piece::Run(run.clone()));
         Ok(())
@@ -276,7 +293,7 @@ impl Sequence {
 
     /// Handles a segment header or footer, which states that the log ended with the entry `base`
     /// when the header or footer was written.
-    fn anchor(&mut self, base: LogBase, segment: u64, again: &ReadAgain<'_>) -> Result<(), OpenError> {
+    fn anchor(&mut self, base: LogBase, segment: u64, read_again: &ReadAgain<'_>) -> Result<(), OpenError> {
         let wrong = || OpenError::WrongChain { segment: SegmentId(segment), at: 0, index: base.index };
         if self.unanchored.is_some() {
             return Ok(());
@@ -285,19 +302,21 @@ impl Sequence {
             self.confirm();
             return Ok(());
         }
+
         if base.index >= self.base.index
             && self.any_damage
-            && let Known::Entry(there) = self.known(base.index, again)?
-            && there == base
+            && let Known::Entry(entry) = self.known(base.index, read_again)?
+            && entry == base
         {
-            self.cut(base.index + 1, again)?;
+            self.cut(base.index + 1, read_again)?;
             self.confirm();
             return Ok(());
         }
+
         if self.doubt.is_none() {
             return Err(wrong());
         }
-        self.open_gap(base.index, base.term, After::Base(base), again, &wrong)
+        self.open_gap(base.index, base.term, After::Base(base), read_again, &wrong)
     }
 
     /// Adds a range of missing entries that ends at index `last`. `term` is the Raft term of the
@@ -307,12 +326,12 @@ impl Sequence {
         last: u64,
         term: u64,
         after: After,
-        again: &ReadAgain<'_>,
+        read_again: &ReadAgain<'_>,
         wrong: &dyn Fn() -> OpenError,
     ) -> Result<(), OpenError> {
         let certain = self.doubt.unwrap_or(self.base.index).max(self.base.index);
         let only_above = self.last_known_index();
-        self.cut(last + 1, again)?;
+        self.cut(last + 1, read_again)?;
         let floor = match self.tail() {
             Some(tail) if tail.term == term && tail.index < last => tail.index,
             _ => certain,
@@ -320,7 +339,8 @@ impl Sequence {
         if floor >= last || last <= self.base.index {
             return Err(wrong());
         }
-        self.cut(floor + 1, again)?;
+        self.cut(floor + 1, read_again)?;
+
         let mut places = Vec::new();
         let mut above = only_above;
         // Merge this range of missing entries with directly preceding missing ranges, unless a
@@ -334,6 +354,7 @@ impl Sequence {
             self.pieces.pop();
         }
         places.append(&mut self.passed);
+
         let before = self.tail().ok_or_else(wrong)?;
         self.doubt = None;
         let gap =
@@ -350,7 +371,7 @@ impl Sequence {
         }
     }
 
-    fn known(&self, index: u64, again: &ReadAgain<'_>) -> Result<Known, OpenError> {
+    fn known(&self, index: u64, read_again: &ReadAgain<'_>) -> Result<Known, OpenError> {
         if index == self.base.index {
             return Ok(Known::Entry(self.base));
         }
@@ -359,7 +380,7 @@ impl Sequence {
         match (piece, piece.tail()) {
             (_, Some(tail)) if tail.index == index => Ok(Known::Entry(tail)),
             (Piece::Run(run), Some(tail)) if index < tail.index => {
-                again(run, index).map(|(base, _)| Known::Entry(base))
+                read_again(run, index).map(|(base, _)| Known::Entry(base))
             }
             (Piece::Gap(gap), _) if gap.last.is_none_or(|last| index <= last) => Ok(Known::InGap),
             _ => Ok(Known::Nothing),
@@ -367,16 +388,18 @@ impl Sequence {
     }
 
     /// Removes all entries with an index of at least `from`.
-    fn cut(&mut self, from: u64, again: &ReadAgain<'_>) -> Result<(), OpenError> {
+    fn cut(&mut self, from: u64, read_again: &ReadAgain<'_>) -> Result<(), OpenError> {
         while self.pieces.last().is_some_and(|piece| piece.first() >= from) {
             if let Some(piece) = self.pieces.pop() {
                 self.drop_piece(piece);
             }
         }
+
         match self.pieces.last_mut() {
-            Some(Piece::Run(run)) if run.tail.index >= from => (run.tail, run.to) = again(run, from - 1)?,
+            Some(Piece::Run(run)) if run.tail.index >= from => (run.tail, run.to) = read_again(run, from - 1)?,
             Some(Piece::Gap(gap)) if gap.last.is_none_or(|last| last >= from) => {
-                (gap.last, gap.after) = (Some(from - 1), None);
+                gap.last = Some(from - 1);
+                gap.after = None;
             }
             // The entry after this range of missing entries was just removed, so that entry can no
             // longer be used to verify the range's last entry.

@@ -53,7 +53,7 @@ pub(crate) enum Part {
 pub(crate) struct Segment {
     pub(crate) id: u64,
     /// False if the segment's file is missing.
-    pub(crate) there: bool,
+    pub(crate) file_exists: bool,
     pub(crate) len: u64,
     pub(crate) opening: Option<Opening>,
     pub(crate) salt: Option<u64>,
@@ -65,10 +65,29 @@ pub(crate) struct Segment {
     pub(crate) footer: Option<Footer>,
     /// File position after the last intact record.
     pub(crate) end: u64,
-    /// For each membership entry: the file position of its frame, the frame's length, and its
-    /// index.
-    pub(crate) memberships: Vec<(u64, usize, u64)>,
-    pub(crate) highest: (u64, u64),
+    pub(crate) memberships: Vec<MembershipFrame>,
+    pub(crate) highest: Highest,
+}
+
+/// The location of a membership entry's frame in a segment file.
+#[derive(Debug)]
+pub(crate) struct MembershipFrame {
+    pub(crate) at: u64,
+    pub(crate) len: usize,
+    index: u64,
+}
+
+/// The highest log index and the highest Raft term seen. They may come from different records.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Highest {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+}
+
+impl Highest {
+    pub(crate) fn merge(self, other: Highest) -> Highest {
+        Highest { index: self.index.max(other.index), term: self.term.max(other.term) }
+    }
 }
 
 impl Part {
@@ -91,7 +110,7 @@ const REFUSED_END: &str = "the disk cannot read the end of the log";
 pub(crate) fn lost_segment(id: u64, closed: bool, what: &'static str) -> Segment {
     let broken = Broken { segment: id, from: 0, to: 0, room: NO_LAST, frames_only: false, what };
     let mut lost = empty(id, None, 0, closed);
-    lost.there = false;
+    lost.file_exists = false;
     lost.parts.push((Part::Hidden(broken), 0));
     lost
 }
@@ -99,7 +118,7 @@ pub(crate) fn lost_segment(id: u64, closed: bool, what: &'static str) -> Segment
 fn empty(id: u64, opening: Option<Opening>, len: u64, closed: bool) -> Segment {
     Segment {
         id,
-        there: true,
+        file_exists: true,
         len,
         salt: opening.map(|opening| opening.salt),
         opening,
@@ -108,7 +127,7 @@ fn empty(id: u64, opening: Option<Opening>, len: u64, closed: bool) -> Segment {
         footer: None,
         end: OPENING_BYTES,
         memberships: Vec::new(),
-        highest: (0, 0),
+        highest: Highest::default(),
     }
 }
 
@@ -131,6 +150,7 @@ pub(crate) fn read_segment<F: DiskFile>(
         let what = if len < OPENING_BYTES { SHORTER } else { "the opening block is damaged" };
         segment.parts.push((Part::spare(id, 0, OPENING_BYTES, what), 0));
     }
+
     let capacity = opening.map_or(len.max(OPENING_BYTES), |opening| opening.capacity);
     let mut walk = Walk {
         scanner: Scanner::new(file, id, segment.salt, len.min(capacity)),
@@ -148,8 +168,9 @@ pub(crate) fn read_segment<F: DiskFile>(
         // The segment is known to have been in use, but neither its header nor any record is left.
         walk.hide(OPENING_BYTES, capacity, "no record of this segment is left");
     }
+
     let Walk { mut segment, .. } = walk;
-    segment.memberships.sort_unstable_by_key(|(_, _, index)| *index);
+    segment.memberships.sort_unstable_by_key(|membership| membership.index);
     Ok(segment)
 }
 
@@ -188,6 +209,7 @@ impl<F: DiskFile> Walk<'_, F> {
                 }
             }
         }
+
         // The file ended without a footer. That counts as damage if the segment had been sealed, or
         // if the file is truncated.
         if self.segment.closed || self.segment.len < self.capacity {
@@ -203,9 +225,12 @@ impl<F: DiskFile> Walk<'_, F> {
         self.scanner.salt = Some(record.prefix.salt);
         self.segment.end = record.end;
         self.known_commit = self.known_commit.max(record.known_commit);
-        if let (Some((from, to)), true) = (record.healed, self.segment.closed) {
+        if self.segment.closed
+            && let Some((from, to)) = record.healed
+        {
             self.push(Part::spare(id, from, to, "one of two copies of a hard state is damaged"));
         }
+
         match record.content {
             Content::Frame(header) => self.take_frame(&record.prefix, header, record.end),
             Content::HardState(hard_state) => self.push(Part::HardState(hard_state)),
@@ -225,17 +250,21 @@ impl<F: DiskFile> Walk<'_, F> {
     fn take_frame(&mut self, prefix: &crate::format::Prefix, header: Header, end: u64) {
         let position = prefix.position;
         if header.kind == Kind::Membership {
-            self.segment.memberships.push((position + PREFIX_BYTES as u64, header.frame_len(), header.index));
+            let at = position + PREFIX_BYTES as u64;
+            self.segment.memberships.push(MembershipFrame { at, len: header.frame_len(), index: header.index });
         }
-        let (index, term) = self.segment.highest;
-        self.segment.highest = (index.max(header.index), term.max(header.term));
+        self.segment.highest = self.segment.highest.merge(Highest { index: header.index, term: header.term });
+
         let known = self.known_commit;
         if let Some((Part::Run(run), commit)) = self.segment.parts.last_mut()
             && follows(&run.tail, &header).is_ok()
         {
-            (run.tail, run.to, *commit) = (LogBase::after(&header), end, known);
+            run.tail = LogBase::after(&header);
+            run.to = end;
+            *commit = known;
             return;
         }
+
         let tail = LogBase::after(&header);
         let run = Run { segment: prefix.segment, salt: prefix.salt, from: position, to: end, head: header, tail };
         self.push(Part::Run(run));
@@ -246,7 +275,7 @@ impl<F: DiskFile> Walk<'_, F> {
     fn pass(&mut self, at: u64, probe: &Probe) -> Result<bool, OpenError> {
         let id = self.segment.id;
         let next = self.scanner.next_good(at, self.records_to).map_err(io_at("read", id, at))?;
-        let short = self.segment.there && self.segment.len < self.capacity;
+        let short = self.segment.file_exists && self.segment.len < self.capacity;
         if !self.segment.closed && !self.is_proven(at)? {
             if short {
                 self.pass_short_end(at, probe, next.is_some());
@@ -258,6 +287,7 @@ impl<F: DiskFile> Walk<'_, F> {
             }
             return Ok(false);
         }
+
         let what = probe.flaw();
         match next {
             Some(NextGood::Record(position)) => {
@@ -277,8 +307,8 @@ impl<F: DiskFile> Walk<'_, F> {
                 Ok(true)
             }
             None => {
-                let behind = self.scanner.behind(at).map_err(io_at("read", id, at))?;
-                let used_to = behind.cut_to(at).max(at + PREFIX_BYTES as u64).min(self.records_to.max(at));
+                let rest = self.scanner.scan_rest(at).map_err(io_at("read", id, at))?;
+                let used_to = rest.cut_to(at).max(at + PREFIX_BYTES as u64).min(self.records_to.max(at));
                 self.hide(at, if short { self.capacity } else { used_to }, if short { SHORTER } else { what });
                 if let Some((Part::Hidden(broken), _)) = self.segment.parts.last_mut() {
                     // The damage may have zeroed later records, so assume that the whole rest of
@@ -307,7 +337,7 @@ impl<F: DiskFile> Walk<'_, F> {
         let id = self.segment.id;
         let watermark = match self.watermark {
             Some(watermark) => watermark,
-            None => self.scanner.behind(at).map_err(io_at("read", id, at))?.watermark,
+            None => self.scanner.scan_rest(at).map_err(io_at("read", id, at))?.watermark,
         };
         self.watermark = Some(watermark);
         Ok(watermark > at)
@@ -325,16 +355,19 @@ impl<F: DiskFile> Walk<'_, F> {
 
     /// Checks that the trailer at the end of a sealed segment points to its footer.
     fn check_trailer(&mut self) -> Result<(), OpenError> {
-        let (id, capacity) = (self.segment.id, self.capacity);
+        let id = self.segment.id;
+        let capacity = self.capacity;
         if self.segment.footer.is_none() || self.segment.opening.is_none() && self.segment.len < OPENING_BYTES {
             return Ok(());
         }
+
         let at = capacity - TRAILER_BYTES;
         let probe = if self.segment.len < capacity {
             Probe::Bad(SHORTER)
         } else {
             self.scanner.probe(at).map_err(io_at("read", id, at))?
         };
+
         let footer_at = |found: u64| {
             let footer = self.segment.footer.as_ref();
             footer.is_some_and(|footer| {
@@ -364,6 +397,7 @@ fn record_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(Header, Record
     let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
     let len = file.len().map_err(io_at("open", id, 0))?;
     let mut scanner = Scanner::new(&file, id, Some(run.salt), len);
+
     let mut at = run.from;
     while at < run.to {
         let Probe::Good(record) = scanner.probe(at).map_err(io_at("read", id, at))? else { break };
@@ -382,8 +416,9 @@ fn record_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(Header, Record
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.
-pub(crate) fn behind<D: Disk>(disk: &D, run: &Run, origin: &LogBase) -> Result<Option<Run>, OpenError> {
-    if entry_of(disk, run, origin.index)?.0 != *origin {
+pub(crate) fn run_after<D: Disk>(disk: &D, run: &Run, origin: &LogBase) -> Result<Option<Run>, OpenError> {
+    let (entry, _) = entry_of(disk, run, origin.index)?;
+    if entry != *origin {
         return Ok(None);
     }
     let (head, record) = record_of(disk, run, origin.index + 1)?;

@@ -41,12 +41,12 @@ impl<D: Disk> TolerantDisk<D> {
     /// Whether an unreadable block was found at or after `at` in this file.
     pub(crate) fn refuses(&self, name: &str, at: u64) -> bool {
         let refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        refused.iter().any(|there| there.name == name && there.to > at)
+        refused.iter().any(|range| range.name == name && range.to > at)
     }
 
     /// Whether this byte of the file was found unreadable.
     pub(crate) fn refuses_at(&self, name: &str, at: u64) -> bool {
-        self.refused().iter().any(|there| there.name == name && (there.from..there.to).contains(&at))
+        self.refused().iter().any(|range| range.name == name && (range.from..range.to).contains(&at))
     }
 
     pub(crate) fn refused(&self) -> Vec<Refused> {
@@ -64,32 +64,33 @@ impl<F: DiskFile> TolerantFile<F> {
     fn note(&self, from: u64, to: u64) {
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(last) =
-            refused.iter_mut().find(|there| there.name == self.name && there.to >= from && there.from <= to)
+            refused.iter_mut().find(|range| range.name == self.name && range.to >= from && range.from <= to)
         {
-            (last.from, last.to) = (last.from.min(from), last.to.max(to));
+            last.from = last.from.min(from);
+            last.to = last.to.max(to);
         } else {
             refused.push(Refused { name: self.name.clone(), from, to });
         }
     }
 
     fn by_blocks(&self, at: u64, into: &mut [u8]) -> io::Result<usize> {
-        let there = self.file.len()?.saturating_sub(at).min(into.len() as u64) as usize;
+        let available = self.file.len()?.saturating_sub(at).min(into.len() as u64) as usize;
         let mut done = 0;
-        while done < there {
+        while done < available {
             let from = at + done as u64;
-            let some = ((BLOCK_BYTES - from % BLOCK_BYTES) as usize).min(there - done);
-            match self.file.read_at(from, &mut into[done..done + some]) {
-                Ok(read) if read == some => {}
+            let len = ((BLOCK_BYTES - from % BLOCK_BYTES) as usize).min(available - done);
+            match self.file.read_at(from, &mut into[done..done + len]) {
+                Ok(read) if read == len => {}
                 Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Err(error) if is_unreadable(&error) => {
-                    into[done..done + some].fill(REFUSED);
-                    self.note(from, from + some as u64);
+                    into[done..done + len].fill(REFUSED);
+                    self.note(from, from + len as u64);
                 }
                 Err(error) => return Err(error),
             }
-            done += some;
+            done += len;
         }
-        Ok(there)
+        Ok(available)
     }
 }
 
