@@ -125,6 +125,7 @@ pub fn encode_answer(answer: &Answer, out: &mut BytesMut) {
             (number as u8 + 1, 0, numbers)
         }
     };
+
     let text = truncated(&text);
     out.reserve(ANSWER_BYTES + text.len());
     out.put_u8(code);
@@ -152,13 +153,16 @@ pub fn decode_answer(bytes: &mut BytesMut) -> Result<Option<Answer>, &'static st
     if bytes.len() < ANSWER_BYTES + text_len {
         return Ok(None);
     }
+
     let code = bytes.get_u8();
     let outcome = if bytes.get_u8() == 0 { Outcome::Refused } else { Outcome::Unknown };
     bytes.advance(2);
     let count = bytes.get_u32_le();
-    let (session, sequence) = (bytes.get_u64_le(), bytes.get_u64_le());
+    let session = bytes.get_u64_le();
+    let sequence = bytes.get_u64_le();
     let numbers = [bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le()];
     let text = bytes.split_to(text_len);
+
     let result = match code {
         CODE_ACK => Ok(decode_ack(count, numbers)?),
         CODE_NOT_LEADER => {
@@ -168,18 +172,21 @@ pub fn decode_answer(bytes: &mut BytesMut) -> Result<Option<Answer>, &'static st
         CODE_GAP => Err(Rejection::Gap { expected: numbers[0] }),
         CODE_AGAIN => Err(Rejection::Again),
         CODE_UNSURE => Err(Rejection::Unsure),
-        number => {
-            let code = number.checked_sub(1).and_then(|at| ErrorCode::ALL.get(usize::from(at)));
-            let code = *code.ok_or("an answer has an unknown code")?;
-            let mut failure = Failure::refused(code, String::from_utf8_lossy(&text));
-            failure.outcome = outcome;
-            for (key, number) in DETAIL_KEYS.iter().zip(numbers).filter(|(_, number)| *number > 0) {
-                failure = failure.with(key, number - 1);
-            }
-            Err(Rejection::Failed(failure))
-        }
+        code => Err(Rejection::Failed(decode_failure(code, outcome, &text, numbers)?)),
     };
     Ok(Some(Answer { session, sequence, result }))
+}
+
+fn decode_failure(code: u8, outcome: Outcome, text: &[u8], details: [u64; 3]) -> Result<Failure, &'static str> {
+    let code = code.checked_sub(1).and_then(|at| ErrorCode::ALL.get(usize::from(at)));
+    let code = *code.ok_or("an answer has an unknown code")?;
+
+    let mut failure = Failure::refused(code, String::from_utf8_lossy(text));
+    failure.outcome = outcome;
+    for (key, number) in DETAIL_KEYS.iter().zip(details).filter(|(_, number)| *number > 0) {
+        failure = failure.with(key, number - 1);
+    }
+    Ok(failure)
 }
 
 fn decode_ack(count: u32, [first, term, timestamp]: [u64; 3]) -> Result<Ack, &'static str> {

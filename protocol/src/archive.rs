@@ -168,20 +168,21 @@ pub struct Compacted {
     /// The records before this offset may have replaced older ones. A replay that ends earlier may
     /// lack a key.
     pub end: u64,
-    /// The offset after the highest tombstone that was removed. A reader that continues before it
-    /// may keep a deleted key.
+    /// The offset after the highest tombstone that was removed. A reader that continues before this
+    /// offset may keep a deleted key.
     pub tombstones_end: u64,
 }
 
 impl Compacted {
-    /// The higher of each offset.
+    /// Combines two reports by taking the maximum of each field.
     #[must_use]
     pub fn max(self, other: Compacted) -> Compacted {
         Compacted { end: self.end.max(other.end), tombstones_end: self.tombstones_end.max(other.tombstones_end) }
     }
 
-    /// Decides how a replay goes on that has reached `end`, which has moved `moves` times before.
-    /// Returns its new end, or `None` if it has a true table.
+    /// Decides whether a replay that has reached the offset `end` must read further. `moves` counts
+    /// how often the replay's end has been extended already. Returns the new end, or `None` if the
+    /// replay has seen the value that every key had at `end`.
     ///
     /// # Errors
     /// `conflict`, if the replay cannot catch up with compaction.
@@ -199,7 +200,7 @@ impl Compacted {
         }
     }
 
-    /// The error of a read that has not seen a tombstone before it was removed.
+    /// The error for a read that missed a tombstone because compaction removed the tombstone first.
     #[must_use]
     pub fn missed_tombstone(self) -> Failure {
         let message = "compaction has removed a tombstone before the read reached it, so a deletion may be missing; \
@@ -230,8 +231,8 @@ pub struct RemovedTombstones {
 }
 
 impl RemovedTombstones {
-    /// Checks that a read can continue at the offset `next`, if it has missed none of the removals
-    /// up to `earlier`.
+    /// Checks that a read can continue at the offset `next`, given that the read is unaffected by
+    /// the removals in `earlier`, a previous report.
     ///
     /// # Errors
     /// `conflict`, if a tombstone at or after `next` may have been removed since.
@@ -250,4 +251,5 @@ pub fn compacted_work_queue() -> Failure {
     Failure::refused(ErrorCode::Usage, "a compacted stream cannot be a work queue")
 }
 
+/// How often a replay's end may be extended before the replay fails.
 const MOVES_MAX: u32 = 3;

@@ -18,11 +18,11 @@ pub struct VerifyBucket(pub Option<u64>);
 pub struct BucketVerdict {
     /// Number of objects in the cluster's folder.
     pub objects: u64,
-    /// Their total size.
+    /// Total size of the objects in the folder.
     pub bytes: u64,
     /// Number of needed objects that are missing or damaged.
     pub lost: u64,
-    /// A sentence about each of the first few.
+    /// A sentence about each of the first few missing or damaged objects.
     pub losses: Vec<String>,
     /// Why the run has not ended.
     pub failure: Option<String>,

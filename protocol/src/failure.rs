@@ -246,7 +246,9 @@ impl Failure {
     pub fn json_details(&self) -> serde_json::Map<String, serde_json::Value> {
         let value = |key: &str, detail: &Detail| match detail {
             Detail::Number(number) => serde_json::Value::from(*number),
-            Detail::Text(text) if key == "offsets" => text.split(',').filter_map(|it| it.parse::<u64>().ok()).collect(),
+            Detail::Text(text) if key == "offsets" => {
+                text.split(',').filter_map(|offset| offset.parse::<u64>().ok()).collect()
+            }
             Detail::Text(text) => text.as_str().into(),
         };
         self.details.iter().map(|(key, detail)| (key.clone(), value(key, detail))).collect()

@@ -122,6 +122,7 @@ impl ItemHead {
             ItemHead::Failed { len } => (7, len, 0, 0),
             ItemHead::StreamTrimmed { len, to } => (8, len, to, 0),
         };
+
         let mut bytes = BytesMut::with_capacity(ITEM_BYTES);
         bytes.put_u8(tag);
         bytes.put_u8(matches!(self, ItemHead::Gap { .. }).into());
@@ -139,10 +140,13 @@ impl ItemHead {
     /// The bytes are not a valid header.
     pub fn decode(bytes: [u8; ITEM_BYTES]) -> Result<ItemHead, &'static str> {
         let mut bytes = &bytes[..];
-        let (tag, flags) = (bytes.get_u8(), bytes.get_u8());
+        let tag = bytes.get_u8();
+        let flags = bytes.get_u8();
         bytes.advance(2);
         let len = bytes.get_u32_le() as usize;
-        let (a, b) = (bytes.get_u64_le(), bytes.get_u64_le());
+        let a = bytes.get_u64_le();
+        let b = bytes.get_u64_le();
+
         match tag {
             1 => Ok(ItemHead::Begin { from: a }),
             2 if (HEADER_BYTES..=MAX_FRAME_BYTES).contains(&len) => Ok(ItemHead::Frame { len }),

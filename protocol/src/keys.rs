@@ -69,7 +69,8 @@ impl KeyWrite {
     /// the value after it.
     #[must_use]
     pub fn request(&self) -> KeyRequest {
-        let (key, expected) = (self.key.clone(), self.expected);
+        let key = self.key.clone();
+        let expected = self.expected;
         let Some(value) = &self.value else { return KeyRequest::Delete { key, expected } };
         let value_bytes = value.len() as u32;
         match self.lease {

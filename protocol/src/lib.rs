@@ -612,6 +612,7 @@ pub fn role_needed(action: Action<'_>) -> Role {
             // Readers may restart a stream's time to live, because reading counts as using it.
             | Request::TouchStream { .. },
         ) => Role::Read,
+
         Action::Append
         | Action::PutSnapshot
         | Action::Unary(
@@ -625,6 +626,7 @@ pub fn role_needed(action: Action<'_>) -> Role {
             | Request::CloseStream { .. }
             | Request::DropStream { .. },
         ) => Role::Append,
+
         // Admin only: a backup exposes append sessions, and trimmed records that are still on disk.
         Action::Backup => Role::Admin,
         Action::Unary(

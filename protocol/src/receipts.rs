@@ -47,14 +47,21 @@ impl Receipt {
     pub fn signed_text(&self) -> String {
         let Receipt { cluster_id, stream, offset, log_offset, index, term, time, chain, signer, .. } = self;
         let mut text = format!("graven receipt 1\ncluster_id {cluster_id}\n");
+
         // Writing into a string cannot fail.
-        let _ = stream.iter().try_for_each(|stream| writeln!(text, "stream {stream}"));
+        if let Some(stream) = stream {
+            let _ = writeln!(text, "stream {stream}");
+        }
         let _ = write!(
             text,
             "offset {offset}\nlog_offset {log_offset}\nindex {index}\nterm {term}\ntime {time}\nchain {chain}\n"
         );
-        let _ = self.records.iter().try_for_each(|record| writeln!(text, "record {record}"));
-        let _ = self.synced.iter().try_for_each(|node| writeln!(text, "synced {node}"));
+        for record in &self.records {
+            let _ = writeln!(text, "record {record}");
+        }
+        for node in &self.synced {
+            let _ = writeln!(text, "synced {node}");
+        }
         text + "signer " + signer + "\n"
     }
 

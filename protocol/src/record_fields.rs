@@ -54,6 +54,7 @@ impl<'a> RecordFields<'a> {
             #[serde(default)]
             null: bool,
         }
+
         if !meta.starts_with(DEAD_LETTER_START) {
             return None;
         }
@@ -71,7 +72,8 @@ impl<'a> RecordFields<'a> {
     /// Encodes these fields and the producer's timestamp as record metadata.
     #[must_use]
     pub fn encode(&self, timestamp_ms: i64) -> Vec<u8> {
-        let (mut meta, key) = (Vec::new(), self.key.as_deref());
+        let mut meta = Vec::new();
+        let key = self.key.as_deref();
         RecordMeta { timestamp_ms, is_null: self.is_null, key, encoded_headers: &[] }.encode(&mut meta);
         self.headers.encode(&mut meta);
         meta
@@ -114,7 +116,8 @@ impl Headers<'_> {
 
     /// Iterates over copies of the headers' names and values.
     pub fn copied(&self) -> impl ExactSizeIterator<Item = (Bytes, Option<Bytes>)> + use<> {
-        let (encoded, mut at) = (Bytes::copy_from_slice(&self.encoded), 0);
+        let encoded = Bytes::copy_from_slice(&self.encoded);
+        let mut at = 0;
         (0..self.count).map(move |_| {
             let mut rest = &encoded[at..];
             let (name, value) = take_header(&mut rest).unwrap_or_default();
@@ -141,6 +144,7 @@ impl PartialEq for Headers<'_> {
 impl<'de> Deserialize<'de> for Headers<'_> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Pairs;
+
         impl<'de> Visitor<'de> for Pairs {
             type Value = Headers<'static>;
 
@@ -156,6 +160,7 @@ impl<'de> Deserialize<'de> for Headers<'_> {
                 Ok(headers)
             }
         }
+
         from.deserialize_seq(Pairs)
     }
 }
@@ -171,7 +176,9 @@ impl<'de> Deserialize<'de> for JsonBytes {
         struct Encoded {
             base64: String,
         }
+
         struct TextOrBase64;
+
         impl<'de> Visitor<'de> for TextOrBase64 {
             type Value = JsonBytes;
 
@@ -189,6 +196,7 @@ impl<'de> Deserialize<'de> for JsonBytes {
                 STANDARD.decode(base64).map(JsonBytes).map_err(invalid)
             }
         }
+
         from.deserialize_any(TextOrBase64)
     }
 }

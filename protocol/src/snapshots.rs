@@ -163,10 +163,12 @@ impl BlockHead {
     /// The bytes are not a valid header.
     pub fn decode(bytes: [u8; BLOCK_BYTES]) -> Result<BlockHead, &'static str> {
         let [tag, zeros @ .., l0, l1, l2, l3, c0, c1, c2, c3] = bytes;
-        let (len, crc) = (u32::from_le_bytes([l0, l1, l2, l3]) as usize, u32::from_le_bytes([c0, c1, c2, c3]));
+        let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
+        let crc = u32::from_le_bytes([c0, c1, c2, c3]);
         if zeros != [0; 3] {
             return Err("a block of a snapshot begins with bytes that must be zero");
         }
+
         match tag {
             1 if (1..=MAX_MESSAGE_BYTES).contains(&len) => Ok(BlockHead::Message { len, crc }),
             2 if (1..=CHUNK_BYTES).contains(&len) => Ok(BlockHead::Chunk { len, crc }),

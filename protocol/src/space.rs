@@ -1,12 +1,12 @@
-//! Disk space: what holds it, and what would free it.
+//! Reports on the use of disk space, and on ways to free space.
 
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 use crate::operation::{Operation, Semantics};
 
-/// The lowest feature level at which followers report their room, and at which the leader refuses
-/// new data before a disk is full.
+/// The lowest feature level at which followers report their free space, and at which the leader
+/// refuses new data before a disk is full.
 pub const SPACE_LEVEL: u32 = 13;
 
 /// The status field with the size of a node's file system.
@@ -47,11 +47,11 @@ pub struct SpaceUse {
 pub struct Hold {
     /// One word, such as `stream`, `cursor`, `snapshot` or `transaction`.
     pub kind: String,
-    /// Which stream, cursor, snapshot or transaction it is.
+    /// The name of the stream, cursor, snapshot or transaction.
     pub name: String,
     /// An estimate of the disk space that the hold keeps.
     pub bytes: u64,
-    /// What would release the hold, the most harmless remedy first. It contains no names, so that
+    /// Ways to release the hold, the most harmless one first. The text contains no names, so that
     /// every caller may see it.
     pub remedy: String,
 }

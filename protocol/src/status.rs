@@ -92,12 +92,15 @@ fn with_more<S: Serializer>(nodes: &[NodeStatus], to: S) -> Result<S::Ok, S::Err
         #[serde(flatten)]
         more: BTreeMap<&'a str, Option<Plain<'a>>>,
     }
+
     struct Plain<'a>(&'a NodeValue);
+
     impl Serialize for Plain<'_> {
         fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
             self.0.serialize_plain(to)
         }
     }
+
     to.collect_seq(nodes.iter().map(|status| {
         let more = status.more.iter().map(|(name, value)| (name.as_str(), value.as_ref().map(Plain)));
         Node { status, more: more.collect() }

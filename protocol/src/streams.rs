@@ -157,7 +157,8 @@ impl StreamHead {
         let StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len } =
             StreamHeadRef::decode(meta)?;
         let producer = producer.map(|ProducerRef { id, epoch, sequence }| Producer { id: id.into(), epoch, sequence });
-        let (name, order) = (name.into(), order.into());
+        let name = name.into();
+        let order = order.into();
         Some((StreamHead { name, closes, number, previous, jump, lock, producer, order }, len))
     }
 }
@@ -202,6 +203,7 @@ impl<'a> StreamHeadRef<'a> {
         for number in [self.number, self.previous, self.jump, self.lock] {
             out.extend(number.to_le_bytes());
         }
+
         put_text(self.name, out);
         put_text(self.order, out);
         if let Some(ProducerRef { id, epoch, sequence }) = self.producer {
@@ -209,6 +211,7 @@ impl<'a> StreamHeadRef<'a> {
             out.extend(sequence.to_le_bytes());
             put_text(id, out);
         }
+
         let len = (out.len() - start) as u16;
         out[start + 2..start + 4].copy_from_slice(&len.to_le_bytes());
     }
@@ -221,17 +224,22 @@ impl<'a> StreamHeadRef<'a> {
         let (numbers, mut rest) = meta.get(4..len)?.split_at_checked(NUMBERS_BYTES - 4)?;
         let [number, previous, jump, lock] =
             [0, 8, 16, 24].map(|at| numbers[at..at + 8].try_into().map_or(0, u64::from_le_bytes));
-        let (name, order) = (take_text(&mut rest)?, take_text(&mut rest)?);
+
+        let name = take_text(&mut rest)?;
+        let order = take_text(&mut rest)?;
         let producer = if flags & HAS_PRODUCER > 0 {
-            let (epoch, behind) = rest.split_first_chunk::<8>()?;
-            let (sequence, behind) = behind.split_first_chunk::<8>()?;
-            rest = behind;
-            let (epoch, sequence) = (u64::from_le_bytes(*epoch), u64::from_le_bytes(*sequence));
+            let (epoch, after) = rest.split_first_chunk::<8>()?;
+            let (sequence, after) = after.split_first_chunk::<8>()?;
+            rest = after;
+            let epoch = u64::from_le_bytes(*epoch);
+            let sequence = u64::from_le_bytes(*sequence);
             Some(ProducerRef { id: take_text(&mut rest)?, epoch, sequence })
         } else {
             None
         };
-        let (closes, lock) = (flags & CLOSES > 0, if flags & HAS_TIMESTAMP > 0 { 0 } else { lock });
+
+        let closes = flags & CLOSES > 0;
+        let lock = if flags & HAS_TIMESTAMP > 0 { 0 } else { lock };
         rest.is_empty().then_some(StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len })
     }
 }

@@ -80,7 +80,9 @@ impl Core {
         self.ballot.open();
         self.ballot.note(self.config.id, true);
         self.report_role();
-        let (term, last) = (self.hard.term, self.log.last_id());
+
+        let term = self.hard.term;
+        let last = self.log.last_id();
         for to in self.other_voters() {
             self.send(to, Message::PreVote { term, campaign: term.next(), last });
         }
@@ -96,7 +98,9 @@ impl Core {
         self.enter_term(self.hard.term.next(), Some(self.config.id));
         self.restart_election_timer();
         self.report_role();
-        let (term, last) = (self.hard.term, self.log.last_id());
+
+        let term = self.hard.term;
+        let last = self.log.last_id();
         let transfer = cause == Cause::Transfer;
         for to in self.other_voters() {
             self.send_after_persist(to, Message::Vote { term, last, transfer });
@@ -117,7 +121,7 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, campaign: Term, last: LogId) {
-        let granted = self.votes() && !self.hears_leader() && campaign > self.hard.term && self.is_complete(last);
+        let granted = self.votes() && !self.hears_leader() && campaign > self.hard.term && self.is_up_to_date(last);
         self.send(from, Message::PreVoteReply { term: self.hard.term, campaign, granted });
     }
 
@@ -126,13 +130,15 @@ impl Core {
         if term < self.hard.term || (self.hears_leader() && !transfer) {
             return self.send(from, Message::VoteReply { term: self.hard.term, granted: false });
         }
-        let deserves_vote = self.votes() && self.is_complete(last);
+
+        let deserves_vote = self.votes() && self.is_up_to_date(last);
         if term > self.hard.term {
             self.become_follower(term, deserves_vote.then_some(from), None);
         } else if deserves_vote && self.hard.vote.is_none() && self.leader.is_none() {
             self.hard.vote = Some(from);
             self.persist_hard_state();
         }
+
         if deserves_vote && self.hard.vote == Some(from) {
             self.restart_election_timer();
             // The reply waits for the sync, so no candidate counts a vote that a power failure
@@ -145,7 +151,7 @@ impl Core {
 
     /// Whether a candidate's log, which ends with `last`, is at least as up to date as this node's
     /// (Raft paper 5.4.1).
-    fn is_complete(&self, last: LogId) -> bool {
+    fn is_up_to_date(&self, last: LogId) -> bool {
         last >= self.log.last_id()
     }
 

@@ -45,7 +45,8 @@ impl CatchUp {
     fn is_limited(&mut self, now: Sample) -> bool {
         let before = *self.last_sample.get_or_insert(now);
         if now.at.since(before.at) >= SAMPLE_US {
-            let (acked, appended) = (now.acked - before.acked, now.appended - before.appended);
+            let acked = now.acked - before.acked;
+            let appended = now.appended - before.appended;
             self.clients_idle = appended == 0;
             self.unlimited |= acked < 2 * appended;
             self.last_sample = Some(now);
@@ -57,12 +58,12 @@ impl CatchUp {
 impl Core {
     /// Whether the follower `progress[at]` is catching up and limited to one append in flight.
     pub(crate) fn is_catch_up_limited(&mut self, at: usize) -> bool {
-        let (now, appended) = (self.now, self.appended_bytes);
         let follower = &mut self.progress[at];
         if follower.state != ProgressState::Replicate {
             follower.catch_up = CatchUp::default();
             return false;
         }
+
         if self.commit.0.saturating_sub(follower.matched.0) < FAR_ENTRIES {
             // The follower has caught up, so lift the rate limit for this connection. If it falls
             // behind again, it is merely slow, and a limit would make it slower.
@@ -71,7 +72,9 @@ impl Core {
         if follower.catch_up.unlimited || follower.path_bytes > u64::from(self.config.max_append_bytes) {
             return false;
         }
-        let is_limited = follower.catch_up.is_limited(Sample { at: now, acked: follower.acked_bytes, appended });
+
+        let sample = Sample { at: self.now, acked: follower.acked_bytes, appended: self.appended_bytes };
+        let is_limited = follower.catch_up.is_limited(sample);
         is_limited && !self.is_needed_now(self.progress[at].node)
     }
 
@@ -87,6 +90,7 @@ impl Core {
         if node == self.config.id {
             return !self.space.full;
         }
+
         let timeout_us = self.peer_timeout_us(node);
         self.progress.iter().find(|follower| follower.node == node).is_some_and(|follower| {
             let lacks = self.commit.0.saturating_sub(follower.counted().0);

@@ -26,7 +26,7 @@ pub struct Core {
     pub(crate) now: Tick,
     pub(crate) outputs: VecDeque<Output>,
     /// Role, term and leader as last reported to the driver in `Output::Role`.
-    reported: (Role, Term, Option<NodeId>),
+    reported: ReportedRole,
 
     pub(crate) hard: HardState,
     pub(crate) role: Role,
@@ -72,6 +72,13 @@ pub struct Core {
     pub(crate) abstaining: bool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ReportedRole {
+    role: Role,
+    term: Term,
+    leader: Option<NodeId>,
+}
+
 impl Core {
     /// Creates a follower from the state that was read from disk at startup.
     #[must_use]
@@ -80,12 +87,13 @@ impl Core {
         let first_token = rng.random();
         let log = Log::restore(&restored);
         let commit = restored.commit.min(log.last()).max(log.base().index);
+
         let mut core = Core {
             config,
             rng,
             now,
             outputs: VecDeque::new(),
-            reported: (Role::Follower, restored.hard_state.term, None),
+            reported: ReportedRole { role: Role::Follower, term: restored.hard_state.term, leader: None },
             hard: restored.hard_state,
             role: Role::Follower,
             leader: None,
@@ -112,6 +120,7 @@ impl Core {
             transfer: None,
             abstaining: false,
         };
+
         core.restart_election_timer();
         if core.commit > core.applied {
             core.outputs.push_back(Output::Commit { up_to: core.commit });
@@ -127,6 +136,7 @@ impl Core {
         self.tick_disk();
         self.tick_space();
         self.tick_reads();
+
         if self.role == Role::Leader {
             self.tick_leader();
         } else if self.now >= self.election_due {
@@ -162,6 +172,7 @@ impl Core {
         if message.term() > Term::MAX {
             return self.malformed(from, "a term that no cluster reaches");
         }
+
         // Requests for votes do not always raise the receiver's term (thesis 9.6, 4.2.3), so they
         // are handled before the terms are compared.
         match message {
@@ -177,15 +188,22 @@ impl Core {
             }
             _ => {}
         }
+
         let term = message.term();
         if term > self.hard.term {
             self.become_follower(term, None, None);
         } else if term < self.hard.term {
             return self.on_passed_term(from, &message);
         }
+
         if self.role == Role::Leader {
             self.on_heard(from);
         }
+        self.dispatch(from, message);
+    }
+
+    /// Handles a message of the current term.
+    fn dispatch(&mut self, from: NodeId, message: Message) {
         match message {
             Message::PreVoteReply { campaign, granted, .. } => self.on_pre_vote_reply(from, campaign, granted),
             Message::VoteReply { granted, .. } => self.on_vote_reply(from, granted),
@@ -267,18 +285,18 @@ impl Core {
     /// `vote` (Raft paper 5.1).
     pub(crate) fn become_follower(&mut self, term: Term, vote: Option<NodeId>, leader: Option<NodeId>) {
         debug_assert!(term >= self.hard.term);
-        let led = self.role == Role::Leader;
-        if led {
+        if self.role == Role::Leader {
             self.progress.clear();
             self.fail_reads();
         }
-        let stood = self.role != Role::Follower;
+
+        let was_follower = self.role == Role::Follower;
         self.role = Role::Follower;
         self.leader = leader;
         if term > self.hard.term {
             self.enter_term(term, vote);
         }
-        if stood {
+        if !was_follower {
             self.restart_election_timer();
         }
         self.report_role();
@@ -296,15 +314,16 @@ impl Core {
     /// Emits [`Output::Role`] if role, term or leader changed. Reads that were forwarded to the old
     /// leader fail.
     pub(crate) fn report_role(&mut self) {
-        let now = (self.role, self.hard.term, self.leader);
-        if now == self.reported {
+        let current = ReportedRole { role: self.role, term: self.hard.term, leader: self.leader };
+        if current == self.reported {
             return;
         }
-        if (now.1, now.2) != (self.reported.1, self.reported.2) {
+
+        if current.term != self.reported.term || current.leader != self.reported.leader {
             self.fail_forwarded_reads();
         }
-        self.reported = now;
-        self.outputs.push_back(Output::Role { role: now.0, term: now.1, leader: now.2 });
+        self.reported = current;
+        self.outputs.push_back(Output::Role { role: current.role, term: current.term, leader: current.leader });
         self.settle_transfer();
     }
 

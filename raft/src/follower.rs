@@ -40,6 +40,7 @@ impl Core {
         if !self.follow(from) {
             return;
         }
+
         if !well_formed(&head, &entries) {
             return self.malformed(from, "an append whose entries do not follow each other");
         }
@@ -48,6 +49,7 @@ impl Core {
         if head.prev.index >= self.log.base().index && !follows {
             return self.refuse_append(from, &head);
         }
+
         // Update the commit index before the entries are persisted, because each disk write also
         // records the commit index.
         self.learn_commit(head.commit);
@@ -63,6 +65,7 @@ impl Core {
         }
         self.verified = self.verified.max(Index(end).min(self.log.last()));
         self.learn_commit(head.commit);
+
         // The acknowledged entries may be in any disk write that is still in flight, so the reply
         // waits for all of those writes.
         self.send_after_persist(
@@ -133,6 +136,7 @@ impl Core {
             self.alarm(Alarm::TwoLeaders { term: self.hard.term, other: from });
             return false;
         }
+
         if self.role != Role::Follower || self.leader.is_none() {
             self.become_follower(self.hard.term, None, Some(from));
         }
@@ -150,8 +154,13 @@ impl Core {
     }
 
     pub(crate) fn heartbeat_reply(&self, round: u64) -> Message {
-        let (term, last, verified) = (self.hard.term, self.log.last(), self.verified);
-        Message::HeartbeatReply { term, round, last, verified, disk_full: self.space.full }
+        Message::HeartbeatReply {
+            term: self.hard.term,
+            round,
+            last: self.log.last(),
+            verified: self.verified,
+            disk_full: self.space.full,
+        }
     }
 
     pub(crate) fn on_commit(&mut self, from: NodeId, commit: Index) {
@@ -204,12 +213,14 @@ impl Core {
         if self.role == Role::Leader {
             return self.malformed(self.config.id, "an install on a leader");
         }
+
         let held = self.log.term_at(base.index);
         if held != Some(base.term) {
             if base.index <= self.commit {
                 let theirs = base.term;
                 return self.alarm(Alarm::Diverged { from: self.config.id, index: base.index, ours: held, theirs });
             }
+
             let from = self.log.base().index.next();
             if self.log.last() >= from {
                 self.outputs.push_back(Output::Truncated { from });
@@ -223,6 +234,7 @@ impl Core {
             // will succeed at the entry `base`, because that entry is committed.
             self.verified = Index(0);
         }
+
         if base.index > self.commit {
             self.set_commit(base.index);
         }
@@ -235,10 +247,13 @@ impl Core {
 /// neither decrease nor exceed the leader's term.
 fn well_formed(head: &AppendHead, entries: &[Entry]) -> bool {
     let mut before = head.prev;
-    entries.iter().all(|entry| {
+    for entry in entries {
         let follows = Some(entry.id.index.0) == before.index.0.checked_add(1) && entry.id.term >= before.term;
-        before = entry.id;
         let is_membership = entry.meta.kind == EntryKind::Membership;
-        follows && entry.id.term <= head.term && is_membership == entry.meta.membership.is_some()
-    }) && head.prev.term <= head.term
+        if !follows || entry.id.term > head.term || is_membership != entry.meta.membership.is_some() {
+            return false;
+        }
+        before = entry.id;
+    }
+    head.prev.term <= head.term
 }

@@ -52,7 +52,10 @@ impl Core {
     pub fn set_disk_full(&mut self, now: Tick, full: bool) {
         self.observe(now);
         let changed = std::mem::replace(&mut self.space.full, full) != full;
-        if let Some(leader) = self.leader.filter(|leader| changed && *leader != self.config.id) {
+        if changed
+            && let Some(leader) = self.leader
+            && leader != self.config.id
+        {
             // Tell the leader about the disk's state now. By the next heartbeat, a busy leader
             // could have filled the disk space that this follower reserves for entries in flight.
             let reply = self.heartbeat_reply(0);
@@ -79,11 +82,14 @@ impl Core {
         if !quorum::agreed(self.log.membership(), |node| self.has_space(node)) {
             return ClusterSpace::Nowhere;
         }
+
         let gave_up = |since: Tick| self.now.since(since) >= HAND_OVER_MAX_US;
-        match self.space.full {
-            false => ClusterSpace::Here,
-            true if self.space.handing_over_since.is_some_and(gave_up) => ClusterSpace::Nowhere,
-            true => ClusterSpace::Elsewhere,
+        if !self.space.full {
+            ClusterSpace::Here
+        } else if self.space.handing_over_since.is_some_and(gave_up) {
+            ClusterSpace::Nowhere
+        } else {
+            ClusterSpace::Elsewhere
         }
     }
 
@@ -121,6 +127,7 @@ impl Core {
             self.space.handing_over_since = None;
             return;
         }
+
         self.space.handing_over_since.get_or_insert(self.now);
         if self.transfer.is_some() || self.now < self.space.next_attempt {
             return;

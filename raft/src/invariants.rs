@@ -22,11 +22,15 @@ pub fn check_state(core: &Core) -> Result<(), String> {
 }
 
 fn check_pointers(core: &Core) -> Result<(), String> {
-    let (base, last) = (core.log.base().index, core.log.last());
+    let base = core.log.base().index;
+    let last = core.log.last();
     let order = [("base", base), ("applied", core.applied.max(base)), ("commit", core.commit), ("last", last)];
-    if let Some(pair) = order.windows(2).find(|pair| pair[0].1 > pair[1].1) {
-        return Err(format!("{} {} is above {} {}", pair[0].0, pair[0].1, pair[1].0, pair[1].1));
+    for ((name, index), (next_name, next_index)) in order.iter().zip(&order[1..]) {
+        if index > next_index {
+            return Err(format!("{name} {index} is above {next_name} {next_index}"));
+        }
     }
+
     if core.durable > last || core.verified > last {
         return Err(format!("durable {} or verified {} is above last {last}", core.durable, core.verified));
     }
@@ -76,12 +80,14 @@ pub fn check_step(before: &Core, after: &Core) -> Result<(), String> {
     if same_term && before.leader.is_some() && after.leader.is_some() && before.leader != after.leader {
         return Err(format!("two leaders in term {}: {:?}, {:?}", after.hard.term, before.leader, after.leader));
     }
+
     if after.commit < before.commit || after.applied < before.applied {
         return Err(format!("commit or applied fell: {} {}", after.commit, after.applied));
     }
     if same_term && after.verified < before.verified && after.log.base() == before.log.base() {
         return Err(format!("verified fell from {} to {}", before.verified, after.verified));
     }
+
     let kept = if same_term && before.role == Role::Leader { before.log.last() } else { before.commit };
     check_kept(before, after, kept)
 }

@@ -28,6 +28,7 @@ impl Core {
             return Err(ProposeError::Transferring { to: transfer.to });
         }
         self.check_membership(&meta)?;
+
         let id = self.append_own(meta);
         self.persist_entries(id.index);
         self.replicate_all();
@@ -53,10 +54,10 @@ impl Core {
     }
 
     fn append_own(&mut self, meta: EntryMeta) -> LogId {
-        let changes = meta.membership.is_some();
+        let changes_membership = meta.membership.is_some();
         self.appended_bytes += u64::from(meta.bytes);
         let index = self.log.append(self.hard.term, meta.membership);
-        if changes {
+        if changes_membership {
             self.sync_progress();
         }
         LogId { term: self.hard.term, index }
@@ -71,6 +72,7 @@ impl Core {
         self.progress.clear();
         self.sync_progress();
         self.report_role();
+
         let id = self.append_own(EntryMeta::plain(EntryKind::Noop, 0));
         self.term_start = id.index;
         self.outputs.push_back(Output::Noop { id });
@@ -81,12 +83,11 @@ impl Core {
 
     /// Starts tracking the replication progress of new members, and stops tracking removed ones.
     fn sync_progress(&mut self) {
-        let (id, last, now) = (self.config.id, self.log.last(), self.now);
         let members = self.log.membership().members();
         self.progress.retain(|follower| members.contains(&follower.node));
         for node in members {
-            if node != id && !self.progress.iter().any(|follower| follower.node == node) {
-                self.progress.push(Progress::new(node, last, now, self.config.window_bytes));
+            if node != self.config.id && !self.progress.iter().any(|follower| follower.node == node) {
+                self.progress.push(Progress::new(node, self.log.last(), self.now, self.config.window_bytes));
             }
         }
     }
@@ -105,14 +106,15 @@ impl Core {
         let Some(reached) = quorum::reached(self.log.membership(), counted) else {
             return;
         };
-        let own = self.log.term_at(reached) == Some(self.hard.term);
-        if reached <= self.commit || !own {
+        let is_own_term = self.log.term_at(reached) == Some(self.hard.term);
+        if reached <= self.commit || !is_own_term {
             return;
         }
+
         self.set_commit(reached);
         self.extend_transfer();
-        let outside = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
-        if outside {
+        let steps_down = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
+        if steps_down {
             // The committed membership no longer has this leader as a voter, so it steps down (Raft
             // paper 6). To save an election timeout, it first asks the most up-to-date follower to
             // stand for election (thesis 4.2.2). That request must be sent before the new commit
@@ -120,15 +122,17 @@ impl Core {
             self.hand_over_at_once();
             // Send the new commit index to all followers immediately, because this leader is
             // stepping down and will send nothing later.
-            let now = self.now.after(1);
-            self.progress.iter_mut().for_each(|follower| follower.read_until = now);
+            for follower in &mut self.progress {
+                follower.read_until = self.now.after(1);
+            }
         }
+
         for at in 0..self.progress.len() {
             self.maybe_append(at);
             self.maybe_send_commit(at);
         }
         self.maybe_start_round();
-        if outside {
+        if steps_down {
             self.become_follower(self.hard.term, None, None);
         }
     }
@@ -156,6 +160,7 @@ impl Core {
             // heartbeats would refuse to vote for a candidate that can reach a quorum.
             return self.become_follower(self.hard.term, None, None);
         }
+
         for at in 0..self.progress.len() {
             self.tick_follower(at);
         }
@@ -198,6 +203,7 @@ impl Core {
         if round > self.round {
             return self.malformed(from, "an answer to a heartbeat that was never sent");
         }
+
         self.progress[at].round = self.progress[at].round.max(round);
         self.progress[at].full = disk_full;
         self.watch_progress(at, verified);
@@ -212,7 +218,8 @@ impl Core {
 
     pub(crate) fn on_lost_entries(&mut self, at: usize, last: Index) {
         let follower = &mut self.progress[at];
-        let (node, matched) = (follower.node, follower.matched);
+        let node = follower.node;
+        let matched = follower.matched;
         follower.lost = Some(follower.lost.unwrap_or_default().max(matched));
         follower.matched = Index(0);
         self.alarm(Alarm::FollowerLostEntries { node, matched, last });

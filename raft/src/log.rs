@@ -35,13 +35,14 @@ impl Log {
     pub(crate) fn restore(restored: &Restored) -> Self {
         let base = restored.base;
         let mut runs = VecDeque::new();
-        let ends = restored.term_runs.iter().skip(1).map(|run| run.1).chain([restored.last.next()]);
+        let ends = restored.term_runs.iter().skip(1).map(|(_, first)| *first).chain([restored.last.next()]);
         for (&(term, first), end) in restored.term_runs.iter().zip(ends) {
             if end > base.index.next() {
                 let first = first.max(base.index.next());
                 runs.push_back(Run { term, first });
             }
         }
+
         let log = Self {
             base,
             last: restored.last.max(base.index),
@@ -113,7 +114,7 @@ impl Log {
         while self.runs.back().is_some_and(|run| run.first >= from) {
             self.runs.pop_back();
         }
-        while self.memberships.last().is_some_and(|entry| entry.0 >= from) {
+        while self.memberships.last().is_some_and(|(index, _)| *index >= from) {
             self.memberships.pop();
         }
         self.last = from.previous();
@@ -124,6 +125,7 @@ impl Log {
         let Some(id) = self.id_at(base).filter(|id| id.index > self.base.index) else {
             return;
         };
+
         while self.runs.get(1).is_some_and(|run| run.first <= base.next()) {
             self.runs.pop_front();
         }
@@ -133,7 +135,8 @@ impl Log {
         if base == self.last {
             self.runs.clear();
         }
-        let below = self.memberships.partition_point(|entry| entry.0 <= base);
+
+        let below = self.memberships.partition_point(|(index, _)| *index <= base);
         self.memberships.drain(..below.saturating_sub(1));
         self.base = id;
     }
@@ -141,7 +144,7 @@ impl Log {
     /// Drops the memberships that are older than the newest committed membership, because no
     /// truncation can bring them back into force.
     pub(crate) fn forget_memberships(&mut self, commit: Index) {
-        let committed = self.memberships.partition_point(|entry| entry.0 <= commit);
+        let committed = self.memberships.partition_point(|(index, _)| *index <= commit);
         self.memberships.drain(..committed.saturating_sub(1));
     }
 
@@ -176,6 +179,7 @@ impl Log {
             // follower will be offered a checkpoint.
             return hint.at.index;
         }
+
         let ours = self.conflict_hint(hint.at.index, hint.at.term);
         if ours.at.term == hint.at.term {
             if ours.at.index >= hint.first {
@@ -191,12 +195,12 @@ impl Log {
 
     /// The membership in force: the last one in the log, committed or not (Raft paper 6).
     pub(crate) fn membership(&self) -> &Membership {
-        self.memberships.last().map_or(&self.no_members, |entry| &entry.1)
+        self.memberships.last().map_or(&self.no_members, |(_, membership)| membership)
     }
 
     /// The log index of the newest membership entry; 0 if there is none.
     pub(crate) fn membership_index(&self) -> Index {
-        self.memberships.last().map_or(Index(0), |entry| entry.0)
+        self.memberships.last().map_or(Index(0), |(index, _)| *index)
     }
 
     pub(crate) fn memberships(&self) -> &[(Index, Membership)] {
@@ -221,6 +225,7 @@ impl Log {
         if self.runs.back().is_some_and(|run| run.first > self.last) {
             return Err(format!("the last run begins above last {}", self.last));
         }
+
         if self.memberships.windows(2).any(|pair| pair[0].0 >= pair[1].0) || self.membership_index() > self.last {
             return Err("memberships do not ascend, or pass the end".to_owned());
         }

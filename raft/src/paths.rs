@@ -96,5 +96,5 @@ impl Core {
 
 /// Cap on a reported round trip, so that one wild measurement delays a fail-over only by seconds.
 const ROUND_TRIP_MAX_US: u64 = 2_000_000;
-/// Number of stored round trips at which those of former members are discarded.
+/// Number of stored round trips at which the round trips of former members are discarded.
 const PEERS_MAX: usize = 32;

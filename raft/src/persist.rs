@@ -46,12 +46,14 @@ impl Core {
         let Some(done) = self.pending.pop_front() else {
             return;
         };
+
         if !self.disk_stalled() {
             self.disk = DiskWatch::default();
         }
         if done.term == self.hard.term {
             self.durable = self.durable.max(done.covers);
         }
+
         if self.role != Role::Leader && (done.hard_state || self.now >= self.election_due) {
             self.restart_election_timer();
         }
@@ -125,6 +127,7 @@ impl Core {
             self.disk.dead = true;
             self.alarm(Alarm::DiskDead { since });
         }
+
         if !self.disk_stalled() {
             return;
         }
@@ -144,6 +147,7 @@ impl Core {
             // No other voter could take over, so stepping down would only prolong the outage.
             return;
         }
+
         let successor = if self.disk.handed_over { None } else { self.best_follower() };
         match successor {
             Some(to) => {

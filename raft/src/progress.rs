@@ -225,6 +225,7 @@ impl Progress {
         if matched <= self.matched {
             return false;
         }
+
         self.matched = matched;
         self.next = self.next.max(matched.next());
         self.advanced_at = now;
@@ -262,15 +263,17 @@ impl Progress {
         if self.matched >= self.next || self.matched > last {
             return Err(format!("node {node}: matched {}, next {}, log ends at {last}", self.matched, self.next));
         }
+
         let outstanding = self.inflight.len() + usize::from(self.requested.is_some());
-        let most = match self.state {
+        let max_outstanding = match self.state {
             ProgressState::Probe => 1,
             ProgressState::Replicate => window_messages + 1,
             ProgressState::Snapshot => 0,
         };
-        if outstanding > most {
+        if outstanding > max_outstanding {
             return Err(format!("node {node}: {outstanding} appends outstanding in {:?}", self.state));
         }
+
         if self.inflight_bytes != self.inflight.iter().map(|sent| sent.bytes).sum::<u64>() {
             return Err(format!("node {node}: bytes in flight do not add up"));
         }

@@ -52,8 +52,8 @@ struct Waiting {
 
 #[derive(Debug, Clone, Copy)]
 enum Asker {
-    Here { id: u64 },
-    There { node: NodeId, token: u64 },
+    Local { id: u64 },
+    Remote { node: NodeId, token: u64 },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -96,12 +96,14 @@ impl Core {
         if waiting >= MAX_WAITING_READS {
             return Err(ReadError::Busy { waiting });
         }
+
         let deadline = self.now.after(self.read_timeout_us());
         if self.role == Role::Leader {
-            self.reads.waiting.push_back(Waiting { asker: Asker::Here { id }, deadline });
+            self.reads.waiting.push_back(Waiting { asker: Asker::Local { id }, deadline });
             self.maybe_start_round();
             return Ok(());
         }
+
         let Some(leader) = self.leader else {
             return Err(ReadError::NoLeader);
         };
@@ -134,12 +136,14 @@ impl Core {
         if token == READERS {
             return;
         }
+
         if follower.is_none() || self.reads.count() >= MAX_WAITING_READS {
             let reply = Message::ReadIndexReply { term: self.hard.term, token, index: None };
             return self.send(from, reply);
         }
+
         let deadline = self.now.after(self.read_timeout_us());
-        let asker = Asker::There { node: from, token };
+        let asker = Asker::Remote { node: from, token };
         self.reads.waiting.push_back(Waiting { asker, deadline });
         self.maybe_start_round();
     }
@@ -182,6 +186,7 @@ impl Core {
         if !quorum::agreed(self.log.membership(), heard) {
             return;
         }
+
         if let Some(round) = self.reads.round.take() {
             for read in round.reads {
                 self.answer(read, Some(round.index));
@@ -192,9 +197,9 @@ impl Core {
 
     fn answer(&mut self, read: Waiting, index: Option<Index>) {
         match (read.asker, index) {
-            (Asker::Here { id }, Some(index)) => self.outputs.push_back(Output::ReadReady { id, index }),
-            (Asker::Here { id }, None) => self.outputs.push_back(Output::ReadFailed { id }),
-            (Asker::There { node, token }, index) => {
+            (Asker::Local { id }, Some(index)) => self.outputs.push_back(Output::ReadReady { id, index }),
+            (Asker::Local { id }, None) => self.outputs.push_back(Output::ReadFailed { id }),
+            (Asker::Remote { node, token }, index) => {
                 self.send(node, Message::ReadIndexReply { term: self.hard.term, token, index });
             }
         }

@@ -36,12 +36,14 @@ impl Core {
         let Some(requested) = follower.requested.filter(ours).filter(|_| follower.epoch == epoch) else {
             return;
         };
+
         follower.requested = None;
         let last = last.clamp(requested.prev, self.log.last());
         if last == requested.prev && !requested.empty && follower.state == ProgressState::Replicate {
             follower.paused_until = Some(self.now.after(FULL_STREAM_RETRY_US));
             return;
         }
+
         follower.commit_sent = follower.commit_sent.max(requested.commit.min(last));
         follower.commit_due = None;
         let matched = follower.matched;
@@ -51,6 +53,7 @@ impl Core {
             // this append from disk.
             follower.next = last.next().max(matched.next());
         }
+
         self.maybe_append(at);
         self.maybe_send_commit(at);
     }
@@ -91,9 +94,8 @@ impl Core {
     /// window is never smaller than [`crate::Config::window_bytes`]. A `bytes` larger than one
     /// append also lifts the rate limit for a follower that is catching up.
     pub fn set_window(&mut self, to: NodeId, bytes: u64) {
-        let least = self.config.window_bytes;
         if let Some(at) = self.follower_at(to) {
-            self.progress[at].window_bytes = bytes.max(least);
+            self.progress[at].window_bytes = bytes.max(self.config.window_bytes);
             self.progress[at].path_bytes = bytes;
         }
     }
@@ -143,6 +145,7 @@ impl Core {
         if !follower.may_append(self.now, last, window_messages) {
             return;
         }
+
         let to = follower.node;
         let prev = follower.next.previous();
         let Some(term) = self.log.term_at(prev) else {
@@ -150,11 +153,16 @@ impl Core {
             self.outputs.push_back(Output::SnapshotNeeded { to });
             return;
         };
+
         // Restart the timer that detects a stuck follower, unless this append is a retry after a
         // full send buffer.
-        if follower.inflight.is_empty() && follower.paused_until.take().is_none() {
-            follower.advanced_at = self.now;
+        if follower.inflight.is_empty() {
+            let is_retry = follower.paused_until.take().is_some();
+            if !is_retry {
+                follower.advanced_at = self.now;
+            }
         }
+
         let probing = follower.state == ProgressState::Probe;
         let empty = prev == last || (probing && !follower.probe_with_entries);
         let room = follower.window_bytes.saturating_sub(follower.inflight_bytes);
@@ -162,6 +170,7 @@ impl Core {
         self.next_request += 1;
         follower.requested =
             Some(RequestedAppend { request, prev, empty, commit: self.commit, deadline: self.now.after(timeout_us) });
+
         let epoch = follower.epoch;
         self.outputs.push_back(Output::Append {
             to,
@@ -188,9 +197,14 @@ impl Core {
             follower.commit_due = None;
             return;
         }
-        if now >= follower.read_until && now < *follower.commit_due.get_or_insert(now.after(COMMIT_DELAY_US)) {
-            return;
+
+        if now >= follower.read_until {
+            let due = *follower.commit_due.get_or_insert(now.after(COMMIT_DELAY_US));
+            if now < due {
+                return;
+            }
         }
+
         follower.commit_due = None;
         follower.commit_sent = commit;
         let to = follower.node;
@@ -206,15 +220,17 @@ impl Core {
         if matched > self.log.last() {
             return self.malformed(from, "an acknowledgement past the end of the leader's log");
         }
+
         let now = self.now;
         let deadline = now.after(self.append_timeout_us(from));
         let follower = &mut self.progress[at];
         if follower.epoch != epoch {
             return;
         }
+
         let grew = follower.on_matched(now, matched);
         follower.paused_until = None;
-        // On a slow link, an append waits for those before it. Its timeout restarts with each
+        // On a slow link, an append waits behind earlier appends. Its timeout restarts with each
         // acknowledgement, so that this wait is not taken for a loss.
         if grew && let Some(oldest) = follower.inflight.front_mut() {
             oldest.deadline = deadline;
@@ -225,6 +241,7 @@ impl Core {
         if grew {
             self.maybe_commit();
         }
+
         // Look the follower up again: this node has stepped down if it just committed its own
         // removal.
         let Some(at) = self.follower_at(from) else {
@@ -254,11 +271,13 @@ impl Core {
         let Some(sent) = sent.filter(|_| follower.epoch == epoch) else {
             return;
         };
+
         // The follower has lost entries: its log is shorter than the index that it had acknowledged
         // before this append was sent.
         if last < sent.matched {
             self.on_lost_entries(at, last);
         }
+
         let meet = self.log.prev_after_conflict(hint);
         let follower = &mut self.progress[at];
         follower.become_probe(meet.next());
@@ -282,6 +301,7 @@ impl Core {
             }
             follower.probe_with_entries = false;
         }
+
         self.maybe_append(at);
         if self.progress[at].commit_due.is_some() {
             self.maybe_send_commit(at);
@@ -296,9 +316,11 @@ impl Core {
     /// restarted follower needs the probe because it commits nothing until an append has matched
     /// its log against the leader's.
     pub(crate) fn watch_progress(&mut self, at: usize, verified: Index) {
-        let (now, last) = (self.now, self.log.last());
+        let now = self.now;
+        let last = self.log.last();
         let timeout = 2 * self.append_timeout_us(self.progress[at].node);
         let follower = &mut self.progress[at];
+
         let stuck = follower.matched < last && now.since(follower.advanced_at) >= timeout;
         let restarted = verified < follower.matched && follower.inflight.is_empty() && follower.requested.is_none();
         if follower.state == ProgressState::Replicate && (stuck || restarted) {
@@ -306,6 +328,7 @@ impl Core {
             follower.advanced_at = now;
             follower.probe_with_entries = false;
         }
+
         follower.paused_until = None;
         self.maybe_append(at);
     }

@@ -43,6 +43,7 @@ impl Core {
         if to == self.config.id || !self.log.membership().is_voter(to) {
             return Err(TransferError::NotAVoter { to });
         }
+
         self.begin_transfer(to);
         Ok(())
     }
@@ -53,8 +54,8 @@ impl Core {
         self.maybe_send_timeout_now();
     }
 
-    /// Gives a transfer four more round trips after each commit, because a slow link needs long
-    /// for the entries in flight. No new entries are proposed, so the commits end.
+    /// Gives a transfer four more round trips after each commit, because the entries in flight take
+    /// a long time on a slow link. No new entries are proposed, so the extensions end.
     pub(crate) fn extend_transfer(&mut self) {
         if let Some(mut transfer) = self.transfer.take() {
             transfer.deadline = transfer.deadline.max(self.now.after(4 * self.round_trip_us(transfer.to)));
@@ -65,10 +66,12 @@ impl Core {
     /// Asks the target of the leadership transfer to stand for election, once the target holds the
     /// leader's whole log durably.
     pub(crate) fn maybe_send_timeout_now(&mut self) {
-        let (term, last) = (self.hard.term, self.log.last_id());
+        let term = self.hard.term;
+        let last = self.log.last_id();
         let Some(transfer) = self.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent) else {
             return;
         };
+
         let target = self.progress.iter().find(|follower| follower.node == transfer.to);
         if target.is_some_and(|target| target.counted() == last.index) {
             transfer.timeout_now_sent = true;
@@ -106,7 +109,8 @@ impl Core {
     /// Asks a voter to stand for election immediately, because this leader is stepping down. The
     /// voter must hold the whole log durably.
     pub(crate) fn hand_over_at_once(&mut self) {
-        let (term, last) = (self.hard.term, self.log.last_id());
+        let term = self.hard.term;
+        let last = self.log.last_id();
         let complete = |successor: &NodeId| {
             self.progress.iter().any(|follower| follower.node == *successor && follower.counted() == last.index)
         };

@@ -53,6 +53,7 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Released::default()),
         opened => opened.map_err(failed("open", NAME))?,
     };
+
     let mut blocks = [Block::Nothing; 2];
     for (at, block) in (0..).zip(&mut blocks) {
         let mut bytes = [0; RECORD_BYTES];
@@ -61,6 +62,7 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
             read => Block::decode(&bytes[..read.map_err(failed("read", NAME))?]),
         };
     }
+
     let found = blocks.iter().map(|block| block.record()).max_by_key(|found| (found.index, found.base.is_some()));
     let damaged = blocks.iter().filter(|block| **block == Block::Damaged).count();
     Ok(Released { damaged, alike: blocks[0] == blocks[1], ..found.unwrap_or_default() })
@@ -117,6 +119,7 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
         Ordering::Equal => (index, base.or(found.base)),
         Ordering::Greater => (index, base),
     };
+
     let file = match disk.open(NAME, Some(WriteMode::Buffered)) {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
             make(disk)?;
@@ -125,6 +128,7 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
         opened => opened,
     };
     let file = file.map_err(failed("open", NAME))?;
+
     // Write whole blocks: a partial write to an unreadable block would fail.
     let mut bytes = encode(index, base);
     bytes.resize(BLOCK_BYTES as usize, 0);
@@ -177,7 +181,9 @@ fn encode(index: u64, base: Option<LogBase>) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Option<Block> {
     let word = |at: usize| bytes.get(at..at + 8)?.try_into().ok().map(u64::from_le_bytes);
-    let (index, term, chain) = (word(16)?, word(24)?, Chain(word(32)?));
+    let index = word(16)?;
+    let term = word(24)?;
+    let chain = Chain(word(32)?);
     let base = LogBase { index, term, chain, next_offset: word(40)?, timestamp_ms: word(48)? };
     let base = (term > 0).then_some(base);
     (bytes == encode(index, base)).then_some(Block::Record { index, base })

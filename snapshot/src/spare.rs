@@ -1,7 +1,7 @@
 //! Keeps space for the next checkpoint on a disk that is filling up.
 //!
 //! A log is deleted only up to a checkpoint. If segments and archive files took the last free
-//! bytes, a node could neither save nor install one, and would stay full.
+//! bytes, a node could neither save nor install a checkpoint, and would stay full.
 
 use graven_wal::{Disk, DiskFile, WriteMode};
 
@@ -10,7 +10,7 @@ use crate::store::{CheckpointError, failed, name_of, remove_if_there, stored};
 /// A file without content, which is deleted when a checkpoint does not fit.
 pub(crate) const SPARE: &str = "checkpoint.reserve";
 
-/// A disk with more free space needs no such file.
+/// A disk with more free space needs no reserve file.
 const SCARCE_BYTES: u64 = 1 << 30;
 
 /// Sets aside somewhat more space than the newest checkpoint takes, if space is scarce and that

@@ -64,7 +64,7 @@ pub fn name_of(index: u64) -> String {
 
 /// Maps a failed read to an error. An unreadable sector counts as a damaged file; any other failure
 /// is an I/O error.
-fn unread(name: &str) -> impl FnOnce(io::Error) -> CheckpointError {
+fn read_error(name: &str) -> impl FnOnce(io::Error) -> CheckpointError {
     let name = name.to_owned();
     move |cause| match is_unreadable(&cause) {
         true => CheckpointError::Flawed { name, flaw: Flaw::Unreadable },
@@ -202,38 +202,39 @@ pub fn read_base<D: Disk>(disk: &D, index: u64) -> Result<LogBase, CheckpointErr
 fn head<D: Disk>(disk: &D, name: &str) -> Result<LogBase, CheckpointError> {
     let file = disk.open(name, None).map_err(failed("open", name))?;
     let mut head = [0; HEADER_BYTES];
-    let have = file.read_at(0, &mut head).map_err(unread(name))?;
+    let have = file.read_at(0, &mut head).map_err(read_error(name))?;
     let flawed = |flaw| CheckpointError::Flawed { name: name.to_owned(), flaw };
     Head::decode(&head[..have]).map(|head| head.base).map_err(flawed)
 }
 
-fn read<D: Disk>(disk: &D, name: &str, most: usize) -> Result<Vec<u8>, CheckpointError> {
+fn read<D: Disk>(disk: &D, name: &str, max_bytes: usize) -> Result<Vec<u8>, CheckpointError> {
     let file = disk.open(name, None).map_err(failed("open", name))?;
     let len = file.len().map_err(failed("read the length of", name))?;
     // Read at most one byte more than the size limit, which is enough to detect a file that is too
     // long.
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX).min(most + 1)];
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX).min(max_bytes + 1)];
     // Retry once: the error may be temporary, and this may be the only checkpoint.
-    file.read_exact_at(0, &mut bytes).or_else(|_| file.read_exact_at(0, &mut bytes)).map_err(unread(name))?;
+    file.read_exact_at(0, &mut bytes).or_else(|_| file.read_exact_at(0, &mut bytes)).map_err(read_error(name))?;
     Ok(bytes)
 }
 
-/// Durably removes up to `most` checkpoints with a log index below `index`, oldest first. Returns
-/// whether more such checkpoints remain.
+/// Durably removes up to `max_count` checkpoints with a log index below `index`, oldest first.
+/// Returns whether more such checkpoints remain.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
-pub fn forget<D: Disk>(disk: &D, index: u64, most: usize) -> Result<bool, CheckpointError> {
+pub fn forget<D: Disk>(disk: &D, index: u64, max_count: usize) -> Result<bool, CheckpointError> {
     let below: Vec<u64> = stored(disk)?.into_iter().filter(|stored| *stored < index).collect();
     if below.is_empty() {
         return Ok(false);
     }
-    for old in below.iter().take(most) {
+
+    for old in below.iter().take(max_count) {
         assert!(*old < index, "the log needs the checkpoint {old}");
         remove_if_there(disk, &name_of(*old))?;
     }
     disk.sync_dir().map_err(failed("sync the directory of", PREFIX))?;
-    Ok(below.len() > most)
+    Ok(below.len() > max_count)
 }
 
 /// Renames a damaged checkpoint, so that it is not used but can be inspected. Returns the new name.
@@ -258,6 +259,7 @@ pub fn move_above<D: Disk>(disk: &D, last: u64, into: &str) -> Result<usize, Che
     if above.is_empty() {
         return Ok(0);
     }
+
     disk.create_dir(into).map_err(failed("create the directory", into))?;
     for index in &above {
         let name = name_of(*index);

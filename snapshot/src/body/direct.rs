@@ -46,8 +46,8 @@ impl DerefMut for Aligned {
 /// written at file offset `at`. The range may be empty.
 pub(super) fn whole_blocks(at: u64, len: usize) -> Range<usize> {
     let begin = (at.next_multiple_of(DIRECT_BYTES) - at) as usize;
-    let behind = ((at + len as u64) % DIRECT_BYTES) as usize;
-    begin.min(len)..len.saturating_sub(behind).max(begin.min(len))
+    let tail_len = ((at + len as u64) % DIRECT_BYTES) as usize;
+    begin.min(len)..len.saturating_sub(tail_len).max(begin.min(len))
 }
 
 #[cfg(test)]

@@ -60,6 +60,7 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
     // A file that cannot be opened is removed in one step.
     let file = disk.open(file_name, Some(WriteMode::Buffered)).ok();
     remove(disk, file_name)?;
+
     let Some(file) = file else { return Ok(()) };
     let mut len = file.len().unwrap_or(0);
     while len > GIVEN_BACK_BYTES {
@@ -147,12 +148,13 @@ pub fn sweep<D: Disk>(disk: &D, mut keep: impl FnMut(&Info) -> bool) -> Result<S
     let mut swept = Swept::default();
     let mut names = names(disk)?;
     names.sort_unstable();
+
     for name in names {
-        let unfinished = name.strip_suffix(UNFINISHED).is_some_and(|of| of == OWN_UNFINISHED || is_body(of));
-        let partial = name.strip_suffix(PARTIAL).filter(|of| is_body(of));
-        if let Some(of) = partial {
+        let unfinished = name.strip_suffix(UNFINISHED).is_some_and(|stem| stem == OWN_UNFINISHED || is_body(stem));
+        let partial = name.strip_suffix(PARTIAL).filter(|stem| is_body(stem));
+        if let Some(stem) = partial {
             match disk.open(&name, None).map_err(failed("open", &name)).and_then(|file| info_of(&file, &name)) {
-                Ok(info) if info.header.file_name() == of && keep(&info) => {
+                Ok(info) if info.header.file_name() == stem && keep(&info) => {
                     swept.partial.push(info);
                     continue;
                 }
@@ -165,6 +167,7 @@ pub fn sweep<D: Disk>(disk: &D, mut keep: impl FnMut(&Info) -> bool) -> Result<S
             swept.removed.push(name);
         }
     }
+
     if !swept.removed.is_empty() {
         disk.sync_dir().map_err(failed("sync the directory of", SNAPSHOT_PREFIX))?;
     }

@@ -202,7 +202,7 @@ pub(super) fn failed(operation: &'static str, file: &str) -> impl FnOnce(io::Err
 
 /// Maps a failed read to an error. An unreadable sector is reported as damage, described by `flaw`;
 /// any other failure is an I/O error.
-pub(super) fn unread(file: &str, flaw: BodyFlaw) -> impl FnOnce(io::Error) -> BodyError {
+pub(super) fn read_error(file: &str, flaw: BodyFlaw) -> impl FnOnce(io::Error) -> BodyError {
     move |cause| if is_unreadable(&cause) { flawed(file)(flaw) } else { failed("read", file)(cause) }
 }
 

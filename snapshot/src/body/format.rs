@@ -175,10 +175,13 @@ impl Header {
         if !is_sealed(header) {
             return Err(BodyFlaw::Sum { part: "header" });
         }
-        let (version, features) = (u32::from_le_bytes(field(header, 8)), u32::from_le_bytes(field(header, 12)));
+
+        let version = u32::from_le_bytes(field(header, 8));
+        let features = u32::from_le_bytes(field(header, 12));
         if version != BODY_FORMAT_VERSION || features != 0 {
             return Err(BodyFlaw::Newer { version, features });
         }
+
         let name_end = NAME_AT + usize::from(header[56]);
         let (name, zero) = match header[..HEADER_BYTES - 4].split_at_checked(name_end) {
             Some((before, zero)) => (&before[NAME_AT..], zero),
@@ -187,6 +190,7 @@ impl Header {
         if !is_name(name) || zero.iter().any(|byte| *byte != 0) {
             return Err(BodyFlaw::Field { part: "name" });
         }
+
         let id = u64::from_le_bytes(field(header, 32));
         if id == 0 {
             return Err(BodyFlaw::Field { part: "id" });
@@ -258,6 +262,7 @@ impl Info {
         let have = bytes.len() as u64;
         let (header, footer) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(BodyFlaw::Short { have })?;
         let parsed = Header::decode(header)?;
+
         let footer: &[u8; FOOTER_BYTES] = match footer.try_into() {
             Ok(footer) => footer,
             Err(_) if footer.len() < FOOTER_BYTES => return Err(BodyFlaw::Short { have }),
@@ -266,6 +271,7 @@ impl Info {
         if !footer.starts_with(DONE) || !is_sealed(footer) || footer[32..36] != header[HEADER_BYTES - 4..] {
             return Err(BodyFlaw::Sum { part: "footer" });
         }
+
         let bytes = u64::from_le_bytes(field(footer, 16));
         let info = Info { header: parsed, bytes, digest: u64::from_le_bytes(field(footer, 24)) };
         let claimed = u64::from_le_bytes(field(footer, 8));
@@ -309,6 +315,7 @@ pub(super) fn chunk_head(id: u64, number: u64, bytes: &[u8]) -> [u8; CHUNK_HEAD_
     place[16..].copy_from_slice(&len);
     sum.update(&place);
     sum.update(bytes);
+
     let mut head = [0; CHUNK_HEAD_BYTES];
     head[..4].copy_from_slice(&len);
     head[4..].copy_from_slice(&sum.finalize().to_le_bytes());

@@ -49,12 +49,13 @@ impl<D: Disk> Partial<D> {
         if info.bytes > BODY_BYTES_MAX {
             return Err(BodyError::Length { file: name, have: info.bytes, expected: BODY_BYTES_MAX });
         }
-        let there = match disk.open(&name, Some(WriteMode::Buffered)).map_err(failed("open", &name)) {
+
+        let existing = match disk.open(&name, Some(WriteMode::Buffered)).map_err(failed("open", &name)) {
             Ok(file) => info_of(&file, &name).map(|found| (found == info).then_some(file)),
             Err(error) if error.is_missing() => Ok(None),
             Err(error) => Err(error),
         };
-        match there {
+        match existing {
             Ok(Some(file)) => Partial::resume(disk, file, name, info, options),
             Ok(None) | Err(BodyError::Flawed { .. }) => Partial::begin(disk, name, info, options),
             Err(error) => Err(error),
@@ -76,7 +77,9 @@ impl<D: Disk> Partial<D> {
 
     fn resume(disk: &D, file: D::File, name: String, info: Info, options: Options) -> Result<Partial<D>, BodyError> {
         let out = Paced::resume(disk, file, name, options);
-        let (mut digest, mut next, mut chunk) = (Digest::new(), 0, Vec::new());
+        let mut digest = Digest::new();
+        let mut next = 0;
+        let mut chunk = Vec::new();
         while next < info.chunks() {
             chunk.resize(CHUNK_HEAD_BYTES + info.chunk_bytes(next), 0);
             match out.file().read_exact_at(chunk_at(next), &mut chunk) {
@@ -143,12 +146,14 @@ impl<D: Disk> Partial<D> {
         let Some(direct) = self.direct.as_mut().filter(|_| !blocks.is_empty()) else {
             return self.out.write(at, &mut [IoSlice::new(chunk)]);
         };
+
         let memory = &mut direct.memory[..blocks.len()];
         memory.copy_from_slice(&chunk[blocks.clone()]);
         self.out.write_direct(&direct.file, at + blocks.start as u64, memory)?;
         for end in [0..blocks.start, blocks.end..chunk.len()] {
             self.out.write(at + end.start as u64, &mut [IoSlice::new(&chunk[end])])?;
         }
+
         direct.unsynced += chunk.len() as u64;
         let step = self.out.sync_bytes().saturating_mul(DIRECT_STEPS);
         if step > 0 && direct.unsynced >= step {
@@ -170,7 +175,9 @@ impl<D: Disk> Partial<D> {
         if let Some(wanted) = self.wanted() {
             return Err(BodyError::Incomplete { file: self.out.name().to_owned(), wanted });
         }
-        let (have, expected) = (self.digest.value(), self.info.digest);
+
+        let have = self.digest.value();
+        let expected = self.info.digest;
         if have != expected {
             let flaw = BodyFlaw::Digest { have, expected };
             return Err(self.out.give_up(|file| flawed(&file)(flaw)));

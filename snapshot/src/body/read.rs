@@ -7,7 +7,7 @@ use bytes::Bytes;
 use graven_wal::{DIRECT_BYTES, Disk, DiskFile, WriteMode};
 
 use super::direct::Aligned;
-use super::error::{BodyError, BodyFlaw, failed, flawed, unread};
+use super::error::{BodyError, BodyFlaw, failed, flawed, read_error};
 use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_BYTES, Info, chunk_at, chunk_holds};
 
 /// An open snapshot. Its content stays readable until this reader is dropped, even if the file is
@@ -43,8 +43,16 @@ impl<D: Disk> BodyReader<D> {
         // Opening for direct I/O needs write permission. If opening fails, reads go through the
         // page cache.
         let direct = disk.open(file_name, Some(WriteMode::Direct)).ok();
-        let (name, digest, buffer) = (file_name.to_owned(), Digest::new(), Vec::new());
-        Ok(BodyReader { file, direct, name, info, digest, next: 0, buffer, taken: 0 })
+        Ok(BodyReader {
+            file,
+            direct,
+            name: file_name.to_owned(),
+            info,
+            digest: Digest::new(),
+            next: 0,
+            buffer: Vec::new(),
+            taken: 0,
+        })
     }
 
     /// The snapshot's header and footer, which were verified when the file was opened.
@@ -83,10 +91,12 @@ impl<D: Disk> BodyReader<D> {
     /// Returns `None` for a damaged chunk, and for the last chunk, which is not block-aligned. The
     /// caller then falls back to [`BodyReader::load`], which reports any error.
     fn load_past_cache(&self, number: u64) -> Option<Bytes> {
-        let (at, len) = (chunk_at(number), CHUNK_HEAD_BYTES + self.info.chunk_bytes(number));
+        let at = chunk_at(number);
+        let len = CHUNK_HEAD_BYTES + self.info.chunk_bytes(number);
         let begin = at - at % DIRECT_BYTES;
         let end = (at + len as u64).next_multiple_of(DIRECT_BYTES);
         let direct = self.direct.as_ref().filter(|_| number < self.info.chunks() && end <= self.info.file_bytes())?;
+
         let mut memory = Aligned::new((end - begin) as usize);
         direct.read_exact_at(begin, &mut memory).ok()?;
         let before = (at - begin) as usize;
@@ -112,19 +122,23 @@ impl<D: Disk> BodyReader<D> {
         if self.next == self.info.chunks() {
             return Ok(false);
         }
+
         let mut buffer = std::mem::take(&mut self.buffer);
         self.taken = 0;
         self.load(self.next, &mut buffer)?;
         self.digest.update(&buffer[CHUNK_HEAD_BYTES..]);
         if self.next + 1 == self.info.chunks() {
-            let (have, expected) = (self.digest.value(), self.info.digest);
+            let have = self.digest.value();
+            let expected = self.info.digest;
             if have != expected {
                 // `self.buffer` stays empty, so that the unverified bytes are never returned.
                 return Err(flawed(&self.name)(BodyFlaw::Digest { have, expected }));
             }
         }
+
         self.next += 1;
-        (self.buffer, self.taken) = (buffer, CHUNK_HEAD_BYTES);
+        self.buffer = buffer;
+        self.taken = CHUNK_HEAD_BYTES;
         Ok(true)
     }
 
@@ -133,6 +147,7 @@ impl<D: Disk> BodyReader<D> {
             into.clear();
             return Ok(());
         }
+
         let len = CHUNK_HEAD_BYTES + self.info.chunk_bytes(number);
         if into.capacity() < len {
             // `vec!` gets zeroed memory from the system, which is cheaper than zeroing the buffer
@@ -140,8 +155,9 @@ impl<D: Disk> BodyReader<D> {
             *into = vec![0; len];
         }
         into.resize(len, 0);
+
         let read = self.file.read_exact_at(chunk_at(number), into);
-        read.map_err(unread(&self.name, BodyFlaw::Chunk { number }))?;
+        read.map_err(read_error(&self.name, BodyFlaw::Chunk { number }))?;
         match chunk_holds(&self.info, number, into) {
             true => Ok(()),
             false => Err(flawed(&self.name)(BodyFlaw::Chunk { number })),
@@ -193,8 +209,7 @@ fn open<D: Disk>(disk: &D, file_name: &str) -> Result<(D::File, Info), BodyError
         return Err(flawed(file_name)(BodyFlaw::Other));
     }
     if info.bytes == 0 && info.digest != Digest::new().value() {
-        let (have, expected) = (Digest::new().value(), info.digest);
-        return Err(flawed(file_name)(BodyFlaw::Digest { have, expected }));
+        return Err(flawed(file_name)(BodyFlaw::Digest { have: Digest::new().value(), expected: info.digest }));
     }
     Ok((file, info))
 }
@@ -205,15 +220,17 @@ pub(super) fn info_of<F: DiskFile>(file: &F, name: &str) -> Result<Info, BodyErr
     if len < INFO_BYTES as u64 {
         // The file is too short for this format. Decode its header anyway, so that a file of a
         // newer format is reported as newer, and not as truncated.
-        let have = file.read_at(0, &mut bytes).map_err(unread(name, BodyFlaw::Unreadable { part: "header" }))?;
+        let have = file.read_at(0, &mut bytes).map_err(read_error(name, BodyFlaw::Unreadable { part: "header" }))?;
         let flaw = super::Header::decode(&bytes[..have]).err();
         return Err(flawed(name)(flaw.unwrap_or(BodyFlaw::Short { have: len })));
     }
+
     let (header, footer) = bytes.split_at_mut(HEADER_BYTES);
-    file.read_exact_at(0, header).map_err(unread(name, BodyFlaw::Unreadable { part: "header" }))?;
+    file.read_exact_at(0, header).map_err(read_error(name, BodyFlaw::Unreadable { part: "header" }))?;
     super::Header::decode(header).map_err(flawed(name))?;
     let read = file.read_exact_at(len - FOOTER_BYTES as u64, footer);
-    read.map_err(unread(name, BodyFlaw::Unreadable { part: "footer" }))?;
+    read.map_err(read_error(name, BodyFlaw::Unreadable { part: "footer" }))?;
+
     let info = Info::decode(&bytes).map_err(flawed(name))?;
     if info.file_bytes() != len {
         let flaw =

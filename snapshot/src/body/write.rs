@@ -104,6 +104,7 @@ impl<D: Disk> BodyWriter<D> {
         if let Some(bytes) = expected.filter(|bytes| *bytes > BODY_BYTES_MAX) {
             return Err(BodyError::Length { file: temporary, have: bytes, expected: BODY_BYTES_MAX });
         }
+
         remove_if_there(disk, &temporary)?;
         let space = expected.map(|bytes| Info { header: header.clone(), bytes, digest: 0 }.file_bytes());
         let mut out = Stream::of(Paced::create(disk, temporary, options, space)?)?;
@@ -130,12 +131,13 @@ impl<D: Disk> BodyWriter<D> {
     /// [`BodyError`]; the file was closed and removed.
     pub fn put(&mut self, mut bytes: &[u8]) -> Result<(), BodyError> {
         self.out.file.check_open()?;
-        let most = self.expected.unwrap_or(BODY_BYTES_MAX);
+        let max_bytes = self.expected.unwrap_or(BODY_BYTES_MAX);
         let have = self.bytes.saturating_add(bytes.len() as u64);
-        if have > most {
-            return Err(self.out.file.give_up(|file| BodyError::Length { file, have, expected: most }));
+        if have > max_bytes {
+            return Err(self.out.file.give_up(|file| BodyError::Length { file, have, expected: max_bytes }));
         }
         self.bytes = have;
+
         while !bytes.is_empty() {
             if self.buffer.is_empty() && bytes.len() >= CHUNK_BYTES {
                 // A whole chunk needs no copy into the buffer.
@@ -144,8 +146,8 @@ impl<D: Disk> BodyWriter<D> {
                 bytes = rest;
                 continue;
             }
-            let (some, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - self.buffer.len()));
-            self.buffer.extend_from_slice(some);
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_BYTES - self.buffer.len()));
+            self.buffer.extend_from_slice(part);
             bytes = rest;
             if self.buffer.len() == CHUNK_BYTES {
                 self.write_buffer()?;
@@ -169,6 +171,7 @@ impl<D: Disk> BodyWriter<D> {
         if !self.buffer.is_empty() {
             self.write_buffer()?;
         }
+
         let info = Info { header: self.header.clone(), bytes: self.bytes, digest: self.digest.value() };
         let footer = info.footer(&info.header.encode());
         self.out.push(&footer)?;
@@ -242,9 +245,9 @@ impl<D: Disk> Stream<D> {
 
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), BodyError> {
         while !bytes.is_empty() {
-            let (some, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - self.filled));
-            self.block[self.filled..self.filled + some.len()].copy_from_slice(some);
-            self.filled += some.len();
+            let (part, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - self.filled));
+            self.block[self.filled..self.filled + part.len()].copy_from_slice(part);
+            self.filled += part.len();
             bytes = rest;
             if self.filled == BLOCK_BYTES {
                 match &self.direct {
@@ -341,6 +344,7 @@ impl<D: Disk> Paced<D> {
         while admitted < bytes {
             admitted += self.admit(bytes - admitted)?;
         }
+
         let written = self.file.write_vectored_at(at, slices);
         self.done("write", written)?;
         if self.options.sync_bytes > 0 {
@@ -369,12 +373,12 @@ impl<D: Disk> Paced<D> {
     /// to write the file's metadata.
     pub(super) fn write_direct(&mut self, file: &D::File, mut at: u64, mut blocks: &[u8]) -> Result<(), BodyError> {
         while !blocks.is_empty() {
-            let (now, later) = blocks.split_at(self.admit(blocks.len())?);
-            let written = file.write_at(at, now);
+            let (part, rest) = blocks.split_at(self.admit(blocks.len())?);
+            let written = file.write_at(at, part);
             self.done("write", written)?;
             self.tell_written();
-            at += now.len() as u64;
-            blocks = later;
+            at += part.len() as u64;
+            blocks = rest;
         }
         Ok(())
     }
@@ -382,15 +386,15 @@ impl<D: Disk> Paced<D> {
     /// Waits for the rate limit and checks the free disk space. Returns how many of `bytes` may be
     /// written now: all of them, or a multiple of the block size.
     fn admit(&mut self, bytes: usize) -> Result<usize, BodyError> {
-        let now = self.options.pace.as_mut().map_or(bytes, |pace| pace.admit(bytes));
-        let now = now.max(1).next_multiple_of(DIRECT_BYTES as usize).min(bytes);
-        if self.granted < now as u64 {
-            self.grant((now as u64).max(SYNC_BYTES))?;
+        let admitted = self.options.pace.as_mut().map_or(bytes, |pace| pace.admit(bytes));
+        let admitted = admitted.max(1).next_multiple_of(DIRECT_BYTES as usize).min(bytes);
+        if self.granted < admitted as u64 {
+            self.grant((admitted as u64).max(SYNC_BYTES))?;
         }
         if self.granted != u64::MAX {
-            self.granted -= now as u64;
+            self.granted -= admitted as u64;
         }
-        Ok(now)
+        Ok(admitted)
     }
 
     fn tell_written(&mut self) {
