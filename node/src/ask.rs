@@ -10,7 +10,7 @@ use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 use tokio::sync::{oneshot, watch};
 
 use super::refused::{Refused, client_error};
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 use crate::input::Input;
 use crate::replica_requests::ReplicaRequest;
 
@@ -23,21 +23,21 @@ use crate::replica_requests::ReplicaRequest;
 /// # Cancel safety
 /// Dropping the future does not cancel the request.
 pub(crate) async fn ask(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     start: impl FnOnce(&mut Replica, Now, RequestId) + Send + 'static,
 ) -> Result<Answer, Refused> {
     let stopping = "the node is stopping; ask another one";
     let (request, reply) = ReplicaRequest::new(start);
-    let sent = context.inputs.send(Input::Request(request)).await;
+    let sent = log.inputs.send(Input::Request(request)).await;
     sent.map_err(|_| Failure::refused(ErrorCode::Unavailable, stopping))?;
     Ok(reply.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, stopping))??)
 }
 
 /// Proposes a command that changes replicated state, such as keys or locks, and waits for the
 /// result. Fails unless this node is the leader.
-pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
+pub(crate) async fn submit(log: &ReplicatedLog, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
     let by = submitter(caller);
-    ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
+    ask(log, move |replica, now, request| replica.submit(now, request, by, command)).await
 }
 
 /// Converts the caller to the replica's `Submitter`. Unrestricted admins are exempt from quotas.
@@ -75,31 +75,31 @@ pub(crate) fn response(answer: Answer) -> Response {
 /// # Errors
 /// The node is stopping.
 pub(crate) async fn look<T: Send + 'static>(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     look: impl FnOnce(&Replica) -> T + Send + 'static,
 ) -> Result<T, Failure> {
     let stopping = || Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let (reply, seen) = oneshot::channel();
     // The send fails if the client has disconnected, and the result is then discarded.
     let look = Box::new(move |replica: &Replica| drop(reply.send(look(replica))));
-    context.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
+    log.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
     seen.await.map_err(|_| stopping())
 }
 
 /// Liveness check: whether the protocol thread handles a no-op within `within`. That thread never
 /// blocks, so even a second's delay is abnormal.
-pub(crate) async fn answers(context: &NodeContext, within: Duration) -> bool {
-    matches!(tokio::time::timeout(within, look(context, |_| ())).await, Ok(Ok(())))
+pub(crate) async fn answers(log: &ReplicatedLog, within: Duration) -> bool {
+    matches!(tokio::time::timeout(within, look(log, |_| ())).await, Ok(Ok(())))
 }
 
 /// Runs the closure `at` on the replica's state, once this node has caught up with everything that
 /// was acknowledged before the call.
 pub(crate) async fn look_linearizable<T: Send + 'static>(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     at: impl FnOnce(&Replica) -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    read_index(context).await?;
-    look(context, at).await
+    read_index(log).await?;
+    look(log, at).await
 }
 
 /// Waits until everything acknowledged before the call is readable on this node. Returns a log
@@ -107,26 +107,26 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
 ///
 /// # Errors
 /// No leader confirmed the read, this node lags too far behind, or it is stopping.
-pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
+pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
     Box::pin(async move {
         let reached = async {
             // The replica replies when this node has applied everything below the read index.
-            let answer = match ask(context, |replica, now, request| replica.read_index(now, request)).await {
+            let answer = match ask(log, |replica, now, request| replica.read_index(now, request)).await {
                 Err(Refused::Rejected(Rejection::ReadFailed | Rejection::NotLeader { leader: None }))
-                    if context.exclusion().is_some() =>
+                    if log.exclusion().is_some() =>
                 {
-                    return Err(Failure::refused(ErrorCode::Unavailable, context.no_leader()));
+                    return Err(Failure::refused(ErrorCode::Unavailable, log.no_leader()));
                 }
                 answer => answer?,
             };
             let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
             // Also wait until the node's published `view` has reached the offset of the read index.
             // The protocol thread may reply before it publishes the view.
-            let mut view = context.view.clone();
+            let mut view = log.view.clone();
             let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
             Ok(next_offset)
         };
-        let limit = BEHIND_MAX + 8 * context.peer_status.longest_round_trip();
+        let limit = BEHIND_MAX + 8 * log.peer_status.longest_round_trip();
         let behind = || {
             let message =
                 format!("this node did not catch up with the others within {} s; ask another one", limit.as_secs());
@@ -142,13 +142,13 @@ const BEHIND_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if this node lacks records that were acknowledged a second ago. The failure makes this
 /// node's subscribers switch to another node.
-pub(crate) fn check_up_to_date(context: &NodeContext) -> BoxFuture<'_, Result<(), Failure>> {
+pub(crate) fn check_up_to_date(log: &ReplicatedLog) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
         let check = async {
-            let limit = LEADERLESS_MAX + 12 * context.peer_status.longest_round_trip();
-            until_led(context.leader.clone(), limit, || read_index(context)).await.map(drop)
+            let limit = LEADERLESS_MAX + 12 * log.peer_status.longest_round_trip();
+            until_led(log.leader.clone(), limit, || read_index(log)).await.map(drop)
         };
-        context.up_to_date.get((), CHECK_AGAIN, check).await
+        log.up_to_date.get((), CHECK_AGAIN, check).await
     })
 }
 

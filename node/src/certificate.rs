@@ -48,7 +48,7 @@ pub fn is_refusal(cause: &std::io::Error) -> bool {
 pub(crate) async fn keep_current(context: Weak<NodeContext>) {
     let mut check = CertificateCheck::default();
     while let Some(context) = context.upgrade() {
-        check.run(&context.config, &context.tls).await;
+        check.run(&context.local.config, &context.local.tls).await;
         drop(context);
         tokio::time::sleep(RELOAD_EVERY).await;
     }

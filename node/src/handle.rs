@@ -81,107 +81,107 @@ impl NodeHandle {
 
     /// The configuration that the node started with.
     pub fn config(&self) -> &NodeConfig {
-        &self.context.config
+        &self.context.local.config
     }
 
     /// The ids of the cluster and of this node.
     pub fn identity(&self) -> graven_wal::Identity {
-        self.context.identity
+        self.context.local.identity
     }
 
     /// The node's TLS identity, which picks up renewed certificates.
     pub fn tls(&self) -> &TlsIdentity {
-        &self.context.tls
+        &self.context.local.tls
     }
 
     /// Time since the node's startup began.
     pub fn uptime(&self) -> Duration {
-        self.context.started.elapsed()
+        self.context.local.started.elapsed()
     }
 
     /// The node's role, term and log positions.
     pub fn view(&self) -> &watch::Receiver<View> {
-        &self.context.view
+        &self.context.log.view
     }
 
     /// The leader, as far as this node knows.
     pub fn leader(&self) -> &watch::Receiver<LeaderView> {
-        &self.context.leader
+        &self.context.log.leader
     }
 
     /// The specific reason why this node has no leader; `None` if the node knows only that too few
     /// members answer.
     pub fn exclusion(&self) -> Option<String> {
-        self.context.exclusion()
+        self.context.log.exclusion()
     }
 
     /// The error message for requests while no leader is known. It names the likeliest cause.
     pub fn no_leader(&self) -> String {
-        self.context.no_leader()
+        self.context.log.no_leader()
     }
 
     /// The cluster's members and its feature level.
     pub fn members(&self) -> &watch::Receiver<Members> {
-        &self.context.members
+        &self.context.log.members
     }
 
     /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
     /// name its original caller.
     pub fn audits(&self) -> bool {
-        self.context.audits()
+        self.context.log.audits()
     }
 
     /// Whether the log is intact, damaged or under repair.
     pub fn log_state(&self) -> NodeState {
-        self.context.log_health.borrow().state
+        self.context.storage.log_health.borrow().state
     }
 
     /// How long the oldest unsynced log write has been waiting, in milliseconds; 0 if all writes
     /// are synced.
     pub fn stalled_ms(&self) -> u64 {
-        let view = *self.context.view.borrow();
+        let view = *self.context.log.view.borrow();
         stalled_ms(&view, self.uptime())
     }
 
     /// The state of the connections to the other nodes.
     pub fn peers(&self) -> Peers {
-        self.context.peer_status.read()
+        self.context.log.peer_status.read()
     }
 
     /// The round trip to the farthest connected node.
     pub fn longest_round_trip(&self) -> Duration {
-        self.context.peer_status.longest_round_trip()
+        self.context.log.peer_status.longest_round_trip()
     }
 
     /// The node's counters and histograms.
     pub fn stats(&self) -> Vec<Stat> {
-        self.context.metrics.read()
+        self.context.telemetry.metrics.read()
     }
 
     /// The latencies of the stages that an append passes through.
     pub fn stages(&self) -> StageTimes {
-        self.context.stages.read()
+        self.context.telemetry.stages.read()
     }
 
     /// The size of the log and the archive.
     pub fn files(&self) -> Files {
-        let log = self.context.reader.stats();
+        let log = self.context.storage.reader.stats();
         Files { segments: log.segments, log_bytes: log.bytes, archive: self.context.archive.summary() }
     }
 
     /// The state of the uploads to the bucket; `None` unless this node has one, and leads.
     pub fn uploads(&self) -> Option<UploadSummary> {
-        self.context.uploads.summary()
+        self.context.bucket.uploads.summary()
     }
 
     /// The size and free space of the data directory's file system. Blocks if the disk hangs.
     pub fn storage(&self) -> StorageHealth {
-        health::place(&self.context.config)
+        health::place(&self.context.local.config)
     }
 
     /// Liveness check: whether the protocol thread answers in time.
     pub fn answers(&self, within: Duration) -> BoxFuture<'_, bool> {
-        Box::pin(ask::answers(&self.context, within))
+        Box::pin(ask::answers(&self.context.log, within))
     }
 
     /// Fails if this node lacks records that were acknowledged a second ago.
@@ -189,25 +189,27 @@ impl NodeHandle {
         // Callers share one check. It runs in a task, so that a caller that is not polled for a
         // while, such as a response that waits for memory, does not hold up the others.
         let context = Arc::clone(&self.context);
-        let check = async move { ask::check_up_to_date(&context).await };
+        let check = async move { ask::check_up_to_date(&context.log).await };
         Box::pin(async { graven_net::task::spawn(check).await.map_err(crate::disk_calls::ended)? })
     }
 
     /// The offset of the first record of the log that was appended at or after `time_ms`.
     pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<u64, Failure>> {
-        Box::pin(async move { subscriptions::start_offset(&self.context, &Start::Time(time_ms), false).await })
+        Box::pin(async move {
+            subscriptions::start_offset(&self.context.log, &self.context.storage, &Start::Time(time_ms), false).await
+        })
     }
 
     /// Opens a feed of the whole log. The HTTP or Kafka port must first check the caller's rights
     /// with [`Admitted::read_log`].
     pub fn log_feed(&self, from: u64, until: Option<u64>) -> NodeFeed {
-        NodeFeed::new(&self.context, from, until)
+        NodeFeed::new(&self.context.log, &self.context.storage, from, until)
     }
 
     /// The retained size in bytes and the retention of each stream in `ids`; `None` for a dropped
     /// stream.
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
-        Box::pin(ask::look(&self.context, move |replica| {
+        Box::pin(ask::look(&self.context.log, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
         }))
     }
@@ -218,12 +220,12 @@ impl NodeHandle {
         &self,
         ids: BTreeSet<u64>,
     ) -> BoxFuture<'_, Result<BTreeMap<u64, Vec<KafkaProducer>>, Failure>> {
-        Box::pin(ask::look(&self.context, move |replica| replica.kafka_producers(&ids)))
+        Box::pin(ask::look(&self.context.log, move |replica| replica.kafka_producers(&ids)))
     }
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.
     pub fn share_records(&self, ids: [u64; 2], offset: u64) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(ask::look(&self.context, move |replica| {
+        Box::pin(ask::look(&self.context.log, move |replica| {
             let [one, other] = ids.map(|id| replica.streams().get(id).map(|stream| stream.origin(offset)));
             one.is_some() && one == other
         }))
@@ -231,12 +233,12 @@ impl NodeHandle {
 
     /// The log's current [history](graven_replica::histories).
     pub fn history(&self) -> u64 {
-        *self.context.history.borrow()
+        *self.context.log.history.borrow()
     }
 
     /// The time before which all records of this log were also in `history`.
     pub fn shared_before_ms(&self, history: u64) -> BoxFuture<'_, Result<u64, Failure>> {
-        Box::pin(ask::look(&self.context, move |replica| replica.histories().shared_before_ms(history)))
+        Box::pin(ask::look(&self.context.log, move |replica| replica.histories().shared_before_ms(history)))
     }
 
     /// Computes the position at which a new fork branches off stream `id`. The position is
@@ -254,12 +256,12 @@ impl NodeHandle {
     /// Converts a lock's fencing token to the fence value of an append. Such an append succeeds
     /// only while the lock is held.
     pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
-        Box::pin(locks::under_lock(&self.context, fence))
+        Box::pin(locks::under_lock(&self.context.log, fence))
     }
 
     /// Fails if this node has already discarded some key changes made after revision `after`.
     pub fn check_remembered(&self, after: u64) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(keys::check_remembered(&self.context, after))
+        Box::pin(keys::check_remembered(&self.context.log, after))
     }
 
     /// Returns one page of the cursors with the largest lag, from this node's local state.

@@ -13,9 +13,9 @@ use graven_raft::Role;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use super::context::NodeContext;
 use super::peers_file::{MovedPeers, moved_alike};
 use super::service::change_members;
+use crate::context::{NodeContext, ReplicatedLog};
 
 /// Capacity of the queue that reports members reached at a new address. A cluster never has more
 /// members than this capacity.
@@ -36,8 +36,8 @@ pub(crate) async fn write_addresses(
         let mut told = None;
         for _ in 0..ASKED_MAX {
             let Some(context) = context.upgrade() else { return };
-            let Some(change) = change_of(&context, id, &peer_address, &moved) else { break };
-            match ask(&context, change.clone()).await {
+            let Some(change) = change_of(&context.log, id, &peer_address, &moved) else { break };
+            match ask(&context.log, change.clone()).await {
                 Ok(()) => {
                     info!(node = id, "the member answers at {peer_address}: its new addresses are in the log");
                     break;
@@ -59,8 +59,8 @@ pub(crate) async fn write_addresses(
 
 /// The membership change that records the new addresses of member `id`; `None` if the log already
 /// has `peer_address`.
-fn change_of(context: &NodeContext, id: u64, peer_address: &str, moved: &MovedPeers) -> Option<MemberChange> {
-    let members = context.members.borrow();
+fn change_of(log: &ReplicatedLog, id: u64, peer_address: &str, moved: &MovedPeers) -> Option<MemberChange> {
+    let members = log.members.borrow();
     let member = members.by_id(id).filter(|member| member.peer_address != peer_address)?;
     let edited = moved.still_moved(&members).find(|peer| peer.id == id && peer.peer_address == peer_address);
     let client_address = match edited {
@@ -70,16 +70,16 @@ fn change_of(context: &NodeContext, id: u64, peer_address: &str, moved: &MovedPe
     Some(MemberChange::Move { name: member.name.clone(), peer_address: peer_address.to_owned(), client_address })
 }
 
-async fn ask(context: &NodeContext, change: MemberChange) -> Result<(), String> {
-    let view = *context.view.borrow();
+async fn ask(log: &ReplicatedLog, change: MemberChange) -> Result<(), String> {
+    let view = *log.view.borrow();
     if view.role == Role::Leader {
-        return change_members(context, change).await.map_err(|failure| failure.message);
+        return change_members(log, change).await.map_err(|failure| failure.message);
     }
     let MemberChange::Move { name, peer_address, client_address } = change else { return Ok(()) };
     let leader = view.leader.ok_or("no leader is known")?;
-    let streams = context.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
+    let streams = log.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
     let request = Request::MoveMember { name, peer_address, client_address };
-    match ask_leader(streams, leader, &context.config.name, &request).await? {
+    match ask_leader(streams, leader, &log.local.config.name, &request).await? {
         Response::MembersChanged => Ok(()),
         Response::Failed(failure) => Err(failure.message),
         _ => Err("the node no longer leads".to_owned()),

@@ -10,7 +10,7 @@ use graven_replica::membership::change::ChangeRefused;
 use graven_replica::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_wal::ReadError;
 
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 
 /// Why a client's request failed, or may have failed.
 #[derive(Debug)]
@@ -35,11 +35,9 @@ impl Refused {
     ///
     /// # Errors
     /// The request failed for another reason.
-    pub(crate) fn redirect(self, context: &NodeContext) -> Result<LeaderView, Failure> {
+    pub(crate) fn redirect(self, log: &ReplicatedLog) -> Result<LeaderView, Failure> {
         match self {
-            Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => {
-                Ok(context.leader.borrow().clone())
-            }
+            Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => Ok(log.leader.borrow().clone()),
             refused => Err(refused.into()),
         }
     }

@@ -6,9 +6,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use graven_net::byte_budget::ByteBudget;
 use graven_net::peer::{PeerConfig, PeerPlane, Roster};
-use graven_net::server::{ForwardedClients, LeaderView, Server, TcpExecutor};
+use graven_net::server::{LeaderView, Server, TcpExecutor};
 use graven_net::task;
 use graven_raft::NodeId;
 use graven_replica::Replica;
@@ -16,29 +15,24 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, warn};
 
 use super::budget::Budget;
-use super::context::archive_state::ArchiveState;
 use super::context::snapshot_readers::SnapshotReaders;
-use super::context::stream_changes::StreamChanges;
-use super::context::stream_followers::StreamFollowers;
 use super::context::zones::Zones;
 use super::service::streams::retention;
 use super::service::streams::set_feed::SET_STREAMS_MAX;
 use super::service::work::dead_letters;
 use crate::bucket::objects::ObjectReader;
 use crate::config::NodeConfig;
-use crate::context::known_streams::KnownStreams;
-use crate::context::pending_events::PendingEvents;
-use crate::context::topic_waiters::TopicWaiters;
 use crate::context::uploads::Uploads;
-use crate::context::work_positions::WorkPositions;
-use crate::context::{NodeContext, bulk_identity};
+use crate::context::{
+    BucketState, ClientsState, KeysState, LocalNode, NodeContext, ReplicatedLog, SnapshotsState, Storage, StreamsState,
+    Telemetry, bulk_identity,
+};
 use crate::damage::{DamageReports, LogHealth};
-use crate::disk_calls::DiskReads;
 use crate::errors::{Fatal, StartError};
 use crate::handle::NodeHandle;
 use crate::input::{INPUTS_MAX, Input};
 use crate::last_answer::LastAnswer;
-use crate::metrics::{Counter, Metric, Metrics};
+use crate::metrics::{Counter, Metric};
 use crate::moved_members::REACHED_MAX;
 use crate::peers_file::MovedPeers;
 use crate::threads::log::LogMeasures;
@@ -115,7 +109,7 @@ impl NodeThreads {
 
     /// Exports as a metric the number of diagnostic lines that the program could not write.
     pub fn count_dropped_lines(&self, counter: Counter) {
-        self.context.metrics.adopt(LINES_DROPPED, counter);
+        self.context.telemetry.metrics.adopt(LINES_DROPPED, counter);
     }
 
     /// Opens the log and starts the threads.
@@ -158,14 +152,13 @@ impl NodeThreads {
         let (keys_revision, keys_revision_end) = watch::channel(replica.keys().revision());
         let (lock_changes, lock_changes_end) = watch::channel(replica.locks().counter());
         let (history, history_end) = watch::channel(replica.histories().current());
-        let stream_followers = Arc::new(StreamFollowers::default());
-        let stream_changes = Arc::new(StreamChanges::default());
+        let streams = Arc::new(StreamsState::new(Budget::new(SET_STREAMS_MAX)));
         let (snapshot_files, snapshot_files_end) = mpsc::channel(TASKS_MAX);
         let (comparisons, comparisons_end) = mpsc::channel(COMPARISONS_MAX);
         let (fatal_sender, fatal) = mpsc::channel(FATALS_MAX);
         let (log_health, log_health_end) = watch::channel(LogHealth::whole());
         let (damage_reports, reported) = DamageReports::new();
-        let metrics = Metrics::default();
+        let telemetry = Telemetry::new(Arc::clone(replica.stages()));
         let scrubber = Scrubber {
             reader: reader.clone(),
             fetcher: Fetcher { local: bulk_identity(identity), tls: tls.clone() },
@@ -175,7 +168,7 @@ impl NodeThreads {
             log_health,
             inputs: inputs.clone(),
             data_dir: config.data_dir.clone(),
-            written_bytes: metrics.counter(log::WRITTEN_BYTES),
+            written_bytes: telemetry.metrics.counter(log::WRITTEN_BYTES),
             bytes_per_second: config.wal.scrub_bytes_per_second,
         };
         let (stop_scrub, scrub_stopped) = watch::channel(false);
@@ -195,62 +188,44 @@ impl NodeThreads {
             keys_revision,
             lock_changes,
             history,
-            stream_followers: Arc::clone(&stream_followers),
-            stream_changes: Arc::clone(&stream_changes),
+            stream_followers: Arc::clone(&streams.followers),
+            stream_changes: Arc::clone(&streams.changes),
             fatal: fatal_sender.clone(),
             reached,
             data_dir: config.data_dir.clone(),
         };
         let records = replica.record_reader(reader.clone(), wal.disk().clone());
         let objects = ObjectReader::open(&config, state_machine, &records, &scrub_stopped)?;
+        let uploads = Arc::new(Uploads::new(&config));
+        let zones = Arc::new(Zones::load(&config));
+        let reset_key = open::reset_key(&config);
+        let local = Arc::new(LocalNode { config, identity, tls, reset_key, started, is_embedded: state_machine });
         let context = Arc::new(NodeContext {
-            budget: ByteBudget::new(config.limits.queue_bytes),
-            identity,
-            tls: tls.clone(),
-            started,
-            reader: reader.clone(),
-            records,
-            archive: ArchiveState::default(),
-            uploads: Uploads::new(&config),
-            objects,
-            staged: Arc::default(),
-            space: Arc::default(),
-            metrics,
-            stages: Arc::clone(replica.stages()),
-            write_times: Arc::default(),
-            elections: Arc::default(),
-            peer_status: Arc::default(),
-            zones: Zones::load(&config),
-            log_activity: Arc::default(),
-            view: view_end,
-            leader: leader_end,
-            members: members_end,
-            snapshot_names: snapshot_names_end,
-            keys_revision: keys_revision_end,
+            log: Arc::new(ReplicatedLog {
+                local: Arc::clone(&local),
+                inputs: inputs.clone(),
+                view: view_end,
+                leader: leader_end,
+                members: members_end,
+                history: history_end,
+                up_to_date: LastAnswer::default(),
+                peer_status: Arc::default(),
+                peer_streams: OnceLock::new(),
+            }),
+            storage: Arc::new(Storage::new(reader.clone(), records, damage_reports.clone(), log_health_end)),
+            telemetry,
+            clients: ClientsState::new(local.config.limits.queue_bytes),
+            archive: Arc::default(),
+            bucket: BucketState { uploads, objects },
+            keys: KeysState { revision: keys_revision_end, last_changes: LastAnswer::default() },
             lock_changes: lock_changes_end,
-            history: history_end,
-            stream_followers,
-            stream_changes,
-            set_streams: Budget::new(SET_STREAMS_MAX),
-            key_changes: LastAnswer::default(),
-            up_to_date: LastAnswer::default(),
-            log_front: std::sync::Mutex::default(),
-            log_health: log_health_end,
-            damage_reports: damage_reports.clone(),
-            snapshot_readers: SnapshotReaders::default(),
-            work_positions: WorkPositions::default(),
-            known_streams: KnownStreams::default(),
-            topic_waiters: TopicWaiters::default(),
-            pending_events: PendingEvents::default(),
-            disk_reads: DiskReads::default(),
-            inputs: inputs.clone(),
-            reset_key: open::reset_key(&config),
-            peer_streams: OnceLock::new(),
-            tcp_executor: OnceLock::new(),
-            forwarded_clients: ForwardedClients::default(),
-            calls: OnceLock::new(),
-            is_embedded: state_machine,
-            config,
+            pending_events: Arc::default(),
+            snapshots: SnapshotsState { names: snapshot_names_end, readers: SnapshotReaders::default() },
+            staged: Arc::default(),
+            streams,
+            work: Arc::default(),
+            zones,
+            local,
         });
         let mut handles = Vec::new();
         handles.push(start_protocol(replica, &context, Peers { roster, moved_to, events: peers }, channels).await?);
@@ -259,23 +234,28 @@ impl NodeThreads {
         handles.push(spawn("graven-load", move || load::run(&reader, &loads_end, &inputs, &damage_reports))?);
         let (for_archive, stopped) = (Arc::clone(&context), scrub_stopped.clone());
         handles.push(spawn("graven-archive", move || archive::run(&for_archive, stopped))?);
-        if let Some(section) = context.config.bucket.clone().filter(|_| !context.is_embedded) {
+        if let Some(section) = context.local.config.bucket.clone().filter(|_| !context.local.is_embedded) {
             let (context, stopped) = (Arc::clone(&context), scrub_stopped.clone());
             handles.push(spawn("graven-bucket", move || bucket::run(&context, &section, stopped))?);
         }
         handles.push(spawn("graven-scrub", move || scrub::run(scrubber, scrub_stopped))?);
-        task::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
+        task::spawn(peers_file::keep(
+            context.log.members.clone(),
+            context.local.config.clone(),
+            identity.node,
+            moved.clone(),
+        ));
         task::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));
         service::zones::start(&context);
         task::spawn(checkpoints::fetch_all(Arc::clone(&context), fetches_end));
         task::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
         task::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
         task::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
-        task::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
-        task::spawn(service::staged::copy::keep_copying(Arc::downgrade(&context), Arc::clone(&context.staged)));
-        task::spawn(service::scheduled::keep_moving(Arc::downgrade(&context)));
-        task::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
-        task::spawn(service::audit::record_authorities(Arc::downgrade(&context), context.tls.watch()));
+        dead_letters::start(&context);
+        service::staged::copy::start(&context);
+        service::scheduled::start(&context);
+        retention::start(&context);
+        service::audit::start(&context);
         if state_machine {
             // Only an embedded node needs this task. The daemon reloads certificates itself, also
             // on SIGHUP.
@@ -288,7 +268,7 @@ impl NodeThreads {
     /// seconds.
     pub async fn step_down(&self) {
         let (done, handed) = oneshot::channel();
-        if self.context.inputs.send(Input::StepDown(done)).await.is_ok() {
+        if self.context.log.inputs.send(Input::StepDown(done)).await.is_ok() {
             // An error means that the protocol thread has ended, so this node no longer leads
             // anyway.
             let _ = handed.await;
@@ -309,7 +289,7 @@ impl NodeThreads {
         stop_scrub.send_replace(true);
         // Blocks while the protocol thread's queue is full. An error means that the thread has
         // already ended.
-        let _ = context.inputs.blocking_send(Input::Stop);
+        let _ = context.log.inputs.blocking_send(Input::Stop);
         drop(context);
         for thread in handles {
             // If the thread panicked, its message has been printed already.
@@ -364,16 +344,18 @@ async fn start_protocol(
             Err(cause) => return drop(ready.send(Err(StartError::Thread(cause)))),
         };
         runtime.block_on(async move {
-            match PeerPlane::start(peer_config(&context), context.tls.clone(), peers.roster, peers.events).await {
+            match PeerPlane::start(peer_config(&context.local), context.local.tls.clone(), peers.roster, peers.events)
+                .await
+            {
                 Ok(plane) => {
                     // No dial has begun, because the plane's tasks run on this thread.
-                    plane.set_congestion(context.config.congestion);
+                    plane.set_congestion(context.local.config.congestion);
                     warn_of_small_buffers(&plane);
                     // `set` cannot fail: the peer transport starts only once per node context.
-                    let _ = context.peer_streams.set(plane.streams());
+                    let _ = context.log.peer_streams.set(plane.streams());
                     peers.moved_to.into_iter().for_each(|(node, address)| plane.set_address(node, address));
                     let (executor, tcp_appends) = TcpExecutor::new();
-                    let _ = context.tcp_executor.set(executor);
+                    let _ = context.clients.tcp_executor.set(executor);
                     let _ = ready.send(Ok(()));
                     // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
                     // for I/O each time the future of `block_on` is woken.
@@ -411,16 +393,16 @@ fn warn_of_small_buffers(plane: &PeerPlane) {
     }
 }
 
-fn peer_config(context: &NodeContext) -> PeerConfig {
+fn peer_config(local: &LocalNode) -> PeerConfig {
     let mut config = PeerConfig::new(
-        context.config.listen.peer,
-        context.identity.cluster,
-        NodeId(context.identity.node),
-        context.identity.incarnation,
+        local.config.listen.peer,
+        local.identity.cluster,
+        NodeId(local.identity.node),
+        local.identity.incarnation,
     );
-    config.reset_key = context.reset_key;
-    config.feature_level = context.config.feature_level;
-    config.advertised.clone_from(&context.config.advertise.peer);
+    config.reset_key = local.reset_key;
+    config.feature_level = local.config.feature_level;
+    config.advertised.clone_from(&local.config.advertise.peer);
     config
 }
 

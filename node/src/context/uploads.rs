@@ -1,4 +1,4 @@
-//! What the [bucket thread](crate::threads::bucket) shares with the rest of the node.
+//! State that the [bucket thread](crate::threads::bucket) shares with the rest of the node.
 
 use std::time::Instant;
 
@@ -15,17 +15,31 @@ const FINDINGS_SHOWN: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
-    /// The progress, and since when this node reports it. Normally only the leader reports. If the
-    /// leader has no bucket, every node with a bucket does.
-    pub(crate) progress: watch::Sender<Option<(Progress, Instant)>>,
+    /// The progress of the uploads. Normally only the leader reports it. If the leader has no
+    /// bucket, every node with a bucket does.
+    pub(crate) progress: watch::Sender<Option<Reported>>,
     /// The last known extent of the backup. It outlasts elections, also while the bucket is down.
     pub(crate) extent: watch::Sender<Option<Extent>>,
     /// The number of the last verification that a caller has asked for.
     pub(crate) wanted: watch::Sender<u64>,
-    /// The number and the result of the last one that has ended.
-    pub(crate) verdict: watch::Sender<(u64, BucketVerdict)>,
+    /// The last verification that has ended.
+    pub(crate) verified: watch::Sender<Verification>,
     /// Whether the node has started with index files, but without a bucket.
     pub(crate) needs_bucket: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Reported {
+    pub(crate) progress: Progress,
+    /// When this node began to report the progress.
+    pub(crate) since: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Verification {
+    /// The number of this verification; see [`Uploads::wanted`].
+    pub(crate) run: u64,
+    pub(crate) verdict: BucketVerdict,
 }
 
 /// How far the backup in the bucket reaches. A later recovery point compares as greater.
@@ -50,7 +64,7 @@ pub struct UploadSummary {
     pub waiting_bytes: u64,
     /// Number of archive files that are only in another cluster's folder.
     pub inherited_files: u64,
-    /// What has failed last.
+    /// The most recent failure.
     pub problem: Option<String>,
 }
 
@@ -61,12 +75,17 @@ impl Uploads {
         Uploads { needs_bucket: config.bucket.is_none() && indexes.next().is_some(), ..Uploads::default() }
     }
 
+    /// Publishes `progress`, or withdraws the report if either argument is `None`.
+    pub(crate) fn report(&self, progress: Option<Progress>, since: Option<Instant>) {
+        self.progress.send_replace(progress.zip(since).map(|(progress, since)| Reported { progress, since }));
+    }
+
     pub(crate) fn extent(&self) -> Option<Extent> {
         *self.extent.borrow()
     }
 
     pub(crate) fn summary(&self) -> Option<UploadSummary> {
-        let (progress, since) = self.progress.borrow().clone()?;
+        let Reported { progress, since } = self.progress.borrow().clone()?;
         let Progress { recovery_point_ms, earliest_ms, inherited_files, .. } = progress;
         Some(UploadSummary {
             recovery_point_ms,
@@ -80,23 +99,33 @@ impl Uploads {
 
     /// One line for each of the first findings: the object's key, a tab, and the problem.
     pub(crate) fn findings(&self) -> Option<String> {
-        let progress = self.progress.borrow();
-        let findings = progress.as_ref()?.0.findings.keys().take(FINDINGS_SHOWN);
+        let reported = self.progress.borrow();
+        let findings = reported.as_ref()?.progress.findings.keys().take(FINDINGS_SHOWN);
         lines(findings.map(|(key, problem)| format!("{key}\t{}", problem.word())))
     }
 
     /// One line for each failing task: its name, a tab, and its last error.
     pub(crate) fn failing_tasks(&self) -> Option<String> {
-        let progress = self.progress.borrow();
-        let (progress, _) = progress.as_ref()?;
+        let reported = self.progress.borrow();
+        let progress = &reported.as_ref()?.progress;
         let failing = progress.log_problem.iter().map(|cause| (&"log", cause)).chain(&progress.failing);
         lines(failing.map(|(task, cause)| format!("{task}\t{cause}")))
     }
 
-    /// The recovery point and the earliest moment; on a follower, as last learned from the leader.
-    pub(crate) fn moments_ms(&self) -> [Option<u64>; 2] {
-        let own = self.summary().map(|it| [it.recovery_point_ms, it.earliest_ms]);
-        own.or(self.extent().map(|it| [it.recovery_point_ms, it.earliest_ms])).unwrap_or_default()
+    /// The recovery point; on a follower, as last learned from the leader.
+    pub(crate) fn recovery_point_ms(&self) -> Option<u64> {
+        match self.summary() {
+            Some(own) => own.recovery_point_ms,
+            None => self.extent()?.recovery_point_ms,
+        }
+    }
+
+    /// The earliest moment that a restore reaches; on a follower, as last learned from the leader.
+    pub(crate) fn earliest_ms(&self) -> Option<u64> {
+        match self.summary() {
+            Some(own) => own.earliest_ms,
+            None => self.extent()?.earliest_ms,
+        }
     }
 }
 

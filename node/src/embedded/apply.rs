@@ -88,7 +88,7 @@ pub(crate) fn run<M: StateMachine>(
         };
         let saver = Saver::start(context).map_err(|cause| Stop::Failed(cause.to_string()))?;
         let next = machine.applied().unwrap_or(0);
-        let feed = NodeFeed::of_machine(context, next);
+        let feed = NodeFeed::of_machine(&context.log, &context.storage, next);
         let (expected, queries, since) = (BTreeMap::new(), BTreeMap::new(), Since::nothing(0));
         let thread = MachineThread { machine, context, feed, next, expected, queries, out: Vec::new(), saver, since };
         let result = runtime.block_on(thread.run(commands));
@@ -100,7 +100,7 @@ pub(crate) fn run<M: StateMachine>(
     let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(Stop::Failed("it panicked".to_owned())));
     if let Err(Stop::Failed(cause)) = result {
         let _ = fatal.try_send(Fatal::Machine(cause));
-        let _ = context.inputs.blocking_send(Input::Stop);
+        let _ = context.log.inputs.blocking_send(Input::Stop);
     }
 }
 
@@ -137,7 +137,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 FeedItem::End(failure) if failure.code == ErrorCode::Damaged => {
                     error!("the state machine cannot continue yet: {failure}");
                     tokio::time::sleep(RETRY).await;
-                    self.feed = NodeFeed::of_machine(self.context, self.next);
+                    self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, self.next);
                 }
                 FeedItem::End(failure) => return Err(Stop::Failed(failure.message)),
             }
@@ -199,13 +199,13 @@ impl<M: StateMachine> MachineThread<'_, M> {
     /// Tells the replica how far the state machine has applied the log. Best effort: if the
     /// protocol thread's queue is full, this report is discarded and the next report replaces it.
     fn report(&self) {
-        let _ = self.context.inputs.try_send(Input::Applied(self.feed.passed()));
+        let _ = self.context.log.inputs.try_send(Input::Applied(self.feed.passed()));
     }
 
     /// Takes a snapshot of the state machine if a snapshot is due and no earlier snapshot is still
     /// being written.
     fn maybe_save(&mut self) {
-        if self.since.is_due(&self.context.config.snapshot, Instant::now()) && self.saver.is_free() {
+        if self.since.is_due(&self.context.local.config.snapshot, Instant::now()) && self.saver.is_free() {
             let snapshot = self.machine.snapshot();
             self.saver.save(self.next, self.since.timestamp_ms, snapshot);
             self.since = Since::nothing(self.since.timestamp_ms);
@@ -215,7 +215,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
     /// Restores this node's newest readable snapshot whose offset is at least `least`. Returns
     /// whether a snapshot was restored.
     fn begin_with_own_state(&mut self, least: Offset) -> bool {
-        let disk = RealDisk::open(&self.context.config.data_dir);
+        let disk = RealDisk::open(&self.context.local.config.data_dir);
         machine_snapshots::set_damaged_aside(&disk);
         for (offset, file) in machine_files::stored(&disk).into_iter().rev().filter(|(offset, _)| *offset >= least) {
             match self.restore(&disk, &file, offset) {
@@ -261,7 +261,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
     /// Resumes applying at `offset`, after a snapshot taken at that offset was restored.
     fn skip_to(&mut self, offset: Offset, timestamp_ms: u64) {
         self.next = offset;
-        self.feed = NodeFeed::of_machine(self.context, offset);
+        self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, offset);
         self.since = Since::nothing(timestamp_ms);
         let later = self.expected.split_off(&offset);
         for (_, waiting) in std::mem::replace(&mut self.expected, later) {
@@ -277,16 +277,16 @@ impl<M: StateMachine> MachineThread<'_, M> {
     async fn begin_with_later_state(&mut self) -> Result<(), Stop> {
         let mut looked_here = false;
         loop {
-            if self.context.inputs.is_closed() {
+            if self.context.log.inputs.is_closed() {
                 return Err(Stop::Node);
             }
-            let Some(first) = machine_snapshots::first_offset(self.context) else {
+            let Some(first) = machine_snapshots::first_offset(&self.context.storage) else {
                 // The log was just replaced by a checkpoint and has no entries yet.
                 tokio::time::sleep(RETRY).await;
                 continue;
             };
             if first <= self.next {
-                self.feed = NodeFeed::of_machine(self.context, self.next);
+                self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, self.next);
                 return Ok(());
             }
             // Local snapshots are tried only once: an unreadable snapshot stays unreadable, and no
@@ -299,11 +299,11 @@ impl<M: StateMachine> MachineThread<'_, M> {
             }
             match machine_snapshots::fetch(self.context, first).await {
                 Ok((offset, file)) => {
-                    let disk = RealDisk::open(&self.context.config.data_dir);
+                    let disk = RealDisk::open(&self.context.local.config.data_dir);
                     match self.restore(&disk, &file, offset) {
                         Ok(()) => {
                             info!(offset, "restored the state machine from another node's snapshot");
-                            let _ = self.context.inputs.send(Input::StatesKept(machine_files::kept(&disk))).await;
+                            let _ = self.context.log.inputs.send(Input::StatesKept(machine_files::kept(&disk))).await;
                             return Ok(());
                         }
                         Err(cause) => warn!("cannot restore a snapshot of the state machine: {cause}"),

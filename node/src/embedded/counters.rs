@@ -36,17 +36,17 @@ pub struct Counters {
 
 impl Counters {
     pub(super) fn new(context: &NodeContext) -> Counters {
-        let metrics = &context.metrics;
+        let metrics = &context.telemetry.metrics;
         Counters {
             syncs: metrics.counter(log::SYNCS),
             frames: metrics.counter(log::ENTRIES),
             written_bytes: metrics.counter(log::WRITTEN_BYTES),
-            elections: metrics.counter(protocol::ELECTIONS),
-            appends_acked: metrics.counter(protocol::APPENDS_ACKED),
-            records_acked: metrics.counter(protocol::RECORDS_ACKED),
-            cold_loads: metrics.counter(protocol::COLD_LOADS),
-            appends_dropped: metrics.counter(protocol::APPENDS_DROPPED),
-            stages: Arc::clone(&context.stages),
+            elections: metrics.counter(protocol::metrics::ELECTIONS),
+            appends_acked: metrics.counter(protocol::metrics::APPENDS_ACKED),
+            records_acked: metrics.counter(protocol::metrics::RECORDS_ACKED),
+            cold_loads: metrics.counter(protocol::metrics::COLD_LOADS),
+            appends_dropped: metrics.counter(protocol::metrics::APPENDS_DROPPED),
+            stages: Arc::clone(&context.telemetry.stages),
         }
     }
 }

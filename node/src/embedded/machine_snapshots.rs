@@ -14,8 +14,8 @@ use tracing::{info, warn};
 
 use super::state_machine::{Offset, WriteSnapshot};
 use crate::background_io::{BackgroundPace, LogActivity};
-use crate::context::NodeContext;
 use crate::context::snapshot_readers::SnapshotReaders;
+use crate::context::{NodeContext, Storage};
 use crate::input::Input;
 use crate::machine_files::{KEPT, PREFIX, kept, stored};
 use crate::peers_file;
@@ -83,7 +83,7 @@ impl<S> Drop for Saver<S> {
 }
 
 fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>, busy: &AtomicBool, stop: &AtomicBool) {
-    let disk = RealDisk::open(&context.config.data_dir);
+    let disk = RealDisk::open(&context.local.config.data_dir);
     // Starts as true, because an earlier run of the node may have left outdated snapshots to
     // remove.
     let mut kept_for_readers = true;
@@ -94,7 +94,7 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
                 info!(offset, bytes, "wrote a snapshot of the state machine");
                 // Sending fails only if the node is stopping. The next startup lists the snapshot
                 // files anyway.
-                let _ = context.inputs.blocking_send(Input::StatesKept(kept(&disk)));
+                let _ = context.log.inputs.blocking_send(Input::StatesKept(kept(&disk)));
                 // Removing a large snapshot file takes a while, but this thread has nothing urgent
                 // to do.
                 kept_for_readers = tidy(context, &disk);
@@ -127,7 +127,7 @@ fn next<S>(
 }
 
 fn tidy(context: &NodeContext, disk: &RealDisk) -> bool {
-    remove_older(&context.log_activity, &context.snapshot_readers, disk).unwrap_or_else(|cause| {
+    remove_older(&context.storage.log_activity, &context.snapshots.readers, disk).unwrap_or_else(|cause| {
         warn!("cannot remove an older snapshot of the state machine: {cause}");
         false
     })
@@ -140,13 +140,14 @@ fn write<S: WriteSnapshot>(
     stop: &AtomicBool,
 ) -> Result<u64, Box<dyn std::error::Error>> {
     let header = Header {
-        cluster: context.identity.cluster,
+        cluster: context.local.identity.cluster,
         id: rand::random::<u64>().max(1),
         name: Name::OWN,
         offset: save.offset,
         timestamp_ms: save.timestamp_ms,
     };
-    let options = Options { pace: Some(Box::new(BackgroundPace::new(&context.log_activity, 0))), ..Options::default() };
+    let options =
+        Options { pace: Some(Box::new(BackgroundPace::new(&context.storage.log_activity, 0))), ..Options::default() };
     let mut out = Stoppable { out: BodyWriter::create(disk, header, options)?, stop };
     save.snapshot.write(&mut out)?;
     Ok(out.out.finish()?.bytes)
@@ -198,19 +199,19 @@ fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
 }
 
 /// Offset of the first record in this node's log; `None` while the log is empty.
-pub(crate) fn first_offset(context: &NodeContext) -> Option<Offset> {
-    let first = context.reader.first_index();
-    context.reader.header(first).ok().map(|header| header.base_offset)
+pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
+    let first = storage.reader.first_index();
+    storage.reader.header(first).ok().map(|header| header.base_offset)
 }
 
 /// Downloads a state machine snapshot whose offset is at least `least` from another node. Resumes a
 /// partial download if there is one, and otherwise fetches the newest snapshot. Returns the
 /// snapshot's offset and its local file.
 pub(crate) async fn fetch(context: &NodeContext, least: Offset) -> Result<(Offset, String), FetchError> {
-    let peers = || peers_file::others(&context.members.borrow(), context.identity.node);
+    let peers = || peers_file::others(&context.log.members.borrow(), context.local.identity.node);
     let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;
     let wanted = SnapshotWanted::Own { offset: least };
-    let fetcher = SnapshotFetcher::of(context);
+    let fetcher = SnapshotFetcher::of(&context.local, &context.storage);
     // Removes partial downloads of snapshots older than `least`. They are useless, because the log
     // no longer has the records that follow them.
     remove_received(&fetcher.disk, |of| of < least);

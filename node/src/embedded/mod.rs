@@ -26,7 +26,7 @@ use self::state_machine::Command;
 pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
 use crate::ask;
 use crate::ask::read_index;
-use crate::context::{CallHandler, NodeContext};
+use crate::context::{CallHandler, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
 use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
 use crate::refused::client_error;
@@ -61,7 +61,7 @@ impl<M: StateMachine> Machine<M> {
 
     /// Proposes a record, without waiting for its commit.
     pub fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
-        let limit = self.context.config.limits.max_record_bytes;
+        let limit = self.context.local.config.limits.max_record_bytes;
         let size = limited_bytes(meta.len(), payload.len());
         if size > limit {
             return Err(NodeError::RecordTooLarge { size, limit });
@@ -69,12 +69,12 @@ impl<M: StateMachine> Machine<M> {
         let mut builder = GroupBuilder::new();
         builder.push(meta, payload).map_err(|_| NodeError::RecordTooLarge { size, limit })?;
         let group = builder.finish(GroupHeaderSpec::default());
-        let charge = self.context.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+        let charge = self.context.clients.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
         let offset = Arc::new(OnceLock::new());
         let (response, responded) = oneshot::channel();
         let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
         let input = Input::Append(group, PendingAppend::new(ReplyTo::Local(Box::new(waiting)), charge));
-        self.context.inputs.try_send(input).map_err(|error| match error {
+        self.context.log.inputs.try_send(input).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => NodeError::Busy,
             mpsc::error::TrySendError::Closed(_) => NodeError::Stopped,
         })?;
@@ -88,7 +88,7 @@ impl<M: StateMachine> Machine<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         let from = match consistency {
-            Consistency::Linearizable => confirmed_offset(&self.context).await?,
+            Consistency::Linearizable => confirmed_offset(&self.context.log).await?,
             Consistency::Local => 0,
         };
         let (answer, answered) = oneshot::channel();
@@ -107,7 +107,7 @@ impl<M: StateMachine> Machine<M> {
 
     /// Sets the handler for clients' calls. Does nothing if a handler is already set.
     pub fn on_call(&self, handler: Box<CallHandler>) {
-        let _ = self.context.calls.set(handler);
+        let _ = self.context.clients.calls.set(handler);
     }
 
     /// Selected counters of the node.
@@ -117,20 +117,20 @@ impl<M: StateMachine> Machine<M> {
 
     /// Whether the node's protocol thread has ended.
     pub fn has_stopped(&self) -> bool {
-        self.context.inputs.is_closed()
+        self.context.log.inputs.is_closed()
     }
 
     /// Stops the node at once, as a crash would.
     pub fn stop_node(&self) {
         // A failed send is fine. If the queue is full, the protocol thread ends once its last
         // sender is dropped. If the queue is closed, the thread has ended already.
-        let _ = self.context.inputs.try_send(Input::Stop);
+        let _ = self.context.log.inputs.try_send(Input::Stop);
     }
 }
 
 /// Returns a log offset that is beyond all acknowledged records, using a read index.
-fn confirmed_offset(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
-    Box::pin(with_leader(context, || read_index(context)))
+fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
+    Box::pin(with_leader(log, || read_index(log)))
 }
 
 /// A proposed record. Awaiting this value returns the state machine's response.
@@ -212,10 +212,15 @@ const LOCAL_READ_BYTES: usize = 256 << 10;
 
 impl LocalStream {
     async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
-        let from = with_leader(context, || start_offset(context, &start, false)).await?;
+        let from = with_leader(&context.log, || start_offset(&context.log, &context.storage, &start, false)).await?;
         let is_beginning = matches!(start, Start::Beginning);
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
-        Ok(LocalStream { trimmed, feed: NodeFeed::new(context, from, None), from, frames: Vec::new().into_iter() })
+        Ok(LocalStream {
+            trimmed,
+            feed: NodeFeed::new(&context.log, &context.storage, from, None),
+            from,
+            frames: Vec::new().into_iter(),
+        })
     }
 
     /// Waits for the next item. `None` when the node has stopped.
@@ -257,13 +262,13 @@ impl LocalStream {
 
 /// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
 /// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
-async fn with_leader<T, F>(context: &NodeContext, ask: impl Fn() -> F) -> Result<T, Failure>
+async fn with_leader<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
-    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(context.config.raft.election_ms));
-    let timeout = timeout + 16 * context.peer_status.longest_round_trip();
-    ask::until_led(context.leader.clone(), timeout, ask).await
+    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(log.local.config.raft.election_ms));
+    let timeout = timeout + 16 * log.peer_status.longest_round_trip();
+    ask::until_led(log.leader.clone(), timeout, ask).await
 }
 
 fn damaged(cause: &graven_frame::FrameError) -> Failure {

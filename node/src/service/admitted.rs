@@ -48,11 +48,11 @@ impl Admitted {
         let Admitted { node: NodeHandle { context: node, forwarded, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
-                Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
+                Leader::Here => node.clients.forwarded.append(caller, group).await.map_err(forward::failure),
                 Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
             }
         };
-        at_leader(node, again, attempt).await
+        at_leader(&node.log, again, attempt).await
     }
 
     /// Sends an idempotent request to the leader.
@@ -61,7 +61,7 @@ impl Admitted {
             let (node, caller) = (&self.node.context, &self.caller);
             let attempt = |leader| async move {
                 let response = match leader {
-                    Leader::Here => node.forwarded_clients.ask(caller, request).await,
+                    Leader::Here => node.clients.forwarded.ask(caller, request).await,
                     Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
                 };
                 match response {
@@ -70,7 +70,7 @@ impl Admitted {
                     response => Ok(response),
                 }
             };
-            at_leader(node, Again::Always, attempt).await
+            at_leader(&node.log, Again::Always, attempt).await
         })
     }
 
@@ -80,11 +80,11 @@ impl Admitted {
             let (node, caller) = (&self.node.context, &self.caller);
             let attempt = |leader| async move {
                 match leader {
-                    Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
+                    Leader::Here => node.clients.forwarded.change_key(caller, write).await.into_revision(),
                     Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
                 }
             };
-            at_leader(node, Again::IfRefused, attempt).await
+            at_leader(&node.log, Again::IfRefused, attempt).await
         })
     }
 
@@ -119,15 +119,15 @@ impl Admitted {
             };
             // Refuse early if the leader may be too old for this request. An old leader would close
             // the QUIC stream without an answer, and the client would not know the outcome.
-            check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
+            check_level(node.log.members.borrow().feature_level, OPERATIONS_LEVEL)?;
             let attempt = |leader| async move {
                 let Leader::There(streams, leader) = leader else {
-                    let _turn = node.forwarded_clients.turn(caller).await?;
+                    let _turn = node.clients.forwarded.turn(caller).await?;
                     return here().await;
                 };
                 operation_at(streams, leader, caller, envelope.clone()).await
             };
-            at_leader(node, again, attempt).await
+            at_leader(&node.log, again, attempt).await
         })
     }
 
@@ -152,7 +152,7 @@ impl Admitted {
     /// Looks up a stream in this node's state, which may be outdated.
     pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
         self.caller.check_stream(name, Access::Read)?;
-        streams::seen(&self.node.context, name.to_owned()).await
+        streams::seen(&self.node.context.log, name.to_owned()).await
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
@@ -169,8 +169,8 @@ impl Admitted {
     /// no new records. The answer comes from this node's local state.
     pub fn is_queue_full<'a>(&'a self, cursor: &'a CursorName) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
-            work::is_full(&self.node.context, (stream.info.id, cursor.name.clone())).await
+            let stream = work::stream_of(&self.node.context.log, &self.caller, cursor).await?;
+            work::is_full(&self.node.context.log, (stream.info.id, cursor.name.clone())).await
         })
     }
 
@@ -183,7 +183,7 @@ impl Admitted {
         until: tokio::time::Instant,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
+            let stream = work::stream_of(&self.node.context.log, &self.caller, cursor).await?;
             work::wait(&self.node.context, (&stream, &cursor.name), until).await
         })
     }
@@ -193,7 +193,7 @@ impl Admitted {
     pub fn read_log(&self) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(async move {
             self.caller.check_unrestricted("read the whole log")?;
-            self.read_here(|| read_index(&self.node.context)).await
+            self.read_here(|| read_index(&self.node.context.log)).await
         })
     }
 
@@ -224,9 +224,9 @@ impl Admitted {
         read: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let in_turn = || async {
-            let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
+            let _turn = self.node.context.clients.forwarded.turn(&self.caller).await?;
             read().await
         };
-        until_led(self.node.context.leader.clone(), LEADER_WAIT, in_turn).await
+        until_led(self.node.context.log.leader.clone(), LEADER_WAIT, in_turn).await
     }
 }

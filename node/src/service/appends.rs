@@ -31,12 +31,12 @@ impl Admitted {
     /// should not be much larger than a megabyte.
     pub fn start_appends(&self, groups: Vec<Group>, charge: Option<Charge>) -> Appending {
         let (node, (reply, appending)) = (&self.node.context, UnitReply::new(groups.len(), charge));
-        match leader_of(node) {
+        match leader_of(&node.log) {
             Ok(Leader::Here) => {
                 let done = move |results: Vec<Result<_, _>>| {
                     reply.send(results.into_iter().map(|result| result.map_err(forward::failure)).collect());
                 };
-                start(node.forwarded_clients.append_all(&self.caller, groups, Box::new(done)));
+                start(node.clients.forwarded.append_all(&self.caller, groups, Box::new(done)));
             }
             Ok(Leader::There(_, leader)) => start(self.node.forwarded.queue(node, leader, &self.caller, groups, reply)),
             Err(failure) => reply.fail(&failure),

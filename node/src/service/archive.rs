@@ -29,20 +29,21 @@ const NAMES_MAX: usize = 8;
 
 impl Execute for ArchiveNow {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<ArchiveProgress, Refused> {
-        check_level(context.members.borrow().feature_level, PACKED_LEVEL)?;
-        if context.is_embedded {
+        check_level(context.log.members.borrow().feature_level, PACKED_LEVEL)?;
+        if context.local.is_embedded {
             let message = "a cluster with an embedded state machine has no archive";
             return Err(Failure::refused(ErrorCode::Usage, message).into());
         }
         let goal = match self.0 {
             Some(goal) => goal,
-            None => ArchiveGoal { until: read_index(context).await?, since_ms: now_ms() },
+            None => ArchiveGoal { until: read_index(&context.log).await?, since_ms: now_ms() },
         };
-        let waits_for = look(context, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
+        let waits_for =
+            look(&context.log, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
         // Cap the requested archive offset at the log's end. The requests of all callers are
         // merged, so an unreachable offset would block the other callers.
-        let until = goal.until.min(read_index(context).await?);
+        let until = goal.until.min(read_index(&context.log).await?);
         context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
         let is_done =
             |it: &ArchiveSummary| it.served.is_some_and(|it| it.until >= until && it.since_ms >= goal.since_ms);
@@ -51,7 +52,7 @@ impl Execute for ArchiveNow {
         let summary = context.archive.summary();
         let ArchiveSummary { front, step, bytes, raw_bytes, .. } = summary;
         let (is_done, work, front) =
-            (is_done(&summary), context.archive.work(), front.max(context.records.first_offset()));
+            (is_done(&summary), context.archive.work(), front.max(context.storage.records.first_offset()));
         let waits_for = summary.problem.map(|problem| format!("the end of this problem: {problem}")).or(waits_for);
         Ok(ArchiveProgress { goal, is_done, front, step, work, bytes, raw_bytes, waits_for })
     }
@@ -72,7 +73,7 @@ impl Execute for CreateCompacted {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
-        check_level(context.members.borrow().feature_level, PACKED_LEVEL)?;
+        check_level(context.log.members.borrow().feature_level, PACKED_LEVEL)?;
         let CreateCompacted(mut create) = self;
         create.settings.insert(CLEANUP_POLICY.to_owned(), cleanup_policy(create.stream.retention).to_owned());
         create.execute(context, caller).await
@@ -89,9 +90,9 @@ impl Execute for SetCompacted {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         caller.check_stream(&self.name, Access::Write)?;
-        read_index(context).await?;
-        let id = named(context, &self.name).await?.info.id;
-        submit(context, caller, TopicCommand::Compact(id, self.is_on)).await.map(drop)
+        read_index(&context.log).await?;
+        let id = named(&context.log, &self.name).await?.info.id;
+        submit(&context.log, caller, TopicCommand::Compact(id, self.is_on)).await.map(drop)
     }
 }
 
@@ -103,7 +104,7 @@ impl Execute for IsCompacted {
         let find = move |replica: &Replica| {
             replica.streams().named(&self.0).filter(|it| !it.info.is_dropped).map(|stream| stream.is_compacted())
         };
-        Ok(look_linearizable(context, find).await?)
+        Ok(look_linearizable(&context.log, find).await?)
     }
 }
 
@@ -115,6 +116,6 @@ impl Execute for ListUncompacted {
             let names: Vec<String> = topics.by_ref().take(NAMES_MAX).map(|topic| topic.info.name.clone()).collect();
             ((names.len() + topics.count()) as u64, names)
         };
-        Ok(look(context, list).await?)
+        Ok(look(&context.log, list).await?)
     }
 }

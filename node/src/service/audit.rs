@@ -26,8 +26,8 @@ use tracing::{info, warn};
 use super::execute::{Change, Execute, Target};
 use super::leader::{Again, Leader, at_leader};
 use crate::ask::{look, look_linearizable, submit};
-use crate::context::NodeContext;
-use crate::context::pending_events::PendingEvent;
+use crate::context::pending_events::{PendingEvent, PendingEvents};
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::range::now_ms;
 use crate::receipts::hex;
 use crate::refused::Refused;
@@ -105,16 +105,16 @@ pub(super) async fn audited<T: Send + 'static>(
     if is_repeated_trim(context, &change.1).await? {
         return work.await;
     }
-    let pending = admit(context, caller, &change)?;
-    let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
+    let pending = admit(&context.pending_events, caller, &change)?;
+    let (mut event, context) = (event_of(&context.log, &caller.name, change).await?, Arc::clone(context));
     // Run in a separate task, so that a caller cannot avoid the audit event by disconnecting.
     let task = task::spawn(async move {
         // A leader that has removed itself from the cluster cannot reach the next leader, so it
         // records the audit event before the removal.
-        let is_own_removal = event.what == "members" && removes(&event.target, &context.config.name);
-        if is_own_removal && context.view.borrow().role == graven_raft::Role::Leader {
+        let is_own_removal = event.what == "members" && removes(&event.target, &context.local.config.name);
+        if is_own_removal && context.log.view.borrow().role == graven_raft::Role::Leader {
             let asked = AuditEvent { target: format!("{} (requested)", event.target), ..event.clone() };
-            let _ = record(&context, &asked).await;
+            let _ = record(&context.log, &asked).await;
             return work.await;
         }
         let result = work.await;
@@ -128,8 +128,8 @@ pub(super) async fn audited<T: Send + 'static>(
             warn!("the audit log lacks this event, because too many wait: {event:?}");
             return result;
         };
-        let recording = task::spawn(keep_recording(Arc::downgrade(&context), event, pending));
-        if result.is_ok() && !context.view.borrow().disk_full {
+        let recording = task::spawn(keep_recording(Arc::downgrade(&context.log), event, pending));
+        if result.is_ok() && !context.log.view.borrow().disk_full {
             let _ = tokio::time::timeout(ANSWER_WAIT, recording).await;
         }
         result
@@ -149,14 +149,14 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
             may_be_pending || replica.audit().after(0).rev().any(|event| event.removed == removed)
         })
     };
-    look(context, is_repeated).await
+    look(&context.log, is_repeated).await
 }
 
 /// Reserves a slot for the pending audit event of `change`. If no slot is free, the change is
 /// refused. The exception is an admin's change that frees disk space, because the pending events
 /// may need that space. Such a change proceeds without an audit event, and the result is `None`.
-fn admit(context: &NodeContext, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
-    let (events, is_admin) = (&context.pending_events, caller.role == Role::Admin && caller.scope.is_none());
+fn admit(pending_events: &PendingEvents, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
+    let (events, is_admin) = (pending_events, caller.role == Role::Admin && caller.scope.is_none());
     let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };
     let is_remedy = is_admin && matches!(*what, "trim" | "drop" | "retention");
     if pending.is_none() && !is_remedy {
@@ -171,12 +171,12 @@ fn removes(target: &str, member: &str) -> bool {
     matches!(words.next(), Some("remove" | "replace")) && words.next() == Some(member)
 }
 
-async fn event_of(context: &NodeContext, by: &str, (what, target): Change) -> Result<AuditEvent, Failure> {
+async fn event_of(log: &ReplicatedLog, by: &str, (what, target): Change) -> Result<AuditEvent, Failure> {
     let (mut target, removed) = match target {
         Target::Log(before) => (format!("log before {before}"), Some(Removed::new(None, before))),
         Target::Other(text) => (text, None),
         Target::Stream(id, before, more) => {
-            let name = look(context, move |replica| replica.streams().get(id).map(|it| it.info.name.clone())).await?;
+            let name = look(log, move |replica| replica.streams().get(id).map(|it| it.info.name.clone())).await?;
             let name = name.unwrap_or_else(|| id.to_string());
             (format!("stream {name}{more}"), before.map(|before| Removed::new(Some(&name), before)))
         }
@@ -193,42 +193,47 @@ async fn event_of(context: &NodeContext, by: &str, (what, target): Change) -> Re
     Ok(AuditEvent { time_ms: now_ms(), index: 0, what, target, by, credential, fingerprint, address, removed })
 }
 
-async fn keep_recording(context: Weak<NodeContext>, event: AuditEvent, _pending: PendingEvent) {
+async fn keep_recording(log: Weak<ReplicatedLog>, event: AuditEvent, _pending: PendingEvent) {
     for _ in 0..RETRIES {
-        let Some(context) = context.upgrade() else { return };
-        if record(&context, &event).await.is_ok() {
+        let Some(log) = log.upgrade() else { return };
+        if record(&log, &event).await.is_ok() {
             return;
         }
-        drop(context);
+        drop(log);
         tokio::time::sleep(RETRY_PAUSE).await;
     }
     warn!("the audit log lacks this event: {event:?}");
 }
 
-async fn record(context: &NodeContext, event: &AuditEvent) -> Result<(), Failure> {
-    if context.members.borrow().feature_level < AUDIT_LEVEL {
+async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> {
+    if log.members.borrow().feature_level < AUDIT_LEVEL {
         return Ok(());
     }
     let (caller, envelope) = (&Caller::new(NODE, Role::Admin), &seal(&RecordEvent(event.clone()))?);
     let attempt = |leader| async move {
         match leader {
-            Leader::Here => Ok(submit(context, caller, AuditCommand::Event(event.clone())).await.map(drop)?),
+            Leader::Here => Ok(submit(log, caller, AuditCommand::Event(event.clone())).await.map(drop)?),
             Leader::There(streams, leader) => operation_at(streams, leader, caller, envelope.clone()).await.map(drop),
         }
     };
-    at_leader(context, Again::Never, attempt).await
+    at_leader(log, Again::Never, attempt).await
 }
 
 /// Adds an audit event for the trims made by retention, at most once an hour. `seen` is the log's
 /// first offset at the last event. Returns `false` if an event is needed but had to be postponed.
-pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimmed_streams: bool) -> bool {
-    let (first, hour_ago) = (context.view.borrow().first_offset, now_ms().saturating_sub(HOUR_MS));
+pub(crate) async fn record_retention(
+    log: &ReplicatedLog,
+    pending_events: &PendingEvents,
+    seen: u64,
+    has_trimmed_streams: bool,
+) -> bool {
+    let (first, hour_ago) = (log.view.borrow().first_offset, now_ms().saturating_sub(HOUR_MS));
     if first <= seen && !has_trimmed_streams {
         return true;
     }
     // Wait until the pending audit events are committed. One of them may show that the trim was
     // made by a caller instead of by retention.
-    if !context.pending_events.is_empty() {
+    if !pending_events.is_empty() {
         return false;
     }
     let known = move |replica: &Replica| {
@@ -239,19 +244,24 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
             events().take_while(|it| it.time_ms > hour_ago).any(|it| it.by == AUTOMATIC && it.credential == "none"),
         )
     };
-    let target = match look(context, known).await {
+    let target = match look(log, known).await {
         Ok((true, _)) if !has_trimmed_streams => return true,
         Ok((_, true)) | Err(_) => return false,
         Ok((true, false)) => Target::Other("streams, by their retention".to_owned()),
         Ok((false, false)) => Target::Log(first),
     };
-    let Ok(event) = event_of(context, AUTOMATIC, ("trim", target)).await else { return false };
-    record(context, &event).await.is_ok()
+    let Ok(event) = event_of(log, AUTOMATIC, ("trim", target)).await else { return false };
+    record(log, &event).await.is_ok()
+}
+
+/// Starts the task that records changes of the certificate authorities.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(record_authorities(Arc::downgrade(&context.log), context.local.tls.watch()));
 }
 
 /// Adds an audit event for each change of the certificate authorities that this node trusts, until
 /// the node stops. The change comes from a file, so the audit event names no caller.
-pub(crate) async fn record_authorities(context: Weak<NodeContext>, mut credentials: watch::Receiver<Arc<Credentials>>) {
+async fn record_authorities(weak_log: Weak<ReplicatedLog>, mut credentials: watch::Receiver<Arc<Credentials>>) {
     let fingerprints = |credentials: &Credentials| {
         credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")
     };
@@ -261,17 +271,17 @@ pub(crate) async fn record_authorities(context: Weak<NodeContext>, mut credentia
         if trusted == known {
             continue;
         }
-        let Some(node) = context.upgrade() else { return };
-        let target = Target::Other(format!("{} trusts {trusted} instead of {known}", node.config.name));
-        let Ok(event) = event_of(&node, NODE, ("authority", target)).await else { return };
-        drop(node);
+        let Some(log) = weak_log.upgrade() else { return };
+        let target = Target::Other(format!("{} trusts {trusted} instead of {known}", log.local.config.name));
+        let Ok(event) = event_of(&log, NODE, ("authority", target)).await else { return };
+        drop(log);
         known = trusted;
         for _ in 0..RETRIES {
-            let Some(node) = context.upgrade() else { return };
-            if record(&node, &event).await.is_ok() {
+            let Some(log) = weak_log.upgrade() else { return };
+            if record(&log, &event).await.is_ok() {
                 break;
             }
-            drop(node);
+            drop(log);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
@@ -282,13 +292,13 @@ impl Execute for RecordEvent {
         if &*caller.name != NODE {
             return Err(Failure::refused(ErrorCode::Forbidden, "only nodes write the audit log").into());
         }
-        submit(context, caller, AuditCommand::Event(self.0)).await.map(drop)
+        submit(&context.log, caller, AuditCommand::Event(self.0)).await.map(drop)
     }
 }
 
 impl Execute for ReadAudit {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<AuditEvent>, Refused> {
-        Ok(look_linearizable(context, move |replica| {
+        Ok(look_linearizable(&context.log, move |replica| {
             replica.audit().after(self.0).take(PAGE_EVENTS).cloned().collect()
         })
         .await?)

@@ -48,11 +48,11 @@ pub(super) async fn open(
     };
     let (first, last) = match request {
         BackupRequest::Begin => {
-            read_index(context).await?;
+            read_index(&context.log).await?;
             (None, 0)
         }
         BackupRequest::Resume { first, last } => {
-            let mut views = context.view.clone();
+            let mut views = context.log.view.clone();
             let _ = views.wait_for(|view| view.readable_index >= last).await;
             (Some(first), last)
         }
@@ -60,7 +60,7 @@ pub(super) async fn open(
     context.archive.note_backup();
     let state =
         |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
-    let (view, archived, first_staged) = look(context, state).await?;
+    let (view, archived, first_staged) = look(&context.log, state).await?;
     check(&view)?;
     let for_thread = Arc::clone(context);
     let begun = task::spawn_blocking(move || match first {
@@ -74,7 +74,7 @@ pub(super) async fn open(
     // The thread ends after the last frame, or when the client drops the receiver.
     task::spawn_blocking(move || give(&for_thread, first, last, &sender, permit));
     let head = BackupHead {
-        cluster: context.identity.cluster,
+        cluster: context.local.identity.cluster,
         first,
         last,
         first_offset: view.first_offset,
@@ -105,11 +105,11 @@ fn begin(
     archived: u64,
     first_staged: Option<u64>,
 ) -> Result<(u64, u64, Vec<u8>), Failure> {
-    let (base, last) = (context.reader.first_index() - 1, view.readable_index);
+    let (base, last) = (context.storage.reader.first_index() - 1, view.readable_index);
     if base == 0 {
         return Ok((1, last, Vec::new()));
     }
-    let disk = RealDisk::open(&context.config.data_dir);
+    let disk = RealDisk::open(&context.local.config.data_dir);
     // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
     // the client retries.
     let found = backup::beginning(&disk, base, view.first_offset.max(archived), last).map_err(|cause| {
@@ -144,11 +144,11 @@ fn give(
 /// Reads and verifies the next batch of a backup, starting at entry `next`. Returns at least one
 /// frame or an error.
 fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
-    check(&context.view.borrow())?;
+    check(&context.log.view.borrow())?;
     context.archive.note_backup();
-    let frames = context.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
+    let frames = context.storage.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
         if let ReadError::Damaged(damage) = &cause {
-            context.damage_reports.report(damage.first_index);
+            context.storage.damage_reports.report(damage.first_index);
         }
         match cause {
             ReadError::Trimmed { .. } => {
@@ -160,7 +160,7 @@ fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failu
     })?;
     let (frames, broken) = intact(frames);
     let Some(index) = broken else { return Ok(frames) };
-    context.damage_reports.report(index);
+    context.storage.damage_reports.report(index);
     if frames.is_empty() {
         let message = format!("entry {index} of this node's log is damaged; ask another node");
         return Err(Failure::refused(ErrorCode::Damaged, message).with("index", index));
@@ -176,10 +176,10 @@ impl Execute for ArchiveRange {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<Vec<u8>>, Refused> {
         context.archive.note_backup();
         let node = Arc::clone(context);
-        let local = with_permit(&context.disk_reads.old, move || read_archive(&node, self)).await?;
-        let Some(objects) = context.objects.as_ref().filter(|_| local.is_none()) else { return Ok(local) };
+        let local = with_permit(&context.storage.disk_reads.old, move || read_archive(&node.local, self)).await?;
+        let Some(objects) = context.bucket.objects.as_ref().filter(|_| local.is_none()) else { return Ok(local) };
         let (node, url) = (Arc::clone(context), objects.bucket.url());
-        let read = with_permit(&context.disk_reads.old, move || read_object(&node, self));
+        let read = with_permit(&context.storage.disk_reads.old, move || read_object(&node, self));
         let silent = |_| Ok(Err(ObjectFault::Unavailable(format!("{url} does not answer"))));
         tokio::time::timeout(OBJECT_TIMEOUT, read).await.unwrap_or_else(silent)?.map_err(|fault| {
             let code =
@@ -195,11 +195,11 @@ impl Execute for ArchiveRange {
 fn read_object(context: &NodeContext, wanted: ArchiveRange) -> Result<Option<Vec<u8>>, ObjectFault> {
     let (ArchiveRange { from, to, .. }, id) = (wanted, FileId { serial: wanted.serial, crc: wanted.crc });
     let is_valid = from < to && to - from <= READ_BYTES_MAX && to <= u32::MAX.into();
-    let has_index = || context.config.data_dir.join(id.index_name()).exists();
-    let Some(objects) = context.objects.as_ref().filter(|_| is_valid && has_index()) else { return Ok(None) };
-    match context.records.object_of(id) {
+    let has_index = || context.local.config.data_dir.join(id.index_name()).exists();
+    let Some(objects) = context.bucket.objects.as_ref().filter(|_| is_valid && has_index()) else { return Ok(None) };
+    match context.storage.records.object_of(id) {
         Some((key, bytes)) => objects.read(&key, from..to, bytes).map(Some),
         // A file that was replaced during the backup is no longer listed, but its object may stay.
-        None => Ok(objects.read(&Name::Archive(id).key(context.identity.cluster), from..to, to).ok()),
+        None => Ok(objects.read(&Name::Archive(id).key(context.local.identity.cluster), from..to, to).ok()),
     }
 }

@@ -15,17 +15,17 @@ const REPORT_AFTER: Duration = Duration::from_millis(500);
 
 impl Execute for VerifyBucket {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Option<BucketVerdict>), Refused> {
-        if context.config.bucket.is_none() || context.is_embedded {
+        if context.local.config.bucket.is_none() || context.local.is_embedded {
             return Err(Failure::refused(ErrorCode::Usage, "this node has no [bucket] in its graven.toml").into());
         }
-        let (uploads, mut run) = (&context.uploads, 0);
+        let (uploads, mut run) = (&context.bucket.uploads, 0);
         // A number that this node has not given out is from an earlier leader.
         uploads.wanted.send_modify(|wanted| {
             run = self.0.filter(|run| (1..=*wanted).contains(run)).unwrap_or(*wanted + 1);
             *wanted = run.max(*wanted);
         });
-        let mut verdicts = uploads.verdict.subscribe();
-        let ended = async { verdicts.wait_for(|(done, _)| *done >= run).await.ok().map(|it| it.1.clone()) };
+        let mut verdicts = uploads.verified.subscribe();
+        let ended = async { verdicts.wait_for(|last| last.run >= run).await.ok().map(|last| last.verdict.clone()) };
         Ok((run, tokio::time::timeout(REPORT_AFTER, ended).await.ok().flatten()))
     }
 }

@@ -13,12 +13,12 @@ use graven_replica::membership::{Member, Members};
 
 use super::requests;
 use super::status_fields::FIELDS;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn collect(context: &Arc<NodeContext>) -> ClusterStatus {
-    let peers = &Peers { context, members: context.members.borrow().clone() };
+    let peers = &Peers { context, members: context.log.members.borrow().clone() };
     let asked =
         peers.members.present().map(|member| async { (member.name.clone(), report_of(peers, &member.name).await) });
     let reports = join_all(asked.collect::<Vec<_>>()).await;
@@ -31,18 +31,24 @@ pub(crate) async fn collect(context: &Arc<NodeContext>) -> ClusterStatus {
             node.more.entry(name.to_owned()).or_default();
         }
     }
-    ClusterStatus { cluster_id: Some(format!("{:032x}", context.identity.cluster)), ..status }
+    ClusterStatus { cluster_id: Some(format!("{:032x}", context.local.identity.cluster)), ..status }
 }
 
 /// Sends a read-only request to the member `id`, which may be this node.
 pub(crate) async fn ask_member(context: &Arc<NodeContext>, id: u64, request: Request) -> Result<Response, String> {
-    let caller = Caller::new(context.config.name.as_str(), Role::Read);
-    if id == context.identity.node {
+    if id == context.local.identity.node {
+        let caller = Caller::new(context.local.config.name.as_str(), Role::Read);
         let answered = requests::answer(context, &caller, request).await;
         return Ok(answered.unwrap_or_else(|refused| Response::Failed(refused.into())));
     }
-    let streams = context.peer_streams.get().ok_or("the endpoint for peers is not open yet")?;
-    let limit = NODE_TIMEOUT + 4 * context.peer_status.longest_round_trip();
+    ask_other_member(&context.log, id, request).await
+}
+
+/// Sends a read-only request to the member `id`, which must not be this node.
+pub(crate) async fn ask_other_member(log: &ReplicatedLog, id: u64, request: Request) -> Result<Response, String> {
+    let caller = Caller::new(log.local.config.name.as_str(), Role::Read);
+    let streams = log.peer_streams.get().ok_or("the endpoint for peers is not open yet")?;
+    let limit = NODE_TIMEOUT + 4 * log.peer_status.longest_round_trip();
     let answer = tokio::time::timeout(limit, ask_node(streams, NodeId(id), &caller, &request)).await;
     answer.unwrap_or_else(|_| Err(format!("no answer within {} s", limit.as_secs())))
 }
@@ -65,8 +71,8 @@ impl Nodes for Peers<'_> {
             ask_member(self.context, id, request).await.map_err(|reason| {
                 tracing::debug!(node = id, "no status: {reason}");
                 // Prefer the peer transport's error, which says why the peer is unreachable.
-                let known = self.context.peer_status.read().unreachable.remove(&id);
-                known.unwrap_or_else(|| format!("{} received no answer", self.context.config.name))
+                let known = self.context.log.peer_status.read().unreachable.remove(&id);
+                known.unwrap_or_else(|| format!("{} received no answer", self.context.local.config.name))
             })
         })
     }

@@ -4,25 +4,25 @@ use graven_net::server::Response;
 use graven_replica::Replica;
 
 use crate::ask::look_linearizable;
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 use crate::refused::Refused;
 
 /// Maximum number of cursors in one response. Even with the longest names, that many cursors take
 /// only 38 KiB of the 64 KiB message limit.
 const PAGE: usize = 512;
 
-pub(super) async fn get(context: &NodeContext, name: String) -> Result<Response, Refused> {
-    let offset = look_linearizable(context, move |replica| replica.cursor(&name)).await?;
+pub(super) async fn get(log: &ReplicatedLog, name: String) -> Result<Response, Refused> {
+    let offset = look_linearizable(log, move |replica| replica.cursor(&name)).await?;
     Ok(Response::Cursor { offset })
 }
 
 /// Lists one page of cursors, starting with the first name that sorts after `after`.
-pub(super) async fn list(context: &NodeContext, after: String) -> Result<Response, Refused> {
+pub(super) async fn list(log: &ReplicatedLog, after: String) -> Result<Response, Refused> {
     let found = move |replica: &Replica| -> Vec<(String, u64)> {
         let cursors = replica.cursors_after(&after).take(PAGE + 1);
         cursors.map(|(name, offset)| (name.to_owned(), offset)).collect()
     };
-    let mut cursors = look_linearizable(context, found).await?;
+    let mut cursors = look_linearizable(log, found).await?;
     let more = cursors.len() > PAGE;
     cursors.truncate(PAGE);
     Ok(Response::Cursors { cursors, more })

@@ -79,7 +79,7 @@ impl ForwardedCallers {
         groups: Vec<Group>,
         reply: UnitReply,
     ) -> BoxFuture<'static, ()> {
-        if node.members.borrow().feature_level < FORWARD_LEVEL {
+        if node.log.members.borrow().feature_level < FORWARD_LEVEL {
             let message =
                 "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
             reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
@@ -88,7 +88,7 @@ impl ForwardedCallers {
         // A leader with older software would close the network stream without an answer if a record
         // has large metadata.
         if groups.iter().any(Group::has_large_meta)
-            && let Err(failure) = check_large_meta(node.members.borrow().feature_level)
+            && let Err(failure) = check_large_meta(node.log.members.borrow().feature_level)
         {
             reply.fail(&failure);
             return Box::pin(async {});
@@ -121,7 +121,7 @@ impl ForwardedCallers {
 }
 
 async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue: mpsc::Receiver<Forwarded>) {
-    let Some(streams) = node.peer_streams.get() else { return };
+    let Some(streams) = node.log.peer_streams.get() else { return };
     let ForwardedAppends { mut groups, mut answers } = match ForwardedAppends::open(streams, leader, &caller).await {
         Ok(opened) => opened,
         Err(cause) => {
@@ -129,7 +129,7 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
         }
     };
     let sent = Sent::default();
-    let mut leadership = node.leader.clone();
+    let mut leadership = node.log.leader.clone();
     let read = async {
         loop {
             let answered = answers.next().await;
@@ -143,7 +143,7 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
         () = write(&mut groups, &mut queue, &sent) => {}
         // Stops forwarding when the leader changes. Unanswered appends then have an unknown
         // outcome.
-        _ = leadership.wait_for(|_| node.view.borrow().leader.is_some_and(|other| other != leader)) => {}
+        _ = leadership.wait_for(|_| node.log.view.borrow().leader.is_some_and(|other| other != leader)) => {}
     }
 }
 

@@ -21,12 +21,12 @@ use crate::handle::NodeHandle;
 impl NodeHandle {
     /// The part of the log whose idempotent Kafka producers this node remembers.
     pub fn kafka_producer_window(&self) -> BoxFuture<'_, Result<ProducerWindow, Failure>> {
-        Box::pin(look(&self.context, |replica| replica.kafka_producer_window()))
+        Box::pin(look(&self.context.log, |replica| replica.kafka_producer_window()))
     }
 
     /// The names and protocol types of all stored consumer groups, from this node's local state.
     pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
-        Box::pin(look(&self.context, |replica| {
+        Box::pin(look(&self.context.log, |replica| {
             let groups = replica.stream_cursors().groups().iter();
             groups.map(|(name, group)| (name.clone(), group.protocol_type.clone())).collect()
         }))
@@ -34,7 +34,7 @@ impl NodeHandle {
 
     /// The protocol type of a consumer group; `None` if this node has no such group.
     pub fn group_type(&self, name: String) -> BoxFuture<'_, Result<Option<String>, Failure>> {
-        Box::pin(look(&self.context, move |replica| {
+        Box::pin(look(&self.context.log, move |replica| {
             replica.stream_cursors().groups().get(&name).map(|group| group.protocol_type.clone())
         }))
     }
@@ -42,7 +42,7 @@ impl NodeHandle {
     /// Lists the consumer groups that have members, with each group's name and encoded members. The
     /// read is linearizable.
     pub fn group_members(&self) -> BoxFuture<'_, Result<GroupMembers, Failure>> {
-        Box::pin(look_linearizable(&self.context, |replica| {
+        Box::pin(look_linearizable(&self.context.log, |replica| {
             let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
         }))
@@ -51,7 +51,7 @@ impl NodeHandle {
     /// The names of the streams in which a group has committed offsets, from this node's local
     /// state.
     pub fn group_streams(&self, name: String) -> BoxFuture<'_, Result<Vec<String>, Failure>> {
-        Box::pin(look(&self.context, move |replica| {
+        Box::pin(look(&self.context.log, move |replica| {
             let ids = replica.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
             ids.filter_map(|id| Some(replica.streams().get(*id)?.info.name.clone())).collect()
         }))
@@ -65,7 +65,7 @@ impl NodeHandle {
         name: String,
         streams: Vec<u64>,
     ) -> BoxFuture<'_, Result<(GroupOffsets, BTreeSet<u64>), Failure>> {
-        Box::pin(look_linearizable(&self.context, move |replica| {
+        Box::pin(look_linearizable(&self.context.log, move |replica| {
             let offsets = streams.into_iter().filter_map(|id| Some((id, committed(replica, &name, id)?))).collect();
             (offsets, replica.transactional_ids().unstable_offsets(&name))
         }))
@@ -101,11 +101,11 @@ impl Admitted {
     /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
     pub fn change_group<'a>(&'a self, group: &'a str, change: GroupChange) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
+            let _turn = self.node.context.clients.forwarded.turn(&self.caller).await?;
             let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
             let (node, by, command) =
                 (Arc::clone(&self.node.context), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
-            let work = Box::pin(async move { submit(&node, &by, command).await });
+            let work = Box::pin(async move { submit(&node.log, &by, command).await });
             if is_drop {
                 audited(
                     &self.node.context,

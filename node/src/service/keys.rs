@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::execute::Execute;
 use super::rights::ranges;
 use crate::ask::{check_up_to_date, look, look_linearizable, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Maximum number of keys or key changes in one response.
@@ -28,11 +28,11 @@ const IDLE: Duration = Duration::from_secs(1);
 
 /// Changes a key and waits for the commit. Fails unless this node is the leader. Returns the
 /// revision of the change.
-pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
+pub(crate) async fn change(log: &ReplicatedLog, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
     check_key(caller, &key)?;
     let wanted = KeyRequest { change: table::KeyChange { lease, ..table::KeyChange::new(key, value) }, expected };
-    revision(submit(context, caller, wanted).await?)
+    revision(submit(log, caller, wanted).await?)
 }
 
 fn check_key(caller: &Caller, key: &str) -> Result<(), Failure> {
@@ -49,7 +49,7 @@ impl Execute for ApplyChanges {
             change: table::KeyChange::new(key, value.map(Bytes::from)),
             expected,
         };
-        match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
+        match submit(&context.log, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
             // For a batch of one change, the replica's conflict error lacks the key's name, so it
             // is added here.
             Err(Refused::Rejected(Rejection::KeyConflict { revision })) => Err(conflict(&first, revision).into()),
@@ -83,10 +83,10 @@ pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange
                     next: None,
                 }
             };
-            look_linearizable(context, found).await
+            look_linearizable(&context.log, found).await
         }
         KeyRange::Prefix { prefix, after } => {
-            look_linearizable(context, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
+            look_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
         }
         KeyRange::Changes { prefix, after } => {
             let mut page = changes(context, prefix, after).await?;
@@ -131,23 +131,23 @@ fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -
 async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<KeyPage, Failure> {
     // Holding a clone of `view` marks this node as having readers, and the leader then sends new
     // commits to this node without delay.
-    let _reader = context.view.clone();
-    let mut revision = context.keys_revision.clone();
+    let _reader = context.log.view.clone();
+    let mut revision = context.keys.revision.clone();
     let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
-    check_up_to_date(context).await?;
+    check_up_to_date(&context.log).await?;
     let next = |after| Some(KeyRange::Changes { prefix: prefix.clone(), after });
     if !has_changes {
         return Ok(KeyPage { items: Vec::new(), revision: after, next: next(after) });
     }
-    let look = async { look(context, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
-    let all = context.key_changes.get(after, IDLE, async { look.await.map(Arc::new) }).await?;
+    let look = async { look(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
+    let all = context.keys.last_changes.get(after, IDLE, async { look.await.map(Arc::new) }).await?;
     let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();
     Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
 }
 
 /// Fails if this node has already discarded some key changes made after revision `after`.
-pub(crate) async fn check_remembered(context: &NodeContext, after: u64) -> Result<(), Failure> {
-    look(context, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
+pub(crate) async fn check_remembered(log: &ReplicatedLog, after: u64) -> Result<(), Failure> {
+    look(log, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
 }
 
 fn forgotten(upto: u64) -> Failure {

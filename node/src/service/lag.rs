@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::ask::check_up_to_date;
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long to wait for another member to report the end of its log.
@@ -63,9 +63,9 @@ pub(super) struct LagWatch(watch::Receiver<Checked>);
 impl LagWatch {
     /// Starts the task that checks for lag. The task ends when this `LagWatch` and all guarded
     /// subscription feeds are dropped.
-    pub(super) fn start(context: &Arc<NodeContext>) -> LagWatch {
+    pub(super) fn start(log: &Arc<ReplicatedLog>) -> LagWatch {
         let (checked, results) = watch::channel(Checked { lag: Lag::None, at: Instant::now(), outage: 0 });
-        task::spawn(run(Arc::clone(context), checked));
+        task::spawn(run(Arc::clone(log), checked));
         LagWatch(results)
     }
 
@@ -79,7 +79,7 @@ impl LagWatch {
     }
 }
 
-async fn run(context: Arc<NodeContext>, checked: watch::Sender<Checked>) {
+async fn run(log: Arc<ReplicatedLog>, checked: watch::Sender<Checked>) {
     loop {
         tokio::select! {
             () = checked.closed() => return,
@@ -88,7 +88,7 @@ async fn run(context: Arc<NodeContext>, checked: watch::Sender<Checked>) {
         // Check for lag only while there are subscriptions. Each subscription holds one receiver of
         // this channel, and `LagWatch` holds one more.
         if checked.receiver_count() > 1 {
-            let lag = lag(&context).await;
+            let lag = lag(&log).await;
             checked.send_if_modified(|last| last.update(lag));
         }
     }
@@ -105,18 +105,18 @@ impl Checked {
     }
 }
 
-async fn lag(context: &Arc<NodeContext>) -> Lag {
-    if check_up_to_date(context).await.is_ok() {
+async fn lag(log: &Arc<ReplicatedLog>) -> Lag {
+    if check_up_to_date(log).await.is_ok() {
         return Lag::None;
     }
-    let members = context.members.borrow().clone();
-    let others = members.present().map(|member| member.id).filter(|id| *id != context.identity.node);
-    let mut asked: JoinSet<Option<u64>> = others.map(|id| next_offset_of(Arc::clone(context), NodeId(id))).collect();
+    let members = log.members.borrow().clone();
+    let others = members.present().map(|member| member.id).filter(|id| *id != log.local.identity.node);
+    let mut asked: JoinSet<Option<u64>> = others.map(|id| next_offset_of(Arc::clone(log), NodeId(id))).collect();
     let (is_alone, mut has_answer) = (asked.is_empty(), false);
     while let Some(answer) = asked.join_next().await {
         let Ok(Some(next_offset)) = answer else { continue };
         has_answer = true;
-        if next_offset > context.view.borrow().next_offset {
+        if next_offset > log.view.borrow().next_offset {
             return Lag::Behind;
         }
     }
@@ -124,11 +124,11 @@ async fn lag(context: &Arc<NodeContext>) -> Lag {
 }
 
 /// The offset after another member's last committed record.
-async fn next_offset_of(context: Arc<NodeContext>, member: NodeId) -> Option<u64> {
-    let caller = Caller::new(context.config.name.as_str(), Role::Read);
+async fn next_offset_of(log: Arc<ReplicatedLog>, member: NodeId) -> Option<u64> {
+    let caller = Caller::new(log.local.config.name.as_str(), Role::Read);
     let request = Request::Bounds { linearizable: false };
-    let limit = MEMBER_TIMEOUT + 4 * context.peer_status.longest_round_trip();
-    let answer = timeout(limit, ask_node(context.peer_streams.get()?, member, &caller, &request)).await;
+    let limit = MEMBER_TIMEOUT + 4 * log.peer_status.longest_round_trip();
+    let answer = timeout(limit, ask_node(log.peer_streams.get()?, member, &caller, &request)).await;
     match answer {
         Ok(Ok(Response::Bounds(bounds))) => Some(bounds.next_offset),
         _ => None,

@@ -12,7 +12,7 @@ use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
 use crate::ask::until_led;
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 
 /// How long a request is retried while the cluster has no leader, before it fails.
 pub const LEADER_WAIT: Duration = Duration::from_secs(10);
@@ -42,22 +42,22 @@ pub(super) enum Leader<'a> {
 /// The last attempt's error. If an earlier attempt's answer was lost, the outcome is reported as
 /// *unknown*, unless the error proves that the attempt had no effect: see [`was_checked`].
 pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
-    node: &'a NodeContext,
+    log: &'a ReplicatedLog,
     again: Again,
     attempt: impl Fn(Leader<'a>) -> F,
 ) -> Result<T, Failure> {
     let attempt = &attempt;
-    until_answered(node.leader.clone(), again, move || async move { attempt(leader_of(node)?).await }).await
+    until_answered(log.leader.clone(), again, move || async move { attempt(leader_of(log)?).await }).await
 }
 
-pub(super) fn leader_of(node: &NodeContext) -> Result<Leader<'_>, Failure> {
+pub(super) fn leader_of(log: &ReplicatedLog) -> Result<Leader<'_>, Failure> {
     let refused = |message: &str| Failure::refused(ErrorCode::Unavailable, message);
-    let view = *node.view.borrow();
+    let view = *log.view.borrow();
     if view.role == Role::Leader {
         return Ok(Leader::Here);
     }
-    let leader = view.leader.ok_or_else(|| refused(&node.no_leader()))?;
-    Ok(Leader::There(node.peer_streams.get().ok_or_else(|| refused("the node is starting"))?, leader))
+    let leader = view.leader.ok_or_else(|| refused(&log.no_leader()))?;
+    Ok(Leader::There(log.peer_streams.get().ok_or_else(|| refused("the node is starting"))?, leader))
 }
 
 async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(

@@ -10,7 +10,7 @@ use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::ask::{check_level, look, look_linearizable, page_of, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// How long a lock request waits for the lock. After this time the node answers "not yet", and the
@@ -27,19 +27,19 @@ const PAGE_BYTES: usize = 32 << 10;
 ///
 /// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
 /// for a very high ordinary fencing token, and reject all other appends from then on.
-pub(crate) async fn under_lock(context: &NodeContext, fence: u64) -> Result<u64, Failure> {
-    look(context, has_locks).await??;
+pub(crate) async fn under_lock(log: &ReplicatedLog, fence: u64) -> Result<u64, Failure> {
+    look(log, has_locks).await??;
     Ok(fence | LOCK_BIT)
 }
 
 /// Requests a lock. If the lock is not granted within [`CLAIM_WAIT`], the request stays queued and
 /// the answer has no fencing token.
-pub(super) async fn claim(context: &NodeContext, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
+pub(super) async fn claim(log: &ReplicatedLog, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
     let (lease, number) = (claim.lease, claim.number);
-    if let Ok(claimed) = timeout(CLAIM_WAIT, submit(context, caller, LockCommand::Claim(claim))).await {
+    if let Ok(claimed) = timeout(CLAIM_WAIT, submit(log, caller, LockCommand::Claim(claim))).await {
         return claimed;
     }
-    if look(context, move |replica| replica.locks().has_claim(lease, number)).await? {
+    if look(log, move |replica| replica.locks().has_claim(lease, number)).await? {
         return Ok(Answer::LockClaimed { fence: None });
     }
     Err(Failure::unknown(ErrorCode::Unavailable, "the claim is not committed yet; send it again").into())
@@ -52,7 +52,7 @@ fn has_locks(replica: &Replica) -> Result<(), Failure> {
 /// Lists one page of the holders of locks or elections, starting with the first name that sorts
 /// after `after`.
 pub(super) async fn list(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     kind: LockKind,
     after: String,
@@ -65,7 +65,7 @@ pub(super) async fn list(
         let (holders, more) = page_of(replica.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
         Ok(Response::Locks { holders, more })
     };
-    look_linearizable(context, page).await?
+    look_linearizable(log, page).await?
 }
 
 /// Estimated encoded size of one lock holder in a response, not counting its strings.
@@ -81,17 +81,17 @@ pub(super) async fn holder(
     let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
     // Holding a clone of `view` marks this node as having readers, and the leader then sends new
     // commits to this node without delay.
-    let _reader = context.view.clone();
+    let _reader = context.log.view.clone();
     let mut changes = context.lock_changes.clone();
     // The read is linearizable, because a lagging node could otherwise return a previous holder of
     // the lock.
-    let mut found = look_linearizable(context, find.clone()).await??;
+    let mut found = look_linearizable(&context.log, find.clone()).await??;
     let Some(known) = known else { return Ok(found) };
     let until = Instant::now() + HOLDER_WAIT;
     while found.as_ref().map_or(0, |holder| holder.fence) == known
         && matches!(timeout_at(until, changes.changed()).await, Ok(Ok(())))
     {
-        found = look(context, find.clone()).await??;
+        found = look(&context.log, find.clone()).await??;
     }
     Ok(found)
 }

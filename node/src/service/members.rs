@@ -8,7 +8,7 @@ use graven_replica::membership::{Member, MemberRole};
 use graven_replica::{Answer, Rejection};
 
 use crate::ask::ask;
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 use crate::refused::Refused;
 
 /// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
@@ -17,18 +17,18 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Transfers the leadership to the node named `node`, and returns when that node leads. Fails
 /// unless this node is the leader.
-pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer, Refused> {
-    let member = context.members.borrow().by_name(node).map(|member| member.id);
+pub(super) async fn transfer(log: &ReplicatedLog, node: &str) -> Result<Answer, Refused> {
+    let member = log.members.borrow().by_name(node).map(|member| member.id);
     let Some(id) = member else {
         let message = format!("no node is named {node}; `graven status` lists them");
         return Err(Failure::refused(ErrorCode::Usage, message).into());
     };
     // Pause between two transfer attempts so that appends can proceed. The leader refuses appends
     // during a leadership transfer.
-    let pause = 2 * Duration::from_millis(context.config.raft.election_ms);
+    let pause = 2 * Duration::from_millis(log.local.config.raft.election_ms);
     let until = Instant::now() + TRANSFER_TIMEOUT;
     loop {
-        match ask(context, move |replica, now, request| replica.transfer(now, request, NodeId(id))).await {
+        match ask(log, move |replica, now, request| replica.transfer(now, request, NodeId(id))).await {
             // The transfer timed out, probably because the target node's disk or CPU was busy.
             // Another attempt may succeed.
             Err(Refused::Rejected(Rejection::TransferLate)) if Instant::now() + pause < until => {}
@@ -40,22 +40,22 @@ pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer
 
 /// Changes the membership on this node's own initiative and waits for the commit. Fails unless this
 /// node is the leader.
-pub(crate) async fn change_members(context: &NodeContext, change: MemberChange) -> Result<(), Failure> {
-    self::change(context, change).await.map(drop).map_err(Failure::from)
+pub(crate) async fn change_members(log: &ReplicatedLog, change: MemberChange) -> Result<(), Failure> {
+    self::change(log, change).await.map(drop).map_err(Failure::from)
 }
 
 /// Changes the membership and waits for the commit. Fails unless this node is the leader.
-pub(super) async fn change(context: &NodeContext, change: MemberChange) -> Result<Answer, Refused> {
-    ask(context, move |replica, now, request| replica.change_members(now, request, &change)).await
+pub(super) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<Answer, Refused> {
+    ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
 /// Lists the cluster's members. Only the leader answers, because a partitioned node may have an
 /// outdated list.
-pub(super) fn list(context: &NodeContext) -> Result<Response, Refused> {
-    if context.view.borrow().role != Role::Leader {
+pub(super) fn list(log: &ReplicatedLog) -> Result<Response, Refused> {
+    if log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
-    let members = context.members.borrow();
+    let members = log.members.borrow();
     let entry = |member: &Member| MemberEntry {
         name: member.name.clone(),
         id: member.id,

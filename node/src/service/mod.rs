@@ -93,30 +93,30 @@ pub(crate) struct NodeService {
 
 /// Starts the listener for clients and for nodes that fetch data from this one.
 pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, StartError> {
-    let mut config = ServerConfig::new(context.config.listen.client);
-    config.reset_key = context.reset_key;
-    config.max_record_bytes = context.config.limits.max_record_bytes;
-    config.max_connections = context.config.limits.connections;
+    let mut config = ServerConfig::new(context.local.config.listen.client);
+    config.reset_key = context.local.reset_key;
+    config.max_record_bytes = context.local.config.limits.max_record_bytes;
+    config.max_connections = context.local.config.limits.connections;
     config.max_subscriptions = 2 * config.max_connections;
     // Memory limits for requests and responses in transit, per client and in total. These limits
     // are derived from `queue_bytes`, which by itself limits only the appends queued for the
     // replica.
-    config.client_bytes = context.config.limits.queue_bytes / 4 * 3;
-    config.total_bytes = (2 * context.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
-    let bulk = Arc::new(NodeBulk::new(Arc::clone(context)));
+    config.client_bytes = context.local.config.limits.queue_bytes / 4 * 3;
+    config.total_bytes = (2 * context.local.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
+    let bulk = Arc::new(NodeBulk::new(context));
     let service = NodeService {
         context: Arc::clone(context),
         uploads: Arc::default(),
         backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
-        lag: LagWatch::start(context),
+        lag: LagWatch::start(&context.log),
         stream_types: StreamTypes::default(),
         disk_shares: DiskShares::default(),
     };
-    let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
-    server.serve_forwarded(&context.forwarded_clients);
+    let server = Server::start_with_bulk(config, context.local.tls.clone(), service, bulk).await?;
+    server.serve_forwarded(&context.clients.forwarded);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.config.limits.port_threads == 1;
-    if let Some(executor) = context.tcp_executor.get().filter(|_| is_small) {
+    let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.local.config.limits.port_threads == 1;
+    if let Some(executor) = context.clients.tcp_executor.get().filter(|_| is_small) {
         server.serve_tcp_appends_on(executor.clone());
     }
     Ok(server)
@@ -130,11 +130,11 @@ impl Service for NodeService {
     type Feed = GuardedFeed<ClientFeed>;
 
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy> {
-        let Some(charge) = self.context.budget.try_charge(group.body().len()) else {
+        let Some(charge) = self.context.clients.budget.try_charge(group.body().len()) else {
             return Err(Busy(Box::new((group, reply))));
         };
         let pending = PendingAppend::new(ReplyTo::Client(reply), charge);
-        match self.context.inputs.try_send(Input::Append(group, pending)) {
+        match self.context.log.inputs.try_send(Input::Append(group, pending)) {
             Err(mpsc::error::TrySendError::Full(Input::Append(
                 group,
                 PendingAppend { reply_to: ReplyTo::Client(reply), .. },
@@ -146,7 +146,7 @@ impl Service for NodeService {
     }
 
     fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
-        let place = match self.context.inputs.try_reserve() {
+        let place = match self.context.log.inputs.try_reserve() {
             Ok(place) => place,
             Err(mpsc::error::TrySendError::Full(())) => return,
             // The protocol thread has ended. Dropping the appends' reply handles reports an unknown
@@ -154,7 +154,7 @@ impl Service for NodeService {
             Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
         };
         let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
-        let Some(mut charge) = self.context.budget.try_charge(bytes) else { return };
+        let Some(mut charge) = self.context.clients.budget.try_charge(bytes) else { return };
         let pending = |(group, reply): (Group, AppendReply)| {
             let pending = PendingAppend::new(ReplyTo::Client(reply), charge.split(group.body().len()));
             (group, pending)
@@ -171,23 +171,23 @@ impl Service for NodeService {
     }
 
     async fn ready(&self) {
-        self.context.budget.room().await;
+        self.context.clients.budget.room().await;
         // Waits for room in the protocol thread's queue. If the queue is closed, the next append
         // reports the error.
-        let _ = self.context.inputs.reserve().await;
+        let _ = self.context.log.inputs.reserve().await;
     }
 
     async fn unary(&self, caller: Caller, request: Request) -> Response {
         let answered = requests::answer(&self.context, &caller, request).await;
         answered.unwrap_or_else(|refused| {
-            refused.redirect(&self.context).map_or_else(Response::Failed, Response::NotLeader)
+            refused.redirect(&self.context.log).map_or_else(Response::Failed, Response::NotLeader)
         })
     }
 
     async fn operate(&self, caller: Caller, envelope: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
         match operations::dispatch(&self.context, &caller, &envelope).await {
             Ok(reply) => Ok(Ok(reply)),
-            Err(refused) => refused.redirect(&self.context).map(Err),
+            Err(refused) => refused.redirect(&self.context.log).map(Err),
         }
     }
 
@@ -208,13 +208,13 @@ impl Service for NodeService {
     }
 
     fn has_deleted_files_in_use(&self) -> bool {
-        self.context.reader.stats().held_bytes > 0
+        self.context.storage.reader.stats().held_bytes > 0
     }
 
     async fn put_snapshot(&self, caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
         caller.check_unrestricted("store snapshots").map_err(PutAnswer::Failed)?;
         let put = snapshots::put(&self.context, &caller, &self.uploads, request).await;
-        put.map_err(|refused| refused.redirect(&self.context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
+        put.map_err(|refused| refused.redirect(&self.context.log).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
     }
 
     async fn get_snapshot(&self, caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
@@ -228,20 +228,20 @@ impl Service for NodeService {
     }
 
     async fn change_key(&self, caller: Caller, write: KeyWrite) -> KeyReply {
-        match keys::change(&self.context, &caller, write).await {
+        match keys::change(&self.context.log, &caller, write).await {
             Ok(revision) => KeyReply::Changed { revision },
-            Err(refused) => refused.redirect(&self.context).map_or_else(KeyReply::Failed, KeyReply::NotLeader),
+            Err(refused) => refused.redirect(&self.context.log).map_or_else(KeyReply::Failed, KeyReply::NotLeader),
         }
     }
 
     async fn call(&self, caller: Caller, request: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
         caller.check_unrestricted("call the program in the nodes")?;
-        let Some(answer) = self.context.calls.get() else {
+        let Some(answer) = self.context.clients.calls.get() else {
             let message = "the nodes run no program that answers calls; see `Node::on_call`";
             return Err(Failure::refused(ErrorCode::Usage, message));
         };
-        if self.context.view.borrow().role != Role::Leader {
-            return Ok(Err(self.context.leader.borrow().clone()));
+        if self.context.log.view.borrow().role != Role::Leader {
+            return Ok(Err(self.context.log.leader.borrow().clone()));
         }
         answer(caller, request).await.map(Ok)
     }
@@ -251,16 +251,16 @@ impl Service for NodeService {
     }
 
     async fn forward(&self) -> Result<ForwardedStream, String> {
-        let leader = self.context.view.borrow().leader.ok_or("no leader is known")?;
-        let streams = self.context.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
+        let leader = self.context.log.view.borrow().leader.ok_or("no leader is known")?;
+        let streams = self.context.log.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
         streams.open(leader).await
     }
 
     fn audits(&self) -> bool {
-        self.context.audits()
+        self.context.log.audits()
     }
 
     fn leader(&self) -> watch::Receiver<LeaderView> {
-        self.context.leader.clone()
+        self.context.log.leader.clone()
     }
 }

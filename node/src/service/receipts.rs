@@ -21,7 +21,7 @@ use super::execute::Execute;
 use super::streams::feed::unread;
 use super::work::named;
 use crate::ask::{check_level, look, look_linearizable, read_index, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends, hex};
 use crate::refused::Refused;
@@ -70,27 +70,28 @@ impl Execute for IssueReceipt {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Receipt, Refused> {
         let IssueReceipt { stream, offset, count } = self;
         check_rights(caller, stream.as_deref())?;
-        check_level(context.members.borrow().feature_level, AUDIT_LEVEL)?;
+        check_level(context.log.members.borrow().feature_level, AUDIT_LEVEL)?;
         if count > RECEIPT_RECORDS_MAX.into() {
             let message = format!("a receipt covers at most {RECEIPT_RECORDS_MAX} records");
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());
         }
-        store_authorities(context, caller).await?;
-        let end = read_index(context).await?;
-        let stream = if let Some(name) = &stream { Some(named(context, name).await?) } else { None };
+        store_authorities(&context.log, caller).await?;
+        let end = read_index(&context.log).await?;
+        let stream = if let Some(name) = &stream { Some(named(&context.log, name).await?) } else { None };
         if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
             return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
         }
-        let reader = context.records.clone();
+        let reader = context.storage.records.clone();
         let found =
-            with_permit(&context.disk_reads.old, move || describe(&reader, stream.as_deref(), (offset, count))).await?;
+            with_permit(&context.storage.disk_reads.old, move || describe(&reader, stream.as_deref(), (offset, count)))
+                .await?;
         let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
-        let mut receipt = found.map_err(|error| unread(context, &error))?.ok_or_else(gone)?.receipt;
-        let (index, credentials) = (receipt.index, context.tls.current());
+        let mut receipt = found.map_err(|error| unread(&context.storage, &error))?.ok_or_else(gone)?.receipt;
+        let (index, credentials) = (receipt.index, context.local.tls.current());
         let not_leader = Rejection::NotLeader { leader: None };
-        receipt.synced = look(context, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
+        receipt.synced = look(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
         (receipt.cluster_id, receipt.signer) =
-            (format!("{:032x}", context.identity.cluster), context.config.name.clone());
+            (format!("{:032x}", context.local.identity.cluster), context.local.config.name.clone());
         let signature = credentials.sign(receipt.signed_text().as_bytes());
         receipt.signature = hex(&signature.map_err(|cause| Failure::refused(ErrorCode::Config, cause.to_string()))?);
         receipt.certificate = hex(credentials.certificate());
@@ -109,21 +110,21 @@ fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
 
 /// Adds the certificate authorities that this node trusts to the replicated state, skipping those
 /// that are already stored.
-async fn store_authorities(context: &NodeContext, caller: &Caller) -> Result<(), Refused> {
-    let mut missing: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
-    let missing = look(context, move |replica| {
+async fn store_authorities(log: &ReplicatedLog, caller: &Caller) -> Result<(), Refused> {
+    let mut missing: Vec<Vec<u8>> = log.local.tls.current().authorities().map(<[u8]>::to_vec).collect();
+    let missing = look(log, move |replica| {
         missing.retain(|own| replica.audit().authorities().all(|known| known != own));
         missing
     });
     for authority in missing.await? {
-        submit(context, caller, AuditCommand::Authority(authority)).await?;
+        submit(log, caller, AuditCommand::Authority(authority)).await?;
     }
     Ok(())
 }
 
 impl Execute for StoreAuthorities {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
-        store_authorities(context, caller).await
+        store_authorities(&context.log, caller).await
     }
 }
 
@@ -134,12 +135,12 @@ impl Execute for FindEvidence {
         let FindEvidence(receipt) = self;
         check_rights(caller, receipt.stream.as_deref())?;
         // Best effort: a node that cannot catch up answers from its local state.
-        let _ = look_linearizable(context, |_| ()).await;
+        let _ = look_linearizable(&context.log, |_| ()).await;
         let name = receipt.stream.clone().unwrap_or_default();
         let state =
             move |it: &Replica| (it.readable_mark(), it.streams().named(&name).is_some_and(|it| it.may_have_gaps()));
-        let (last, may_have_gaps) = look(context, state).await?;
-        let (reader, index, count) = (context.records.clone(), receipt.index, receipt.records.len() as u64);
+        let (last, may_have_gaps) = look(&context.log, state).await?;
+        let (reader, index, count) = (context.storage.records.clone(), receipt.index, receipt.records.len() as u64);
         let log_offset = receipt.log_offset;
         let read = move || -> Result<_, RecordReadError> {
             let frame = if !(1..=last.index).contains(&index) {
@@ -153,13 +154,15 @@ impl Execute for FindEvidence {
             };
             Ok(frame.and_then(|frame| Statement::about(&frame, log_offset, count)))
         };
-        let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
+        let mut entry = with_permit(&context.storage.disk_reads.old, read)
+            .await?
+            .map_err(|error| unread(&context.storage, &error))?;
         if let Some(statement) = &mut entry {
             // Do not reveal anything about records that belong to a different stream than the
             // receipt names.
             statement.take_if(|statement| statement.receipt.stream != receipt.stream);
         }
-        let own: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
+        let own: Vec<Vec<u8>> = context.local.tls.current().authorities().map(<[u8]>::to_vec).collect();
         let is_admin = caller.role == Role::Admin && caller.scope.is_none();
         let compare = move |replica: &Replica| {
             let (streams, audit, first_offset) = (replica.streams(), replica.audit(), replica.view().first_offset);
@@ -171,6 +174,6 @@ impl Execute for FindEvidence {
             }
             Evidence { finding, authorities: audit.authorities().cloned().chain(own).collect() }
         };
-        Ok(look(context, compare).await?)
+        Ok(look(&context.log, compare).await?)
     }
 }

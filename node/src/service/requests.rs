@@ -17,7 +17,7 @@ use super::execute::Execute as _;
 use super::operations::unknown_request;
 use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
 use crate::ask::{ask, response, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Answers a request on this node. The caller's role is checked already.
@@ -30,28 +30,28 @@ pub(super) fn answer<'a>(
 }
 
 async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {
-    rights::check_request(context, caller, &request).await?;
+    rights::check_request(&context.log, caller, &request).await?;
     Ok(match request {
         Request::NodeStatus => status::report(context),
-        Request::NodeStats => status::stats(context),
+        Request::NodeStats => status::stats(&context.telemetry),
         Request::NodeHealth => status::health(context).await,
         Request::NodeValues => status_fields::values(context),
         Request::CanForward => Response::CanForward(true),
-        Request::StageTimes => Response::StageTimes(context.stages.read()),
-        Request::Followers => Response::Followers(context.peer_status.read().followers),
-        Request::Stopped => Response::Stopped(context.peer_status.read().stopped.into_iter().collect()),
-        Request::Damage => Response::Damage(context.log_health.borrow().range.clone()),
+        Request::StageTimes => Response::StageTimes(context.telemetry.stages.read()),
+        Request::Followers => Response::Followers(context.log.peer_status.read().followers),
+        Request::Stopped => Response::Stopped(context.log.peer_status.read().stopped.into_iter().collect()),
+        Request::Damage => Response::Damage(context.storage.log_health.borrow().range.clone()),
         Request::Bounds { linearizable } => status::bounds(context, linearizable).await?,
-        Request::Members => members::list(context)?,
-        Request::Tokens => tokens::list(context).await?,
-        Request::Cursor { name } => cursors::get(context, name).await?,
-        Request::Cursors { after } => cursors::list(context, after).await?,
+        Request::Members => members::list(&context.log)?,
+        Request::Tokens => tokens::list(&context.log).await?,
+        Request::Cursor { name } => cursors::get(&context.log, name).await?,
+        Request::Cursors { after } => cursors::list(&context.log, after).await?,
         Request::Snapshots => snapshots::list(context).await,
-        Request::SnapshotHolders => snapshots::holders(context).await?,
-        Request::Locks { kind, after } => locks::list(context, caller, kind, after).await?,
+        Request::SnapshotHolders => snapshots::holders(&context.log).await?,
+        Request::Locks { kind, after } => locks::list(&context.log, caller, kind, after).await?,
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
-        Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
-        Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
+        Request::StreamInfo { name } => Response::StreamInfo(streams::info(&context.log, name).await?),
+        Request::Streams { prefix, after } => streams::list(&context.log, caller, prefix, after).await?,
         Request::CreateStream { name, attributes, is_closed, source } => {
             // This request is the older form of the `CreateStream` operation, which checks the
             // caller's rights itself.
@@ -62,7 +62,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         request => {
             let audited = audit::change_of(&request);
             let (node, by) = (Arc::clone(context), caller.clone());
-            let work = Box::pin(async move { change(&node, &by, request).await });
+            let work = Box::pin(async move { change(&node.log, &by, request).await });
             response(match audited {
                 Some(audited) => audit::audited(context, caller, audited, work).await?,
                 None => work.await?,
@@ -72,49 +72,47 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
 }
 
 /// Executes a request that only the leader can answer, and waits for its commit.
-async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Answer, Refused> {
+async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Result<Answer, Refused> {
     let owner = caller.name.to_string();
     match request {
-        Request::OpenSession => open_session(context, caller).await,
-        Request::ChangeMembers(change) => members::change(context, change).await,
+        Request::OpenSession => open_session(log, caller).await,
+        Request::ChangeMembers(change) => members::change(log, change).await,
         Request::MoveMember { name, peer_address, client_address } => {
-            members::change(context, MemberChange::Move { name, peer_address, client_address }).await
+            members::change(log, MemberChange::Move { name, peer_address, client_address }).await
         }
-        Request::Transfer { node } => members::transfer(context, &node)
+        Request::Transfer { node } => members::transfer(log, &node)
             .await
             .inspect(|_| info!("{owner:?} asked to hand the leadership to {node:?}: done")),
-        Request::FinishUpgrade => ask(context, |replica, now, id| replica.finish_upgrade(now, id))
+        Request::FinishUpgrade => ask(log, |replica, now, id| replica.finish_upgrade(now, id))
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
-        Request::Trim { before } => ask(context, move |replica, now, id| replica.trim(now, id, before)).await,
-        Request::Fence => ask(context, |replica, now, id| replica.fence(now, id)).await,
-        Request::SetFence { fence } => ask(context, move |replica, now, id| replica.set_fence(now, id, fence)).await,
-        Request::AddToken(token, digest) => tokens::add(context, token, digest, None).await,
-        Request::RevokeToken { name } => ask(context, |replica, now, id| replica.revoke_token(now, id, name)).await,
-        Request::DropSnapshot { name } => {
-            ask(context, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await
-        }
-        Request::AdvanceCursor { name, offset } => submit(context, caller, Move::Advance(name, offset)).await,
-        Request::SetCursor { name, offset } => submit(context, caller, Move::Set(name, offset)).await,
-        Request::DropCursor { name } => submit(context, caller, Move::Drop(name)).await,
-        Request::OpenLease { ttl_ms } => submit(context, caller, LockCommand::Open { owner, ttl_ms }).await,
+        Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, before)).await,
+        Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
+        Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
+        Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,
+        Request::RevokeToken { name } => ask(log, |replica, now, id| replica.revoke_token(now, id, name)).await,
+        Request::DropSnapshot { name } => ask(log, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await,
+        Request::AdvanceCursor { name, offset } => submit(log, caller, Move::Advance(name, offset)).await,
+        Request::SetCursor { name, offset } => submit(log, caller, Move::Set(name, offset)).await,
+        Request::DropCursor { name } => submit(log, caller, Move::Drop(name)).await,
+        Request::OpenLease { ttl_ms } => submit(log, caller, LockCommand::Open { owner, ttl_ms }).await,
         Request::RenewLeases { leases } => {
-            ask(context, move |replica, now, id| replica.renew_leases(now, id, &owner, leases)).await
+            ask(log, move |replica, now, id| replica.renew_leases(now, id, &owner, leases)).await
         }
-        Request::EndLease { lease } => submit(context, caller, LockCommand::End { lease }).await,
-        Request::ClaimLock(claim) => locks::claim(context, caller, claim).await,
-        Request::ReleaseLock { lease, number } => submit(context, caller, LockCommand::Release { lease, number }).await,
-        Request::CloseStream { id, producer } => submit(context, caller, StreamCommand::Close { id, producer }).await,
-        Request::DropStream { id } => submit(context, caller, StreamCommand::Drop(id)).await,
-        Request::TouchStream { id } => submit(context, caller, StreamCommand::Touch(id)).await,
+        Request::EndLease { lease } => submit(log, caller, LockCommand::End { lease }).await,
+        Request::ClaimLock(claim) => locks::claim(log, caller, claim).await,
+        Request::ReleaseLock { lease, number } => submit(log, caller, LockCommand::Release { lease, number }).await,
+        Request::CloseStream { id, producer } => submit(log, caller, StreamCommand::Close { id, producer }).await,
+        Request::DropStream { id } => submit(log, caller, StreamCommand::Drop(id)).await,
+        Request::TouchStream { id } => submit(log, caller, StreamCommand::Touch(id)).await,
         _ => Err(unknown_request().into()),
     }
 }
 
-async fn open_session(context: &Arc<NodeContext>, caller: &Caller) -> Result<Answer, Refused> {
-    let has_shares = context.members.borrow().feature_level >= SHARED_SESSIONS_LEVEL;
+async fn open_session(log: &ReplicatedLog, caller: &Caller) -> Result<Answer, Refused> {
+    let has_shares = log.members.borrow().feature_level >= SHARED_SESSIONS_LEVEL;
     let tag = if has_shares { caller.name_tag() } else { caller.session_tag() };
-    match ask(context, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
+    match ask(log, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
         // Reports lost leadership as a plain redirect. Even if the client's session was created,
         // nothing has used it yet, so the client can safely open another session at the new leader.
         Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),

@@ -17,12 +17,13 @@ use graven_replica::streams::usage::{Tally, dead_letters_beside};
 
 use super::streams::feed::gone;
 use crate::ask::{look, look_linearizable};
-use crate::context::NodeContext;
+use crate::context::archive_state::ArchiveState;
+use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, with_permit};
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
 /// results are filtered later.
-pub(super) async fn check_request(context: &NodeContext, caller: &Caller, request: &Request) -> Result<(), Failure> {
+pub(super) async fn check_request(log: &ReplicatedLog, caller: &Caller, request: &Request) -> Result<(), Failure> {
     if caller.scope.is_none() {
         return Ok(());
     }
@@ -40,11 +41,11 @@ pub(super) async fn check_request(context: &NodeContext, caller: &Caller, reques
         // The `CreateStream` operation, to which this request is translated, checks the rights.
         Request::CreateStream { .. } => Ok(()),
         Request::CloseStream { id, .. } | Request::DropStream { id } => {
-            check_stream_id(context, caller, *id, Access::Write).await
+            check_stream_id(log, caller, *id, Access::Write).await
         }
         // A touch only restarts the stream's time to live. A read also restarts the time to live,
         // so read access suffices.
-        Request::TouchStream { id } => check_stream_id(context, caller, *id, Access::Read).await,
+        Request::TouchStream { id } => check_stream_id(log, caller, *id, Access::Read).await,
         _ => caller.check_unrestricted("make requests about the whole log or cluster"),
     }
 }
@@ -56,20 +57,20 @@ fn check_lock(caller: &Caller, lock: &LockName, access: Access) -> Result<(), Fa
 /// Checks the caller's right to create a stream. If the new stream is a fork, also checks the right
 /// to read the parent stream, whose id is `source`.
 pub(super) async fn check_create(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     name: &str,
     source: Option<u64>,
 ) -> Result<(), Failure> {
     caller.check_stream(name, Access::Write)?;
     let Some(source) = source else { return Ok(()) };
-    check_stream_id(context, caller, source, Access::Read).await
+    check_stream_id(log, caller, source, Access::Read).await
 }
 
 /// Checks the caller's access to the stream with this id. Fails for an unknown id too, because that
 /// id may be assigned to another caller's stream next.
 pub(super) async fn check_stream_id(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     id: u64,
     access: Access,
@@ -78,9 +79,9 @@ pub(super) async fn check_stream_id(
         return Ok(());
     }
     let find = move |replica: &Replica| replica.streams().get(id).cloned();
-    let stream = match look(context, find).await? {
+    let stream = match look(log, find).await? {
         Some(stream) => stream,
-        None => look_linearizable(context, find).await?.ok_or_else(gone)?,
+        None => look_linearizable(log, find).await?.ok_or_else(gone)?,
     };
     // Put only the stream's id in the error message, so that the stream's name is not revealed.
     caller
@@ -142,9 +143,9 @@ fn size(bytes: u64) -> usize {
 
 /// The disk's capacity and its used bytes. Returns `None` unless the disk is so full that callers'
 /// disk quotas are enforced.
-fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
-    let used = size(context.reader.stats().bytes + context.archive.summary().bytes);
-    let room = size(context.space.balance()?.room_bytes);
+fn scarce_disk(storage: &Storage, archive: &ArchiveState) -> Option<(Capacity, usize)> {
+    let used = size(storage.reader.stats().bytes + archive.summary().bytes);
+    let room = size(storage.space.balance()?.room_bytes);
     let disk = Capacity { limit: used.saturating_add(room), of: "bytes of disk" };
     disk.is_scarce(used).then_some((disk, used))
 }
@@ -152,15 +153,20 @@ fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
 /// Checks the disk quota for dead letters, which applies to the caller that created the stream
 /// `source`. Dead letters have a separate quota, because the leader appends them instead of the
 /// caller.
-pub(super) async fn check_dead_letters(context: &NodeContext, source: &Arc<Stream>) -> Result<(), Failure> {
-    let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
+pub(super) async fn check_dead_letters(
+    log: &ReplicatedLog,
+    storage: &Storage,
+    archive: &ArchiveState,
+    source: &Arc<Stream>,
+) -> Result<(), Failure> {
+    let Some((disk, used)) = scarce_disk(storage, archive) else { return Ok(()) };
     let (name, source) = (format!("the creator of stream {}", source.info.name), Arc::clone(source));
-    disk.check(&name, used, size(look(context, move |replica| dead_letters_beside(replica.streams(), &source)).await?))
+    disk.check(&name, used, size(look(log, move |replica| dead_letters_beside(replica.streams(), &source)).await?))
 }
 
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-    let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
-    let (scope, record_bytes_max) = (caller.scope.clone(), context.config.limits.max_record_bytes as u64);
+    let Some((disk, used)) = scarce_disk(&context.storage, &context.archive) else { return Ok(()) };
+    let (scope, record_bytes_max) = (caller.scope.clone(), context.local.config.limits.max_record_bytes as u64);
     let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |replica: &Replica| {
         let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
@@ -171,12 +177,13 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     };
 
     // `look` fails only while the node shuts down, and the append will then be refused anyway.
-    let Ok((tally, staged)) = look(context, held).await else { return Ok(()) };
+    let Ok((tally, staged)) = look(&context.log, held).await else { return Ok(()) };
     if disk.check(&caller.name, used, size(tally.bytes_max() + staged)).is_ok() {
         return Ok(());
     }
 
-    let reader = context.records.clone();
-    let sampled = with_permit(&context.disk_reads.old, move || Waiter::Hurried.run(|| tally.sample(&reader))).await?;
+    let reader = context.storage.records.clone();
+    let sampled =
+        with_permit(&context.storage.disk_reads.old, move || Waiter::Hurried.run(|| tally.sample(&reader))).await?;
     disk.check(&caller.name, used, size(sampled + staged))
 }

@@ -2,11 +2,12 @@
 //! scheduled records are in [`graven_replica::scheduled`], and clients schedule records through
 //! [transactions](super::transactions).
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use graven_net::server::Failure;
+use graven_net::task;
 use graven_raft::Role;
 use graven_replica::archive::RecordReadError;
 use graven_replica::archive::remote::ObjectFault;
@@ -17,7 +18,7 @@ use tracing::{debug, warn};
 
 use super::streams::feed::unread;
 use crate::ask::ask;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, with_permit};
 
 /// Pause between two checks for due records, while any record is scheduled. A scheduled record may
@@ -27,17 +28,24 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
 
+/// Starts the task that delivers scheduled records.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_moving(Arc::downgrade(&context.log), Arc::downgrade(&context.storage)));
+}
+
 /// Background task that tracks the scheduled records on this node. While this node is the leader,
 /// the task appends due records to their streams. It ends when the node shuts down.
-pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
+async fn keep_moving(log: Weak<ReplicatedLog>, storage: Weak<Storage>) {
     let (mut rounds, mut pause) = (Rounds::default(), PAUSE);
     loop {
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let Some(context) = context.upgrade().filter(|context| !context.is_embedded) else { return };
+        let Some(log) = log.upgrade().filter(|log| !log.local.is_embedded) else { return };
+        let Some(storage) = storage.upgrade() else { return };
+
         // A failure is routine: leadership has moved, or the stream was dropped.
-        pause = rounds.run(&context).await.unwrap_or_else(|failure| {
+        pause = rounds.run(&log, &storage).await.unwrap_or_else(|failure| {
             debug!("cannot move scheduled records now: {failure}");
             PAUSE
         });
@@ -53,8 +61,8 @@ struct Rounds {
 
 impl Rounds {
     /// Runs one round of delivering due scheduled records. Returns the pause before the next round.
-    async fn run(&mut self, context: &NodeContext) -> Result<Duration, Failure> {
-        let survey = ask(context, |replica, now, request| replica.survey_schedules(now, request)).await?;
+    async fn run(&mut self, log: &ReplicatedLog, storage: &Storage) -> Result<Duration, Failure> {
+        let survey = ask(log, |replica, now, request| replica.survey_schedules(now, request)).await?;
         let survey = survey.typed::<Survey>()?;
         if survey.is_empty() {
             *self = Rounds::default();
@@ -62,23 +70,23 @@ impl Rounds {
         }
         // Wait until the log entries up to `survey.index` are readable on this node. They are
         // already committed, so only the local sync may be missing.
-        if context.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
+        if log.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
             return Ok(PAUSE);
         }
-        let (mut mover, reader) = (std::mem::take(&mut self.mover), context.records.clone());
+        let (mut mover, reader) = (std::mem::take(&mut self.mover), storage.records.clone());
         let plan = move || (Waiter::Hurried.run(|| mover.plan(&reader, &survey)), mover);
-        let (Plan { moves, has_more, error }, mover) = with_permit(&context.disk_reads.recent, plan).await?;
+        let (Plan { moves, has_more, error }, mover) = with_permit(&storage.disk_reads.recent, plan).await?;
         self.mover = mover;
-        let leads = context.view.borrow().role == Role::Leader;
+        let leads = log.view.borrow().role == Role::Leader;
         let warning = match error {
             Some(RecordReadError::Bucket(ObjectFault::Pending)) => self.warning.clone(),
-            error => error.map(|error| unread(context, &error).message).filter(|_| leads),
+            error => error.map(|error| unread(storage, &error).message).filter(|_| leads),
         };
         if let Some(warning) = warning.as_ref().filter(|_| warning != self.warning) {
             warn!("cannot read scheduled records: {warning}");
         }
         self.warning = warning;
-        let submit = |step| ask(context, move |replica, now, request| replica.move_scheduled(now, request, step));
+        let submit = |step| ask(log, move |replica, now, request| replica.move_scheduled(now, request, step));
         for answer in join_all(Vec::from_iter(moves.into_iter().map(submit))).await {
             answer?;
         }

@@ -24,7 +24,7 @@ use tracing::{info, warn};
 use super::space::free_after_snapshot;
 use crate::ask::{ask, look, read_index};
 use crate::background_io::BackgroundPace;
-use crate::context::NodeContext;
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::with_permit;
 use crate::refused::{Refused, client_error};
 use crate::transfer::fetch_snapshot::SnapshotFetcher;
@@ -78,34 +78,37 @@ pub(super) async fn put(
     let Some(of) = Name::new(&name).ok().filter(|_| is_name(&name)) else {
         return Err(no_name().into());
     };
-    if context.view.borrow().role != Role::Leader {
+    if context.log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
     // Catches up with all acknowledged appends first, so that a valid snapshot offset is not
     // rejected as beyond the log's end.
-    read_index(context).await?;
+    read_index(&context.log).await?;
     let offered = name.clone();
-    look(context, move |replica| replica.may_offer(&offered, offset)).await??;
+    look(&context.log, move |replica| replica.may_offer(&offered, offset)).await??;
     let slot = uploads.take(&name)?;
     let header = Header {
-        cluster: context.identity.cluster,
+        cluster: context.local.identity.cluster,
         id: rand::random_range(1..=u64::MAX),
         name: of,
         offset,
-        timestamp_ms: timestamp_before(context, offset).await,
+        timestamp_ms: timestamp_before(&context.storage, offset).await,
     };
     let for_others = free_after_snapshot(context, caller, &name).await?;
     let options = Options {
-        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes.max(for_others),
+        keep_free_bytes: SnapshotFetcher::of(&context.local, &context.storage).keep_free_bytes.max(for_others),
         expected_bytes: bytes,
-        pace: Some(Box::new(BackgroundPace::new(&context.log_activity, context.config.snapshot.transfer_rate))),
+        pace: Some(Box::new(BackgroundPace::new(
+            &context.storage.log_activity,
+            context.local.config.snapshot.transfer_rate,
+        ))),
         ..Options::default()
     };
-    let disk = RealDisk::open(&context.config.data_dir);
+    let disk = RealDisk::open(&context.local.config.data_dir);
     let made = task::spawn_blocking(move || BodyWriter::create(&disk, header, options)).await;
     let writer = match made {
         Ok(Ok(writer)) => writer,
-        Ok(Err(error)) => return Err(not_written(context, &error).into()),
+        Ok(Err(error)) => return Err(not_written(&context.local, &error).into()),
         Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
     };
     Ok(Box::new(Upload { context: Arc::clone(context), slot, writer: Some(writer) }))
@@ -119,18 +122,18 @@ fn no_name() -> Failure {
 
 /// Timestamp of the last record that a snapshot at this offset covers; 0 if there is no such record
 /// or the record is trimmed.
-async fn timestamp_before(context: &NodeContext, offset: u64) -> u64 {
-    let reader = context.reader.clone();
+async fn timestamp_before(storage: &Storage, offset: u64) -> u64 {
+    let reader = storage.reader.clone();
     let find = move || {
         let index = reader.index_of_offset(offset.checked_sub(1)?).ok()??;
         Some(reader.header(index).ok()?.timestamp_ms)
     };
-    with_permit(&context.disk_reads.old, find).await.ok().flatten().unwrap_or(0)
+    with_permit(&storage.disk_reads.old, find).await.ok().flatten().unwrap_or(0)
 }
 
 /// Converts a failure to write an uploaded snapshot to the error that the client gets.
-fn not_written(context: &NodeContext, error: &BodyError) -> Failure {
-    let node = &context.config.name;
+fn not_written(local: &LocalNode, error: &BodyError) -> Failure {
+    let node = &local.config.name;
     if error.is_full() {
         let message = format!(
             "node {node} has no disk space for the snapshot, and nothing of it was kept; free space there, or drop a \
@@ -163,7 +166,7 @@ impl SnapshotSink for Upload {
     fn put(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let closed = || Failure::refused(ErrorCode::Internal, "the snapshot is closed");
         let writer = self.writer.as_mut().ok_or_else(closed)?;
-        writer.put(bytes).map_err(|error| not_written(&self.context, &error))
+        writer.put(bytes).map_err(|error| not_written(&self.context.local, &error))
     }
 
     fn finish(self: Box<Self>) -> Pin<Box<dyn Future<Output = PutAnswer> + Send>> {
@@ -173,7 +176,7 @@ impl SnapshotSink for Upload {
             let context = Arc::clone(&self.context);
             match task::spawn(commit(self)).await {
                 Ok(Ok(info)) => PutAnswer::Done(info),
-                Ok(Err(refused)) => refused.redirect(&context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader),
+                Ok(Err(refused)) => refused.redirect(&context.log).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader),
                 Err(cause) => PutAnswer::Failed(Failure::unknown(ErrorCode::Internal, cause.to_string())),
             }
         })
@@ -199,7 +202,7 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let writer = writer.ok_or_else(|| Failure::refused(ErrorCode::Internal, "the snapshot is closed"))?;
     let Info { header, bytes, digest } = match task::spawn_blocking(move || writer.finish()).await {
         Ok(Ok(info)) => info,
-        Ok(Err(error)) => return Err(not_written(&context, &error).into()),
+        Ok(Err(error)) => return Err(not_written(&context.local, &error).into()),
         Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
     };
     let Header { id, offset, timestamp_ms, .. } = header;
@@ -209,20 +212,20 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     // Once the snapshot has been passed to the replica, the replica rejects other uploads of the
     // same name.
     let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
-    match tokio::time::timeout(timeout, ask(&context, offer)).await {
+    match tokio::time::timeout(timeout, ask(&context.log, offer)).await {
         Ok(named) => drop(named?),
         Err(_) => {
             let message = format!(
                 "the snapshot is on node {}, but did not reach a majority of the nodes within {} s; it is committed \
                 as soon as it does, see `graven snapshot list`",
-                context.config.name,
+                context.local.config.name,
                 timeout.as_secs()
             );
             return Err(Failure::unknown(ErrorCode::Timeout, message).into());
         }
     };
     info!(name, offset, bytes, "stored a snapshot");
-    let names = context.snapshot_names.borrow().clone();
+    let names = context.snapshots.names.borrow().clone();
     let current = names.get(&name).and_then(|named| named.current).filter(|current| current.id == id);
     Ok(info_of(&name, &current.unwrap_or(snapshot)))
 }
@@ -236,10 +239,12 @@ fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
 /// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
 async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
     // Best effort: a partitioned node answers from its possibly stale list of snapshots.
-    let _ =
-        tokio::time::timeout(READ_INDEX_TIMEOUT + 4 * context.peer_status.longest_round_trip(), read_index(context))
-            .await;
-    context.snapshot_names.borrow().clone()
+    let _ = tokio::time::timeout(
+        READ_INDEX_TIMEOUT + 4 * context.log.peer_status.longest_round_trip(),
+        read_index(&context.log),
+    )
+    .await;
+    context.snapshots.names.borrow().clone()
 }
 
 pub(super) async fn list(context: &NodeContext) -> Response {
@@ -255,11 +260,11 @@ pub(super) async fn list(context: &NodeContext) -> Response {
 
 /// Lists which members hold which snapshots, according to the members' own reports. Fails unless
 /// this node is the leader.
-pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> {
-    if context.view.borrow().role != Role::Leader {
+pub(super) async fn holders(log: &ReplicatedLog) -> Result<Response, Refused> {
+    if log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
-    Ok(Response::SnapshotHolders(look(context, Replica::snapshot_holders).await?))
+    Ok(Response::SnapshotHolders(look(log, Replica::snapshot_holders).await?))
 }
 
 pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Result<OpenedSnapshot, Failure> {
@@ -289,8 +294,8 @@ pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Res
 async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<OpenedSnapshot, Failure> {
     let context = Arc::clone(context);
     let find = move || {
-        let node = &context.config.name;
-        let stored = body::stored(&RealDisk::open(&context.config.data_dir)).map_err(|cause| {
+        let node = &context.local.config.name;
+        let stored = body::stored(&RealDisk::open(&context.local.config.data_dir)).map_err(|cause| {
             let message = format!("node {node} cannot list its files, ask another node: {cause}");
             Failure::refused(ErrorCode::Unavailable, message)
         })?;
@@ -302,7 +307,7 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
                     ErrorCode::OutOfRange,
                     format!("no state machine has saved a snapshot on node {node}"),
                 )
-                .with(STATE_MACHINES, u64::from(context.is_embedded)),
+                .with(STATE_MACHINES, u64::from(context.local.is_embedded)),
                 // Return `Unavailable` so that the client tries another node. The client may be
                 // resuming a download that it began at another node.
                 Some(_) => {
@@ -322,13 +327,13 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
 /// Opens a snapshot's file for a client's download. Does blocking I/O.
 fn open(context: &Arc<NodeContext>, file: String, info: SnapshotInfo) -> Result<OpenedSnapshot, Failure> {
     let id = info.id;
-    match BodyReader::open(&RealDisk::open(&context.config.data_dir), &file) {
+    match BodyReader::open(&RealDisk::open(&context.local.config.data_dir), &file) {
         Ok(reader) => {
             let chunks = reader.info().chunks();
             let body = Stored { context: Arc::clone(context), reader, file, id };
             Ok(OpenedSnapshot { info, chunks, body: Box::new(body) })
         }
-        Err(error) => Err(unreadable(context, &file, id, &error)),
+        Err(error) => Err(unreadable(&context.log, &file, id, &error)),
     }
 }
 
@@ -352,20 +357,20 @@ struct Stored {
 
 impl SnapshotBody for Stored {
     fn chunk(&mut self, number: u64) -> Result<Bytes, Failure> {
-        self.reader.read_chunk(number).map_err(|error| unreadable(&self.context, &self.file, self.id, &error))
+        self.reader.read_chunk(number).map_err(|error| unreadable(&self.context.log, &self.file, self.id, &error))
     }
 }
 
 /// Converts a failure to read a snapshot to the error that the client gets. Renames the file out of
 /// the way if it is damaged. Does blocking I/O.
-pub(super) fn unreadable(context: &NodeContext, file: &str, id: u64, cause: &BodyError) -> Failure {
-    let node = &context.config.name;
+pub(super) fn unreadable(log: &ReplicatedLog, file: &str, id: u64, cause: &BodyError) -> Failure {
+    let node = &log.local.config.name;
     if cause.is_missing() {
         // This node has not downloaded the snapshot's file yet, or has just removed it.
         let message = format!("node {node} does not have the snapshot yet; ask another node");
         return Failure::refused(ErrorCode::Unavailable, message).with("node", node.as_str());
     }
-    set_damaged_aside(context, file, id, cause);
+    set_damaged_aside(log, file, id, cause);
     let message = format!("node {node} cannot read its copy of the snapshot; ask another node: {cause}");
     Failure::refused(ErrorCode::Damaged, message).with("node", node.as_str())
 }

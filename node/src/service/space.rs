@@ -14,44 +14,44 @@ use graven_replica::{Rejection, Replica};
 
 use super::execute::Execute;
 use crate::ask::look;
-use crate::context::NodeContext;
+use crate::context::{LocalNode, NodeContext};
 use crate::disk_calls::{free_bytes, with_permit};
 use crate::handle::NodeHandle;
 use crate::refused::Refused;
 
 impl Execute for DescribeSpace {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<SpaceUse, Refused> {
-        let after = context.config.archive.after.unwrap_or_default();
+        let after = context.local.config.archive.after.unwrap_or_default();
         let describe = move |replica: &Replica| {
             let compacted = replica.streams().list("", "").filter(|topic| topic.is_compacted());
             let hurried = compacted.filter(|topic| compaction_lag(topic.settings()).is_some_and(|lag| lag < after));
             let hurried_topics = hurried.take(NAMED_TOPICS_MAX).map(|topic| topic.info.name.clone()).collect();
             replica.leads().then(|| SpaceUse { holds: replica.holds(), hurried_topics })
         };
-        Ok(look(context, describe).await?.ok_or(Rejection::NotLeader { leader: None })?)
+        Ok(look(&context.log, describe).await?.ok_or(Rejection::NotLeader { leader: None })?)
     }
 }
 
 impl NodeHandle {
     /// This node's account of disk space; `None` if its file system does not report free space.
     pub fn balance(&self) -> Option<Balance> {
-        self.context.space.balance()
+        self.context.storage.space.balance()
     }
 
     /// The first offset that a read of the whole log can return.
     pub fn log_first_offset(&self) -> u64 {
-        self.context.space.unexpired(*self.context.view.borrow()).first_offset
+        self.context.storage.space.unexpired(*self.context.log.view.borrow()).first_offset
     }
 }
 
 /// Refuses a restricted caller's new `max.compaction.lag.ms` below `archive.compaction_floor`.
 pub(super) fn check_compaction_lag(
-    context: &NodeContext,
+    local: &LocalNode,
     caller: &Caller,
     old: &Settings,
     new: &Settings,
 ) -> Result<(), Failure> {
-    let Some(floor) = context.config.archive.compaction_floor.filter(|_| caller.scope.is_some()) else { return Ok(()) };
+    let Some(floor) = local.config.archive.compaction_floor.filter(|_| caller.scope.is_some()) else { return Ok(()) };
     let lag = compaction_lag(new);
     if lag == compaction_lag(old) || lag.is_none_or(|lag| lag >= floor) {
         return Ok(());
@@ -75,8 +75,8 @@ fn compaction_lag(settings: &Settings) -> Option<Duration> {
 /// # Errors
 /// The name is new, and only the admins' quarter of the names is left.
 pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, name: &str) -> Result<u64, Failure> {
-    let Some(balance) = context.space.balance().filter(|_| caller.role != Role::Admin) else { return Ok(0) };
-    let names = Arc::clone(&context.snapshot_names.borrow());
+    let Some(balance) = context.storage.space.balance().filter(|_| caller.role != Role::Admin) else { return Ok(0) };
+    let names = Arc::clone(&context.snapshots.names.borrow());
     if names.get(name).is_none() {
         let count = names.iter().count() + 1;
         Capacity { limit: NAMES_MAX, of: "names of snapshots" }.check(&caller.name, count, count)?;
@@ -89,8 +89,8 @@ pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, 
     let share_left = (capacity / 16).saturating_sub(stored) + replaced + SNAPSHOT_OVERHEAD_BYTES;
 
     let for_others = balance.owed_bytes + capacity / 4;
-    let dir = context.config.data_dir.clone();
-    let free = with_permit(&context.disk_reads.recent, move || free_bytes(&dir)).await?;
+    let dir = context.local.config.data_dir.clone();
+    let free = with_permit(&context.storage.disk_reads.recent, move || free_bytes(&dir)).await?;
     Ok(free.map_or(for_others, |free| for_others.min(free.saturating_sub(share_left))))
 }
 

@@ -13,31 +13,31 @@ use graven_replica::View;
 use graven_replica::membership::{Member, MemberRole, Members};
 
 use crate::ask::read_index;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, Telemetry};
 use crate::disk_calls::free_bytes;
 use crate::health;
 use crate::refused::Refused;
 use crate::threads::log::{ENTRIES, SYNCS, WRITTEN_BYTES};
-use crate::threads::protocol::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
+use crate::threads::protocol::metrics::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
 
 /// Returns the first and next offset of the committed log. With `linearizable`, the result covers
 /// every append acknowledged before the call.
 pub(super) async fn bounds(context: &NodeContext, linearizable: bool) -> Result<Response, Refused> {
-    let confirmed = if linearizable { Some(read_index(context).await?) } else { None };
-    let view = context.space.unexpired(*context.view.borrow());
+    let confirmed = if linearizable { Some(read_index(&context.log).await?) } else { None };
+    let view = context.storage.space.unexpired(*context.log.view.borrow());
     Ok(Response::Bounds(Bounds {
         first_offset: view.first_offset,
         next_offset: confirmed.unwrap_or(view.next_offset),
         term: view.term.0,
-        leader: context.leader.borrow().leader.clone(),
-        node: context.config.name.clone(),
+        leader: context.log.leader.borrow().leader.clone(),
+        node: context.local.config.name.clone(),
     }))
 }
 
 /// The status of this node, and the cluster members that this node knows of.
 pub(crate) fn report(context: &NodeContext) -> Response {
-    let members = context.members.borrow().clone();
-    let leader = context.leader.borrow().leader.clone();
+    let members = context.log.members.borrow().clone();
+    let leader = context.log.leader.borrow().leader.clone();
     let report = |member: &Member| MemberReport {
         name: member.name.clone(),
         id: member.id,
@@ -45,7 +45,7 @@ pub(crate) fn report(context: &NodeContext) -> Response {
         peer_address: Some(member.peer_address.clone()),
     };
     Response::NodeStatus(Box::new(NodeReport {
-        cluster_id: format!("{:032x}", context.identity.cluster),
+        cluster_id: format!("{:032x}", context.local.identity.cluster),
         leader,
         members: members.present().map(report).collect(),
         status: status(context, &members),
@@ -53,15 +53,15 @@ pub(crate) fn report(context: &NodeContext) -> Response {
 }
 
 fn status(context: &NodeContext, members: &Members) -> NodeStatus {
-    let view = *context.view.borrow();
-    let health = context.log_health.borrow().clone();
-    let files = context.reader.stats();
-    let me = members.by_id(context.identity.node);
+    let view = *context.log.view.borrow();
+    let health = context.storage.log_health.borrow().clone();
+    let files = context.storage.reader.stats();
+    let me = members.by_id(context.local.identity.node);
     NodeStatus {
-        name: context.config.name.clone(),
-        id: Some(context.identity.node),
-        address: Some(me.map_or(context.config.advertise.client.clone(), |me| me.client_address.clone())),
-        peer_address: Some(me.map_or(context.config.advertise.peer.clone(), |me| me.peer_address.clone())),
+        name: context.local.config.name.clone(),
+        id: Some(context.local.identity.node),
+        address: Some(me.map_or(context.local.config.advertise.client.clone(), |me| me.client_address.clone())),
+        peer_address: Some(me.map_or(context.local.config.advertise.peer.clone(), |me| me.peer_address.clone())),
         reachable: true,
         role: role_of(view.role, me.map(|me| me.role)),
         state: Some(match health.state {
@@ -77,16 +77,16 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
         next_offset: Some(view.next_offset),
         segments: Some(files.segments),
         bytes: Some(files.bytes),
-        disk_free_bytes: free_bytes(&context.config.data_dir),
-        incarnation: Some(format!("{:032x}", context.identity.incarnation)),
+        disk_free_bytes: free_bytes(&context.local.config.data_dir),
+        incarnation: Some(format!("{:032x}", context.local.identity.incarnation)),
         pid: Some(std::process::id()),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        uptime_ms: Some(u64::try_from(context.started.elapsed().as_millis()).unwrap_or(u64::MAX)),
-        certificate_expires: Some(context.tls.current().not_after().to_string()),
-        disk_stalled_ms: Some(stalled_ms(&view, context.started.elapsed())),
+        uptime_ms: Some(u64::try_from(context.local.started.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        certificate_expires: Some(context.local.tls.current().not_after().to_string()),
+        disk_stalled_ms: Some(stalled_ms(&view, context.local.started.elapsed())),
         clock_ms: Some(wall_ms()),
         feature_level: Some(members.feature_level),
-        trouble: context.peer_status.read().trouble,
+        trouble: context.log.peer_status.read().trouble,
         recovering: health.range,
         behind: None,
         more: BTreeMap::new(),
@@ -96,22 +96,22 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
 /// Health data for `graven doctor`.
 pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     let for_disk = Arc::clone(context);
-    let look = move || (health::place(&for_disk.config), health::expires(&for_disk.config.tls.ca));
+    let look = move || (health::place(&for_disk.local.config), health::expires(&for_disk.local.config.tls.ca));
     let looked = tokio::time::timeout(DISK_TIMEOUT, task::spawn_blocking(look)).await;
     let (place, ca_expires) = match looked {
         Ok(Ok((place, ca_expires))) => (Some(place), ca_expires),
         _ => (None, None),
     };
-    let (seen, metrics) = (context.peer_status.read(), &context.metrics);
+    let (seen, metrics) = (context.log.peer_status.read(), &context.telemetry.metrics);
     Response::NodeHealth(Box::new(NodeHealth {
         clock_ms: wall_ms(),
-        feature_level: context.members.borrow().feature_level,
-        feature_level_known: context.config.feature_level,
-        uptime_ms: u64::try_from(context.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        feature_level: context.log.members.borrow().feature_level,
+        feature_level_known: context.local.config.feature_level,
+        uptime_ms: u64::try_from(context.local.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         elections: metrics.counter(ELECTIONS).now(),
         written_bytes: metrics.counter(WRITTEN_BYTES).now(),
         socket: seen.socket,
-        syncs: context.write_times.read(),
+        syncs: context.storage.write_times.read(),
         peers: seen.peers,
         ca_expires,
         open_files: health::open_files(std::process::id()),
@@ -120,8 +120,8 @@ pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     }))
 }
 
-pub(super) fn stats(context: &NodeContext) -> Response {
-    let count = |metric| context.metrics.counter(metric).now();
+pub(super) fn stats(telemetry: &Telemetry) -> Response {
+    let count = |metric| telemetry.metrics.counter(metric).now();
     let (rss_anon_bytes, cpu_us) = process_usage();
     Response::NodeStats(NodeStats {
         rss_anon_bytes,

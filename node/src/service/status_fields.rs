@@ -89,34 +89,36 @@ pub const FIELDS: &[StatusField] = &[
         // 99th percentile of the log's sync latency. Measures only the sync call, not the preceding
         // writes.
         read: |context| {
-            let syncs = context.metrics.histogram(SYNC_DURATION).read();
+            let syncs = context.telemetry.metrics.histogram(SYNC_DURATION).read();
             (syncs.count() > 0).then(|| NodeValue::Number(syncs.quantile_us(0.99)))
         },
     },
     StatusField {
         name: RECENT_WRITE_US,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.write_times.recent_us())),
+        read: |context| Some(NodeValue::Number(context.storage.write_times.recent_us())),
     },
     StatusField {
         name: RECENT_ELECTIONS,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.elections.in_last_hour())),
+        read: |context| Some(NodeValue::Number(context.telemetry.elections.in_last_hour())),
     },
     StatusField {
         name: "http_address",
         heading: None,
         // Address of the HTTP port. The host part is the host that the node advertises to clients.
         read: |context| {
-            let port = context.config.http.listen?.port();
-            let (host, _) = context.config.advertise.client.rsplit_once(':')?;
+            let port = context.local.config.http.listen?.port();
+            let (host, _) = context.local.config.advertise.client.rsplit_once(':')?;
             Some(NodeValue::Text(format!("{host}:{port}")))
         },
     },
     StatusField {
         name: KAFKA_ADDRESS,
         heading: None,
-        read: |context| context.config.kafka.advertise.clone().filter(|_| !context.is_embedded).map(NodeValue::Text),
+        read: |context| {
+            context.local.config.kafka.advertise.clone().filter(|_| !context.local.is_embedded).map(NodeValue::Text)
+        },
     },
     StatusField { name: ZONE, heading: None, read: |context| context.zones.own().map(NodeValue::Text) },
     StatusField {
@@ -128,7 +130,7 @@ pub const FIELDS: &[StatusField] = &[
         name: LEADER_ZONES,
         heading: None,
         read: |context| {
-            let zones = &context.config.leader_zones;
+            let zones = &context.local.config.leader_zones;
             (!zones.is_empty()).then(|| NodeValue::Text(zones.join(" ")))
         },
     },
@@ -136,22 +138,22 @@ pub const FIELDS: &[StatusField] = &[
         name: ROUND_TRIP_MS,
         heading: None,
         read: |context| {
-            let leader = context.view.borrow().leader?;
-            let rtt_us = context.peer_status.read().peers.iter().find(|peer| peer.id == leader.0)?.rtt_us?;
+            let leader = context.log.view.borrow().leader?;
+            let rtt_us = context.log.peer_status.read().peers.iter().find(|peer| peer.id == leader.0)?.rtt_us?;
             Some(NodeValue::Number(rtt_us.div_ceil(1000)))
         },
     },
     StatusField {
         name: COMMIT_PROBLEM,
         heading: None,
-        read: |context| context.peer_status.read().commit_stall.map(|stall| NodeValue::Text(stall.to_string())),
+        read: |context| context.log.peer_status.read().commit_stall.map(|stall| NodeValue::Text(stall.to_string())),
     },
     StatusField {
         name: "unreachable_peers",
         heading: None,
         // Members that this node cannot reach, each with the error.
         read: |context| {
-            let peers: Vec<String> = context.peer_status.read().unreachable.into_values().collect();
+            let peers: Vec<String> = context.log.peer_status.read().unreachable.into_values().collect();
             (!peers.is_empty()).then(|| NodeValue::Text(peers.join("; ")))
         },
     },
@@ -159,20 +161,20 @@ pub const FIELDS: &[StatusField] = &[
         name: "log_command",
         heading: None,
         // A shell command that prints the node's latest diagnostic output on its host.
-        read: |context| log_place::command(&context.config).map(NodeValue::Text),
+        read: |context| log_place::command(&context.local.config).map(NodeValue::Text),
     },
     StatusField {
         name: "certificate_problem",
         heading: None,
         // Why HTTP clients reject this node's certificate, or why new certificate files are not in
         // use.
-        read: |context| certificate::problem(&context.config, &context.tls).map(NodeValue::Text),
+        read: |context| certificate::problem(&context.local.config, &context.local.tls).map(NodeValue::Text),
     },
     StatusField {
         name: OLD_AUTHORITY_CLIENTS,
         heading: None,
         read: |context| {
-            let mut users = context.tls.users_of_first_authority();
+            let mut users = context.local.tls.users_of_first_authority();
             if let Some(more @ 1..) = users.len().checked_sub(USERS_SHOWN) {
                 users.splice(USERS_SHOWN.., [format!("{more} more")]);
             }
@@ -207,22 +209,22 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: space::SIZE_BYTES,
         heading: None,
-        read: |context| size_bytes(&context.config.data_dir).map(NodeValue::Number),
+        read: |context| size_bytes(&context.local.config.data_dir).map(NodeValue::Number),
     },
     StatusField {
         name: space::OWED_BYTES,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.space.balance()?.owed_bytes)),
+        read: |context| Some(NodeValue::Number(context.storage.space.balance()?.owed_bytes)),
     },
     StatusField {
         name: space::ROOM_BYTES,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.space.balance()?.room_bytes)),
+        read: |context| Some(NodeValue::Number(context.storage.space.balance()?.room_bytes)),
     },
     StatusField {
         name: space::SPACE_PROBLEM,
         heading: None,
-        read: |context| context.space.problem().map(NodeValue::Text),
+        read: |context| context.storage.space.problem().map(NodeValue::Text),
     },
     StatusField {
         name: space::RESTORE_EARLIEST_MS,
@@ -242,17 +244,17 @@ pub const FIELDS: &[StatusField] = &[
     StatusField {
         name: BUCKET_URL,
         heading: None,
-        read: |context| Some(NodeValue::Text(context.config.bucket.as_ref()?.url())),
+        read: |context| Some(NodeValue::Text(context.local.config.bucket.as_ref()?.url())),
     },
     StatusField {
         name: BUCKET_NUMBERS[0],
         heading: None,
-        read: |context| context.uploads.moments_ms()[0].map(NodeValue::Number),
+        read: |context| context.bucket.uploads.recovery_point_ms().map(NodeValue::Number),
     },
     StatusField {
         name: BUCKET_NUMBERS[1],
         heading: None,
-        read: |context| context.uploads.moments_ms()[1].map(NodeValue::Number),
+        read: |context| context.bucket.uploads.earliest_ms().map(NodeValue::Number),
     },
     StatusField {
         name: BUCKET_NUMBERS[2],
@@ -260,50 +262,53 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| {
             // The summary may predate the last append. Report 0 only if that append is uploaded,
             // because callers poll for 0.
-            let (summary, commit) = (context.uploads.summary()?, context.view.borrow().commit_index);
-            let is_current =
-                context.uploads.extent().is_some_and(|it| it.recovery_point_ms.is_some() && it.uploaded >= commit);
+            let (summary, commit) = (context.bucket.uploads.summary()?, context.log.view.borrow().commit_index);
+            let is_current = context
+                .bucket
+                .uploads
+                .extent()
+                .is_some_and(|it| it.recovery_point_ms.is_some() && it.uploaded >= commit);
             Some(NodeValue::Number(summary.waiting_bytes.max(u64::from(!is_current))))
         },
     },
     StatusField {
         name: BUCKET_NUMBERS[3],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.uploads.summary()?.lag_ms)),
+        read: |context| Some(NodeValue::Number(context.bucket.uploads.summary()?.lag_ms)),
     },
     StatusField {
         name: BUCKET_NUMBERS[4],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.config.bucket.as_ref()?.every.as_millis() as u64)),
+        read: |context| Some(NodeValue::Number(context.local.config.bucket.as_ref()?.every.as_millis() as u64)),
     },
     StatusField {
         name: BUCKET_NUMBERS[5],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.uploads.summary()?.inherited_files)),
+        read: |context| Some(NodeValue::Number(context.bucket.uploads.summary()?.inherited_files)),
     },
     StatusField {
         name: BUCKET_UPLOADED,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.uploads.extent()?.uploaded)),
+        read: |context| Some(NodeValue::Number(context.bucket.uploads.extent()?.uploaded)),
     },
     StatusField {
         name: crate::bucket::BUCKET_LISTS[0],
         heading: None,
-        read: |context| context.uploads.findings().map(NodeValue::Text),
+        read: |context| context.bucket.uploads.findings().map(NodeValue::Text),
     },
     StatusField {
         name: crate::bucket::BUCKET_LISTS[1],
         heading: None,
-        read: |context| context.uploads.failing_tasks().map(NodeValue::Text),
+        read: |context| context.bucket.uploads.failing_tasks().map(NodeValue::Text),
     },
     StatusField {
         name: BUCKET_PROBLEM,
         heading: None,
         read: |context| {
-            if context.uploads.needs_bucket && context.archive.summary().missing_files > 0 {
+            if context.bucket.uploads.needs_bucket && context.archive.summary().missing_files > 0 {
                 return Some(NodeValue::Text("it has archive files only in a bucket, but no [bucket]".to_owned()));
             }
-            context.uploads.summary()?.problem.map(NodeValue::Text)
+            context.bucket.uploads.summary()?.problem.map(NodeValue::Text)
         },
     },
     StatusField {
@@ -331,7 +336,7 @@ pub const FIELDS: &[StatusField] = &[
 /// All status fields and metrics of this node by name.
 pub(crate) fn values(context: &NodeContext) -> Response {
     let status = FIELDS.iter().filter_map(|field| Some((field.name.to_owned(), (field.read)(context)?)));
-    let metrics = context.metrics.read().into_iter().map(|stat| (stat.name.to_owned(), stat.value));
+    let metrics = context.telemetry.metrics.read().into_iter().map(|stat| (stat.name.to_owned(), stat.value));
     Response::NodeValues(NodeValues {
         status: status.take(VALUES_MAX).collect(),
         metrics: metrics.take(VALUES_MAX).collect(),

@@ -20,8 +20,8 @@ use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 
 use crate::ask::read_index;
-use crate::context::NodeContext;
 use crate::context::space_state::SpaceState;
+use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::damage::{DamageReports, intact};
 use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
 use crate::refused::unreadable;
@@ -96,40 +96,46 @@ fn read(reader: &RecordReader, mut feed: ReadCursor, view: &View, max_bytes: usi
 }
 
 pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) -> Result<Opened<NodeFeed>, Failure> {
-    let from = start_offset(context, &request.start, request.skip_trimmed || request.resume).await?;
+    let from =
+        start_offset(&context.log, &context.storage, &request.start, request.skip_trimmed || request.resume).await?;
     // An offset beyond this node's log end is not yet an error, because this node may be lagging.
-    let next_offset = context.view.borrow().next_offset;
+    let next_offset = context.log.view.borrow().next_offset;
     if from > next_offset && !request.resume {
         // Asks the leader for the true end of the log. On a partitioned node this fails, and the
         // client tries another node.
-        let next_offset = read_index(context).await?.max(next_offset);
+        let next_offset = read_index(&context.log).await?.max(next_offset);
         if from > next_offset {
             let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
             return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
         }
     }
-    let feed = NodeFeed::new(context, from, request.until);
+    let feed = NodeFeed::new(&context.log, &context.storage, from, request.until);
     Ok(Opened { from, feed })
 }
 
 /// Resolves `start` to a log offset. An offset that was already trimmed is an error, unless
 /// `below_first` is set.
-pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_first: bool) -> Result<u64, Failure> {
+pub(crate) async fn start_offset(
+    log: &ReplicatedLog,
+    storage: &Storage,
+    start: &Start,
+    below_first: bool,
+) -> Result<u64, Failure> {
     let end = match start {
-        Start::End | Start::Last(_) => read_index(context).await?,
+        Start::End | Start::Last(_) => read_index(log).await?,
         _ => 0,
     };
-    let view = context.space.unexpired(*context.view.borrow());
+    let view = storage.space.unexpired(*log.view.borrow());
     let from = match start {
         Start::Beginning => view.first_offset,
         Start::End => end,
         Start::Last(count) => end.saturating_sub(*count).max(view.first_offset),
         Start::Offset(offset) => *offset,
         Start::Time(ms) => {
-            let (reader, ms) = (context.records.clone(), *ms);
+            let (reader, ms) = (storage.records.clone(), *ms);
             let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, view.readable_index));
-            let found = with_permit(&context.disk_reads.old, find);
-            let found = found.await?.map_err(|cause| read_failure(&context.damage_reports, &cause))?;
+            let found = with_permit(&storage.disk_reads.old, find);
+            let found = found.await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))?;
             found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
         }
         _ => return Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
@@ -165,15 +171,15 @@ pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadErr
 }
 
 impl NodeFeed {
-    pub(crate) fn new(context: &Arc<NodeContext>, from: u64, until: Option<u64>) -> NodeFeed {
-        let NodeContext { records, damage_reports, disk_reads, .. } = &**context;
-        let log = Log {
+    pub(crate) fn new(log: &ReplicatedLog, storage: &Storage, from: u64, until: Option<u64>) -> NodeFeed {
+        let Storage { records, damage_reports, disk_reads, .. } = storage;
+        let source = Log {
             reader: records.clone(),
-            space: Arc::clone(&context.space),
+            space: Arc::clone(&storage.space),
             damage_reports: damage_reports.clone(),
             disk_reads: disk_reads.clone(),
         };
-        NodeFeed::of_log(log, context.view.clone(), from, until)
+        NodeFeed::of_log(source, log.view.clone(), from, until)
     }
 
     fn of_log(log: Log, view: watch::Receiver<View>, from: u64, until: Option<u64>) -> NodeFeed {
@@ -192,9 +198,9 @@ impl NodeFeed {
     /// Creates a feed of log records for an embedded state machine, starting at offset `from`. The
     /// feed includes trimmed records whose files still exist, because the machine's state depends
     /// on them.
-    pub(crate) fn of_machine(context: &Arc<NodeContext>, from: u64) -> NodeFeed {
-        let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) };
-        feed.log.reader = RecordReader::without_archive(context.reader.clone());
+    pub(crate) fn of_machine(log: &ReplicatedLog, storage: &Storage, from: u64) -> NodeFeed {
+        let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(log, storage, from, None) };
+        feed.log.reader = RecordReader::without_archive(storage.reader.clone());
         feed
     }
 

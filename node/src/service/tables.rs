@@ -8,24 +8,24 @@ use graven_protocol::tables::{DescribeTables, TableUsage};
 
 use super::execute::Execute;
 use crate::ask::look;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::handle::NodeHandle;
 use crate::range::now_ms;
 use crate::refused::Refused;
 
 impl Execute for DescribeTables {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<TableUsage>, Refused> {
-        Ok(usage(context).await?)
+        Ok(usage(&context.log).await?)
     }
 }
 
 impl NodeHandle {
     /// How full each shared table is, from this node's local state.
     pub fn table_usage(&self) -> BoxFuture<'_, Result<Vec<TableUsage>, Failure>> {
-        Box::pin(usage(&self.context))
+        Box::pin(usage(&self.context.log))
     }
 }
 
-async fn usage(context: &NodeContext) -> Result<Vec<TableUsage>, Failure> {
-    look(context, |replica| replica.table_usage(now_ms())).await
+async fn usage(log: &ReplicatedLog) -> Result<Vec<TableUsage>, Failure> {
+    look(log, |replica| replica.table_usage(now_ms())).await
 }

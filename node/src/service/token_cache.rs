@@ -125,7 +125,7 @@ impl TokenCache {
                 sleep_until(refreshed + REFRESH_PAUSE).await;
             }
             let began = Instant::now();
-            let is_confirmed = read_index(&node.context).await.is_ok();
+            let is_confirmed = read_index(&node.context.log).await.is_ok();
             let all = |replica: &Replica| -> HashMap<Digest, Caller> {
                 let tokens = replica.tokens().iter();
                 tokens
@@ -134,7 +134,7 @@ impl TokenCache {
                     })
                     .collect()
             };
-            let callers = Arc::new(look(&node.context, all).await?);
+            let callers = Arc::new(look(&node.context.log, all).await?);
             let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
             let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
             *self.cached() = cached.clone();

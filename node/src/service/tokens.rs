@@ -12,23 +12,23 @@ use graven_replica::{Answer, Replica};
 use super::audit::token_added;
 use super::execute::{Change, Execute};
 use crate::ask::{ask, look_linearizable};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Adds an access token and waits for the commit. Fails unless this node is the leader.
 pub(super) async fn add(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     token: TokenInfo,
     digest: [u8; 32],
     scope: Option<Scope>,
 ) -> Result<Answer, Refused> {
     let TokenInfo { name, role, created_ms } = token;
     let token = Token { role, created_ms, digest, scope: scope.map(Arc::new) };
-    ask(context, move |replica, now, request| replica.add_token(now, request, name, token)).await
+    ask(log, move |replica, now, request| replica.add_token(now, request, name, token)).await
 }
 
 /// Lists all access tokens, leaving out the hashes of their secrets.
-pub(super) async fn list(context: &NodeContext) -> Result<Response, Refused> {
+pub(super) async fn list(log: &ReplicatedLog) -> Result<Response, Refused> {
     let found = |replica: &Replica| -> Vec<TokenInfo> {
         let info = |(name, token): (&str, &Token)| TokenInfo {
             name: name.to_owned(),
@@ -37,7 +37,7 @@ pub(super) async fn list(context: &NodeContext) -> Result<Response, Refused> {
         };
         replica.tokens().iter().map(info).collect()
     };
-    Ok(Response::Tokens(look_linearizable(context, found).await?))
+    Ok(Response::Tokens(look_linearizable(log, found).await?))
 }
 
 impl Execute for AddRestrictedToken {
@@ -47,13 +47,13 @@ impl Execute for AddRestrictedToken {
 
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
         self.scope.check().map_err(|why| Failure::refused(ErrorCode::Usage, why))?;
-        add(context, self.token, self.digest, Some(self.scope)).await.map(drop)
+        add(&context.log, self.token, self.digest, Some(self.scope)).await.map(drop)
     }
 }
 
 impl Execute for TokenScopes {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<(String, Scope)>, Refused> {
         let scope = |(name, token): (&str, &Token)| Some((name.to_owned(), Scope::clone(token.scope.as_ref()?)));
-        Ok(look_linearizable(context, move |replica| replica.tokens().iter().filter_map(scope).collect()).await?)
+        Ok(look_linearizable(&context.log, move |replica| replica.tokens().iter().filter_map(scope).collect()).await?)
     }
 }

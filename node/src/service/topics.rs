@@ -35,10 +35,10 @@ impl Execute for CreateTopic {
         let CreateStream { name, attributes, is_closed, source, retention } = self.stream;
         caller.check_stream(&name, Access::Write)?;
         check_partitions(caller, &name, self.partitions)?;
-        check_compaction_lag(context, caller, &Default::default(), &self.settings)?;
+        check_compaction_lag(&context.local, caller, &Default::default(), &self.settings)?;
         check(&attributes, retention)?;
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
-        match submit(context, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
+        match submit(&context.log, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
@@ -55,16 +55,16 @@ impl Execute for ChangeTopic {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         let (id, StreamChanges { keep, keep_bytes, ttl_seconds }) = (self.id, self.changes);
-        check_stream_id(context, caller, id, Access::Write).await?;
-        if let Some(stream) = look(context, move |replica| replica.streams().get(id).cloned()).await? {
+        check_stream_id(&context.log, caller, id, Access::Write).await?;
+        if let Some(stream) = look(&context.log, move |replica| replica.streams().get(id).cloned()).await? {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
             if let Some(settings) = &self.settings {
-                check_compaction_lag(context, caller, stream.settings(), settings)?;
+                check_compaction_lag(&context.local, caller, stream.settings(), settings)?;
             }
         }
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
-        submit(context, caller, TopicCommand::Change(self)).await.map(drop)
+        submit(&context.log, caller, TopicCommand::Change(self)).await.map(drop)
     }
 }
 
@@ -73,14 +73,14 @@ impl Execute for FindPartitions {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
         caller.check_stream(&self.topic, Access::Read)?;
-        read_index(context).await?;
+        read_index(&context.log).await?;
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
             let (content_type, count) = (topic.info.attributes.content_type.clone(), topic.partitions());
             let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
             Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
         };
-        Ok(look(context, find).await?)
+        Ok(look(&context.log, find).await?)
     }
 }
 
@@ -102,14 +102,14 @@ pub struct Partition {
 impl Admitted {
     /// Waits until this node has everything that was acknowledged before the call.
     pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { self.read_here(|| read_index(&self.node.context)).await.map(drop) })
+        Box::pin(async move { self.read_here(|| read_index(&self.node.context.log)).await.map(drop) })
     }
 
     /// The digest of the records that were last stored under an idempotency key. Linearizable.
     pub fn keyed_digest(&self, key: u64) -> BoxFuture<'_, Result<Option<u64>, Failure>> {
         Box::pin(async move {
             self.catch_up().await?;
-            look(&self.node.context, move |replica| replica.keyed_digest(key)).await
+            look(&self.node.context.log, move |replica| replica.keyed_digest(key)).await
         })
     }
 
@@ -126,7 +126,7 @@ impl Admitted {
         };
         let missing =
             || Failure::refused(ErrorCode::NotFound, format!("there is no partition {number} of a topic {topic:?}"));
-        look(&self.node.context, find).await?.ok_or_else(missing)
+        look(&self.node.context.log, find).await?.ok_or_else(missing)
     }
 
     /// All partitions of a topic, from this node's local state, which may be outdated. The result
@@ -143,7 +143,7 @@ impl Admitted {
                 let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
                 (0..).map_while(|number| replica.streams().partition(topic, number).cloned()).collect()
             };
-            look(&self.node.context, find).await
+            look(&self.node.context.log, find).await
         })
     }
 
@@ -166,7 +166,7 @@ impl Admitted {
         };
         Box::pin(async move {
             self.caller.check_stream(topic, access)?;
-            look(&self.node.context, find).await
+            look(&self.node.context.log, find).await
         })
     }
 
@@ -177,11 +177,11 @@ impl Admitted {
             let mut all = Vec::new();
             for page in streams.chunks(PAGE_STREAMS) {
                 let ids: Vec<u64> = page.iter().map(|stream| stream.info.id).collect();
-                let followers = Arc::clone(&self.node.context.stream_followers);
+                let followers = Arc::clone(&self.node.context.streams.followers);
                 let follow = move |replica: &Replica| -> Vec<Following> {
                     ids.into_iter().map(|id| followers.follow(id, replica.streams().get(id).cloned())).collect()
                 };
-                all.extend(look(&self.node.context, follow).await?);
+                all.extend(look(&self.node.context.log, follow).await?);
             }
             Ok(all)
         })
@@ -209,7 +209,7 @@ impl Admitted {
                 let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
                     page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
                 };
-                all.extend(look(&self.node.context, find).await?.into_iter().map(|found| found.filter(is_visible)));
+                all.extend(look(&self.node.context.log, find).await?.into_iter().map(|found| found.filter(is_visible)));
             }
             Ok(all)
         })
@@ -228,7 +228,7 @@ impl Admitted {
                         .cloned()
                         .collect()
                 };
-                let page = look(&self.node.context, page).await?;
+                let page = look(&self.node.context.log, page).await?;
                 let Some(last) = page.last() else { return Ok(found) };
                 after = last.info.name.clone();
                 found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));

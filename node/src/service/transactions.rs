@@ -73,7 +73,7 @@ impl Execute for Transact {
                     has_created = true;
                     // If the target stream was dropped meanwhile, the transaction's next attempt
                     // reports the error.
-                    match crate::ask::submit(context, caller, create).await {
+                    match crate::ask::submit(&context.log, caller, create).await {
                         Ok(_) | Err(Refused::Rejected(Rejection::StreamGone)) => {}
                         Err(refused) => return Err(refused),
                     }
@@ -167,23 +167,23 @@ async fn steps(
         }
     }
     if bytes > 0 {
-        context.forwarded_clients.check_quota(caller).await?;
+        context.clients.forwarded.check_quota(caller).await?;
     }
-    let (record_bytes, is_admin) = (context.config.limits.max_record_bytes, caller.role == Role::Admin);
+    let (record_bytes, is_admin) = (context.local.config.limits.max_record_bytes, caller.role == Role::Admin);
     let (builder, lines) = (StepBuilder { streams, record_bytes, is_admin }, Arc::clone(lines));
     if bytes <= INLINE_BYTES {
         return builder.build(&lines);
     }
-    with_permit(&context.disk_reads.recent, move || builder.build(&lines)).await?
+    with_permit(&context.storage.disk_reads.recent, move || builder.build(&lines)).await?
 }
 
 async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {
-    if let Some(known) = context.known_streams.get(name).filter(|_| lookup == Lookup::Cached) {
+    if let Some(known) = context.streams.known.get(name).filter(|_| lookup == Lookup::Cached) {
         return Ok(known);
     }
-    let stream = work::named(context, name).await?;
+    let stream = work::named(&context.log, name).await?;
     let known = KnownStream { id: stream.info.id, holds_json: is_json_type(&stream.info.attributes.content_type) };
-    context.known_streams.insert(name, known);
+    context.streams.known.insert(name, known);
     Ok(known)
 }
 
@@ -287,18 +287,18 @@ impl StepBuilder {
 /// Queues a transaction for the replica, and waits for the answer. The transaction counts against
 /// the node's memory budget for appends.
 async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transaction) -> Result<Transacted, Refused> {
-    let (client, by) = (context.forwarded_clients.number(caller)?, submitter(caller));
+    let (client, by) = (context.clients.forwarded.number(caller)?, submitter(caller));
     let charge = loop {
-        match context.budget.try_charge(transaction.len_bytes()) {
+        match context.clients.budget.try_charge(transaction.len_bytes()) {
             Some(charge) => break charge,
-            None => context.budget.room().await,
+            None => context.clients.budget.room().await,
         }
     };
     let context = Arc::clone(context);
     // Wait in a separate task, so that the memory stays reserved if the request is cancelled.
     let answered = task::spawn(async move {
         let _charge = charge;
-        ask(&context, move |replica, _, request| replica.transact(client, request, by, transaction)).await
+        ask(&context.log, move |replica, _, request| replica.transact(client, request, by, transaction)).await
     });
     let stopped = |cause| Failure::unknown(ErrorCode::Unavailable, ended(cause).message);
     Ok(answered.await.map_err(stopped)??.typed()?)
@@ -307,13 +307,13 @@ async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transa
 /// Reads the effects of a transaction's earlier attempt from the log entry `index`; `None` if that
 /// entry is trimmed or unreadable.
 async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> Option<Effects> {
-    let first_offset = context.view.clone().wait_for(|view| view.readable_index >= index).await.ok()?.first_offset;
-    let reader = context.reader.clone();
+    let first_offset = context.log.view.clone().wait_for(|view| view.readable_index >= index).await.ok()?.first_offset;
+    let reader = context.storage.reader.clone();
     let read = move || {
         let frame = reader.frame(index).ok().filter(|frame| frame.header().base_offset >= first_offset)?;
         frame.verify(None).ok().and_then(|()| effects_of(&frame, attempt?))
     };
-    with_permit(&context.disk_reads.recent, read).await.ok()?
+    with_permit(&context.storage.disk_reads.recent, read).await.ok()?
 }
 
 fn committed(effects: Option<Effects>) -> Committed {

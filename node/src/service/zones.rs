@@ -12,29 +12,33 @@ use graven_protocol::zones::{AssignZone, LEADER_ZONES, ZONE, check_zone};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::cluster_status::ask_member;
+use super::cluster_status::ask_other_member;
 use super::execute::Execute;
 use super::members::transfer;
 use super::status_fields::RECENT_WRITE_US;
-use crate::context::NodeContext;
-use crate::context::zones::PeerZone;
+use crate::context::zones::{PeerZone, Zones};
+use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::refused::Refused;
 
 /// Starts the tasks of this feature. They end with the node.
-pub(crate) fn start(context: &Arc<NodeContext>) {
-    task::spawn(keep_asking_peers(Arc::downgrade(context)));
-    if !context.config.leader_zones.is_empty() {
-        task::spawn(keep_placing_leader(Arc::downgrade(context)));
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_asking_peers(
+        Arc::downgrade(&context.log),
+        Arc::downgrade(&context.storage),
+        Arc::clone(&context.zones),
+    ));
+    if !context.local.config.leader_zones.is_empty() {
+        task::spawn(keep_placing_leader(Arc::downgrade(&context.log), Arc::clone(&context.zones)));
     }
 }
 
 impl Execute for AssignZone {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
         let AssignZone(zone) = self;
-        let name = &context.config.name;
+        let name = &context.local.config.name;
         check_zone(&zone).map_err(|why| Failure::refused(ErrorCode::Usage, format!("the zone {why}")))?;
 
-        match &context.config.zone {
+        match &context.local.config.zone {
             Some(configured) if *configured == zone => return Ok(()),
             Some(configured) => {
                 let message =
@@ -45,7 +49,7 @@ impl Execute for AssignZone {
         }
 
         let node = Arc::clone(context);
-        let written = task::spawn_blocking(move || node.zones.assign(&node.config.data_dir, zone)).await;
+        let written = task::spawn_blocking(move || node.zones.assign(&node.local.config.data_dir, zone)).await;
         let cause = match written {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(cause)) => cause.to_string(),
@@ -58,80 +62,81 @@ impl Execute for AssignZone {
 /// The value of the status field `peer_zones`.
 pub(super) fn describe_peers(context: &NodeContext) -> Option<String> {
     let peers = context.zones.peers().clone();
-    let members = context.members.borrow();
+    let members = context.log.members.borrow();
 
     let pair = |(id, peer): (&u64, &PeerZone)| Some(format!("{}={}", members.by_id(*id)?.name, peer.zone));
     let pairs: Vec<String> = peers.iter().filter_map(pair).collect();
     (!pairs.is_empty()).then(|| pairs.join(" "))
 }
 
-async fn keep_asking_peers(context: Weak<NodeContext>) {
-    while let Some(context) = context.upgrade() {
-        if context.zones.own().is_some() || !context.config.leader_zones.is_empty() {
-            let mut peers: Vec<u64> = context.members.borrow().present().map(|member| member.id).collect();
-            peers.retain(|id| *id != context.identity.node);
+async fn keep_asking_peers(log: Weak<ReplicatedLog>, storage: Weak<Storage>, zones: Arc<Zones>) {
+    while let Some(log) = log.upgrade() {
+        if zones.own().is_some() || !log.local.config.leader_zones.is_empty() {
+            let Some(storage) = storage.upgrade() else { return };
+            let mut peers: Vec<u64> = log.members.borrow().present().map(|member| member.id).collect();
+            peers.retain(|id| *id != log.local.identity.node);
 
-            context.zones.peers().retain(|id, _| peers.contains(id));
-            join_all(peers.into_iter().map(|id| ask_peer(&context, id))).await;
+            zones.peers().retain(|id, _| peers.contains(id));
+            join_all(peers.into_iter().map(|id| ask_peer(&log, &storage, &zones, id))).await;
         }
 
-        drop(context);
+        drop(log);
         sleep(CHECK_EVERY).await;
     }
 }
 
-async fn ask_peer(context: &Arc<NodeContext>, id: u64) {
-    let Ok(Response::NodeValues(values)) = ask_member(context, id, Request::NodeValues).await else { return };
+async fn ask_peer(log: &ReplicatedLog, storage: &Storage, zones: &Zones, id: u64) {
+    let Ok(Response::NodeValues(values)) = ask_other_member(log, id, Request::NodeValues).await else { return };
     let fields: BTreeMap<String, NodeValue> = values.status.into_iter().collect();
 
     let Some(NodeValue::Text(zone)) = fields.get(ZONE) else {
-        context.zones.peers().remove(&id);
+        zones.peers().remove(&id);
         return;
     };
     let keeps_leadership = match fields.get(LEADER_ZONES) {
-        Some(NodeValue::Text(zones)) => zones.split(' ').any(|preferred| preferred == zone),
+        Some(NodeValue::Text(leader_zones)) => leader_zones.split(' ').any(|preferred| preferred == zone),
         _ => true,
     };
 
     // A leader with a much slower disk would hand the leadership back.
-    let slow_us = 2 * context.write_times.recent_us() + SLOWER_DISK_US;
+    let slow_us = 2 * storage.write_times.recent_us() + SLOWER_DISK_US;
     let is_slow = matches!(fields.get(RECENT_WRITE_US), Some(NodeValue::Number(us)) if *us > slow_us);
     let keeps_leadership = keeps_leadership && !is_slow;
-    context.zones.peers().insert(id, PeerZone { zone: zone.clone(), keeps_leadership });
+    zones.peers().insert(id, PeerZone { zone: zone.clone(), keeps_leadership });
 }
 
-async fn keep_placing_leader(context: Weak<NodeContext>) {
+async fn keep_placing_leader(log: Weak<ReplicatedLog>, zones: Arc<Zones>) {
     // A member whose transfer has failed is passed over for a while, because each attempt
     // interrupts the appends.
     let mut failed_at = BTreeMap::<String, Instant>::new();
 
-    while let Some(context) = context.upgrade() {
+    while let Some(log) = log.upgrade() {
         failed_at.retain(|_, at| at.elapsed() < RETRY_AFTER);
 
-        if let Some(name) = preferred_leaders(&context).into_iter().find(|name| !failed_at.contains_key(name)) {
+        if let Some(name) = preferred_leaders(&log, &zones).into_iter().find(|name| !failed_at.contains_key(name)) {
             info!("handing the leadership to {name}, which is in raft.leader_zones");
-            if let Err(refused) = transfer(&context, &name).await {
+            if let Err(refused) = transfer(&log, &name).await {
                 warn!("{name} has not taken over: {}", Failure::from(refused).message);
                 failed_at.insert(name, Instant::now());
             }
         }
 
-        drop(context);
+        drop(log);
         sleep(CHECK_EVERY).await;
     }
 }
 
 /// The voters that should lead instead of this node, in the order of `raft.leader_zones`. Empty
 /// unless this node leads from another zone.
-fn preferred_leaders(context: &NodeContext) -> Vec<String> {
-    let leader_zones = &context.config.leader_zones;
-    if context.zones.own().is_some_and(|own| leader_zones.contains(&own)) {
+fn preferred_leaders(log: &ReplicatedLog, zones: &Zones) -> Vec<String> {
+    let leader_zones = &log.local.config.leader_zones;
+    if zones.own().is_some_and(|own| leader_zones.contains(&own)) {
         return Vec::new();
     }
 
-    let keeping_up = context.peer_status.read().keeping_up;
-    let peers = context.zones.peers().clone();
-    let members = context.members.borrow();
+    let keeping_up = log.peer_status.read().keeping_up;
+    let peers = zones.peers().clone();
+    let members = log.members.borrow();
 
     let mut names = Vec::new();
     for zone in leader_zones {

@@ -68,14 +68,14 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         Err(cause) => return error!("cannot keep the archive while this node runs: {cause}"),
     };
     let _entered = runtime.enter();
-    let (disk, now) = (RealDisk::open(&context.config.data_dir), Instant::now());
+    let (disk, now) = (RealDisk::open(&context.local.config.data_dir), Instant::now());
     let mut thread = ArchiveThread {
-        keeper: ArchiveKeeper::new(disk, context.records.clone(), context.config.wal.segment_bytes),
+        keeper: ArchiveKeeper::new(disk, context.storage.records.clone(), context.local.config.wal.segment_bytes),
         nodes: Nodes {
             context,
             runtime: &runtime,
             stopped,
-            pace: BackgroundPace::new(&context.log_activity, 0),
+            pace: BackgroundPace::new(&context.storage.log_activity, 0),
             is_behind: false,
             clients: BTreeMap::new(),
         },
@@ -90,25 +90,25 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         is_pressed: false,
         reach: None,
     };
-    if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
+    if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
         thread.keeper.reserve_permanently();
     }
-    if let Some(objects) = &context.objects {
-        let local_bytes = context.config.archive.local_bytes.unwrap_or(u64::MAX);
+    if let Some(objects) = &context.bucket.objects {
+        let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
         thread
             .keeper
-            .use_bucket(Arc::clone(objects) as _, Placement { cluster: context.identity.cluster, local_bytes });
+            .use_bucket(Arc::clone(objects) as _, Placement { cluster: context.local.identity.cluster, local_bytes });
         WAITER.set(Waiter::Archive);
     }
     // A new node waits until its addition to the cluster is committed. After a restore from a
     // backup, older log entries may describe more of the log as archived than really is, and the
     // node would delete those unarchived records.
-    let me = context.identity.node;
+    let me = context.local.identity.node;
     let is_added = move |replica: &Replica| {
         let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
         is_named && replica.members_index() <= replica.view().readable_index
     };
-    while let Some(Ok(false)) = thread.nodes.wait(look(context, is_added)) {
+    while let Some(Ok(false)) = thread.nodes.wait(look(&context.log, is_added)) {
         thread.nodes.wait(tokio::time::sleep(IDLE));
     }
     while let Some(pause) = thread.round() {
@@ -154,20 +154,22 @@ impl ArchiveThread<'_> {
     fn round(&mut self) -> Option<Duration> {
         let (context, began) = (self.nodes.context, Instant::now());
         if began >= self.settling.1 + SETTLING {
-            (self.settled, self.settling) = (self.settling.0, (context.view.borrow().next_offset, began));
+            (self.settled, self.settling) = (self.settling.0, (context.log.view.borrow().next_offset, began));
         }
-        let (demand, ArchiveSection { after, log_bytes, .. }) = (context.archive.demand(), context.config.archive);
+        let (demand, ArchiveSection { after, log_bytes, .. }) =
+            (context.archive.demand(), context.local.config.archive);
         let after_ms = after.map(|after| after.as_millis() as u64);
         // Only packed files are uploaded, so a bucket needs the conversion of older ones.
-        let converts = context.config.bucket.is_some();
+        let converts = context.local.config.bucket.is_some();
         let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
         self.nodes.is_behind = self.is_behind(timing) || self.is_pressed;
         if self.nodes.is_behind {
-            self.settled = context.view.borrow().next_offset;
+            self.settled = context.log.view.borrow().next_offset;
         }
-        let is_surprised = !self.is_pressed && context.space.balance().is_some_and(|balance| balance.is_refusing);
+        let is_surprised =
+            !self.is_pressed && context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
         let until = (began >= self.next_survey || demand.is_some() || is_surprised).then_some(self.settled);
-        let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
+        let mut task = self.nodes.wait(look(&context.log, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
         let mut round = self.keeper.round(&task, &mut self.nodes);
@@ -176,7 +178,8 @@ impl ArchiveThread<'_> {
             // Submitting these size updates of streams is best effort. If the report is lost, a
             // stream's size is recomputed at its next trim or in the next compaction pass.
             let trims = std::mem::take(&mut round.trims);
-            let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
+            let _ =
+                self.nodes.wait(ask(&context.log, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
         if until.is_some() && task.archive.offered().is_none() {
             self.is_pressed = round.is_pressed;
@@ -198,9 +201,9 @@ impl ArchiveThread<'_> {
         if now >= self.busy_until || round.problem.is_some() {
             self.nodes.clients.clear();
         }
-        self.nodes.wait(context.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
+        self.nodes.wait(context.log.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
-        if let Some(objects) = &context.objects {
+        if let Some(objects) = &context.bucket.objects {
             objects.evict_unused();
         }
 
@@ -228,7 +231,7 @@ impl ArchiveThread<'_> {
             return;
         }
 
-        let found = earliest_ms(&context.reader, list, context.records.first_offset()).ok();
+        let found = earliest_ms(&context.storage.reader, list, context.storage.records.first_offset()).ok();
         self.reach = Some(KnownReach {
             as_of: found.map(|_| list.as_of),
             earliest_ms: found.unwrap_or_else(now_ms),
@@ -240,8 +243,8 @@ impl ArchiveThread<'_> {
     /// after an upgrade, counts only if it grows further or the disk has a limit.
     fn is_behind(&mut self, timing: Timing) -> bool {
         let context = self.nodes.context;
-        self.least_log_bytes = self.least_log_bytes.min(context.reader.stats().bytes);
-        let backlog = if context.config.archive.local_bytes.is_some() { 0 } else { self.least_log_bytes };
+        self.least_log_bytes = self.least_log_bytes.min(context.storage.reader.stats().bytes);
+        let backlog = if context.local.config.archive.local_bytes.is_some() { 0 } else { self.least_log_bytes };
         self.keeper.is_behind(Timing { log_bytes: timing.log_bytes.max(backlog), ..timing })
     }
 
@@ -270,7 +273,7 @@ impl ArchiveThread<'_> {
             error!("{} is damaged or missing; it is fetched from the other nodes, check the disk", file.name());
         }
         if let Some(index) = round.damaged_entry {
-            self.nodes.context.damage_reports.report(index);
+            self.nodes.context.storage.damage_reports.report(index);
         }
         if let Some(step) = &round.report.step {
             let bytes = step.files().map(ArchiveFile::raw_bytes).sum::<u64>();
@@ -287,7 +290,7 @@ impl ArchiveThread<'_> {
     }
 
     fn maybe_scrub(&mut self, now: Instant) {
-        let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.config.wal.scrub_bytes_per_second);
+        let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.local.config.wal.scrub_bytes_per_second);
         // Let the rate limit count the pause since the last round as available time, so that one
         // round can verify several small archive files.
         due = due.max(now.checked_sub(IDLE).unwrap_or(now));
@@ -329,7 +332,7 @@ impl Nodes<'_> {
 
     fn fetch_from(&mut self, peer: &Peer, wanted: ArchiveRange) -> Option<Vec<u8>> {
         if !self.clients.contains_key(&peer.id) {
-            let fetcher = Fetcher { local: self.context.bulk_identity(), tls: self.context.tls.clone() };
+            let fetcher = Fetcher { local: self.context.local.bulk_identity(), tls: self.context.local.tls.clone() };
             let connected = self.wait(BulkClient::connect(fetcher.config_for(peer), &fetcher.tls))?;
             self.clients.insert(peer.id, connected.ok());
         }
@@ -361,9 +364,9 @@ impl Pace for Nodes<'_> {
 impl Peers for Nodes<'_> {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
         let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
-        let mut peers = peers_file::others(&self.context.members.borrow(), self.context.identity.node);
+        let mut peers = peers_file::others(&self.context.log.members.borrow(), self.context.local.identity.node);
         // Ask the leader first, because the leader creates new archive files.
-        let leader = self.context.view.borrow().leader;
+        let leader = self.context.log.view.borrow().leader;
         peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
         peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))
     }

@@ -26,10 +26,10 @@ use crate::bucket::Bucket;
 use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
 use crate::config::{BucketSection, NodeConfig};
 use crate::context::NodeContext;
-use crate::context::uploads::Extent;
+use crate::context::uploads::{Extent, Verification};
 use crate::input::Input;
 use crate::range::now_ms;
-use crate::service::cluster_status::ask_member;
+use crate::service::cluster_status::ask_other_member;
 use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 
 /// Pause after a round that had nothing to do, after one that had, and after one that failed.
@@ -68,7 +68,7 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
         Err(cause) => {
             error!("nothing is uploaded while this node runs: {cause}");
             let progress = Progress { log_problem: Some(BucketError::Unavailable(cause)), ..Progress::default() };
-            context.uploads.progress.send_replace(Some((progress, Instant::now())));
+            context.bucket.uploads.report(Some(progress), Some(Instant::now()));
             return;
         }
     };
@@ -77,14 +77,15 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
         every_ms,
         keep_ms,
         base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
-        log_bytes: context.config.archive.log_bytes,
+        log_bytes: context.local.config.archive.log_bytes,
         sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
         grace_ms: GRACE_MS,
         scrub_ms: section.scrub.as_millis() as u64,
     };
-    let keeper = BucketKeeper::new(RealDisk::open(&context.config.data_dir), context.reader.clone(), settings);
-    let folder_url = format!("{}/{}", bucket.url(), folder(context.identity.cluster));
-    let extent_file = RefCell::new(ExtentFile::open(&context.config.data_dir, folder_url));
+    let keeper =
+        BucketKeeper::new(RealDisk::open(&context.local.config.data_dir), context.storage.reader.clone(), settings);
+    let folder_url = format!("{}/{}", bucket.url(), folder(context.local.identity.cluster));
+    let extent_file = RefCell::new(ExtentFile::open(&context.local.config.data_dir, folder_url));
     let thread = BucketThread {
         context,
         bucket,
@@ -127,7 +128,7 @@ struct Ages {
 
 impl Ages {
     fn open(context: &NodeContext) -> Ages {
-        let open = |name| AgesFile::open(context.config.data_dir.join(name), context.identity.cluster);
+        let open = |name| AgesFile::open(context.local.config.data_dir.join(name), context.local.identity.cluster);
         Ages { unneeded: open("bucket-unneeded"), ahead: open("bucket-ahead") }
     }
 
@@ -157,14 +158,14 @@ struct BucketThread<'a> {
 
 impl BucketThread<'_> {
     fn time(&self) -> Time {
-        Time { wall_ms: now_ms(), steady_ms: STEADY_START_MS + self.context.started.elapsed().as_millis() as u64 }
+        Time { wall_ms: now_ms(), steady_ms: STEADY_START_MS + self.context.local.started.elapsed().as_millis() as u64 }
     }
 
     /// Waits until this node leads.
     async fn task(&self) -> Option<(BucketTask, Time)> {
         loop {
             let time = self.time();
-            if let Some(task) = look(self.context, Replica::bucket_task).await.ok()? {
+            if let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? {
                 return Some((task, time));
             }
             sleep(IDLE).await;
@@ -172,7 +173,7 @@ impl BucketThread<'_> {
     }
 
     async fn change(&self, change: impl FnOnce(&mut Replica, Now) + Send + 'static) -> Option<()> {
-        self.context.inputs.send(Input::Bucket(Box::new(change))).await.ok()
+        self.context.log.inputs.send(Input::Bucket(Box::new(change))).await.ok()
     }
 
     async fn upload_log(&self) -> Option<()> {
@@ -186,9 +187,9 @@ impl BucketThread<'_> {
     /// Uploads the committed entries that are not known to be in the bucket. Every node does so
     /// when it stops, because the last node of a cluster has no majority, and so no leader.
     async fn upload_rest(&self) -> Result<(), String> {
-        let extent = self.context.uploads.extent();
+        let extent = self.context.bucket.uploads.extent();
         let uploaded = extent.map_or(0, |extent| extent.uploaded);
-        let committed = self.context.view.borrow().readable_index;
+        let committed = self.context.log.view.borrow().readable_index;
         if uploaded >= committed {
             return Ok(());
         }
@@ -197,7 +198,7 @@ impl BucketThread<'_> {
             return Err("this node knows no recovery point".to_owned());
         }
 
-        let upload = self.keeper.upload_rest(&self.bucket, self.context.identity.cluster, uploaded, committed);
+        let upload = self.keeper.upload_rest(&self.bucket, self.context.local.identity.cluster, uploaded, committed);
         match timeout(LAST_UPLOAD_MAX, upload).await {
             Ok(done) => done.map_err(|cause| cause.to_string()),
             Err(_) => Err(format!("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())),
@@ -208,8 +209,8 @@ impl BucketThread<'_> {
         let mut lane = MendLane::default();
         loop {
             let time = self.time();
-            let task = look(self.context, Replica::mend_task).await.ok()?;
-            lane.suspect(self.context.records.take_suspects());
+            let task = look(&self.context.log, Replica::mend_task).await.ok()?;
+            lane.suspect(self.context.storage.records.take_suspects());
             let is_busy = self.keeper.mend_round(&mut lane, &self.bucket, &task, time).await;
             sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
         }
@@ -235,16 +236,16 @@ impl BucketThread<'_> {
 
     /// The current term, if this node leads.
     fn own_term(&self) -> Option<u64> {
-        let view = *self.context.view.borrow();
-        view.leader.filter(|leader| leader.0 == self.context.identity.node).map(|_| view.term.0)
+        let view = *self.context.log.view.borrow();
+        view.leader.filter(|leader| leader.0 == self.context.local.identity.node).map(|_| view.term.0)
     }
 
     /// Publishes the progress, and tells the replica which entries may not be uploaded.
     async fn watch(&self) -> Option<()> {
-        let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.config));
+        let (uploads, held_max) = (&self.context.bucket.uploads, held_checkpoints_max(&self.context.local.config));
         let (mut since, mut told, mut held) = (None, None::<Instant>, None);
         loop {
-            self.findings.replace(look(self.context, Replica::mend_task).await.ok()?.findings());
+            self.findings.replace(look(&self.context.log, Replica::mend_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
             let after = progress.as_ref().and_then(|it| it.uploaded).unwrap_or_else(|| self.known_uploaded());
@@ -264,14 +265,14 @@ impl BucketThread<'_> {
                 _ => {}
             }
             self.maybe_save_extent(SAVE_EVERY);
-            uploads.progress.send_replace(progress.zip(since));
+            uploads.report(progress, since);
             sleep(IDLE).await;
         }
     }
 
     /// Saves the extent if the file promises too much, or lags by more than `slack`.
     fn maybe_save_extent(&self, slack: Duration) {
-        let Some(extent) = self.context.uploads.extent() else { return };
+        let Some(extent) = self.context.bucket.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
         let moments = both.map(|(recovery_point_ms, earliest_ms)| Moments { recovery_point_ms, earliest_ms });
 
@@ -287,12 +288,17 @@ impl BucketThread<'_> {
 
     /// The entry after which this node's log is not known to be in the bucket.
     fn known_uploaded(&self) -> u64 {
-        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.reader.base().index)
+        self.context
+            .bucket
+            .uploads
+            .extent()
+            .map_or(0, |extent| extent.uploaded)
+            .max(self.context.storage.reader.base().index)
     }
 
     /// The progress to report; `None` on a follower, unless its leader has no bucket.
     fn progress(&self) -> Option<Progress> {
-        let (uploads, term) = (&self.context.uploads, self.own_term());
+        let (uploads, term) = (&self.context.bucket.uploads, self.own_term());
         if term.is_none() && !self.has_idle_leader.get() {
             return None;
         }
@@ -317,7 +323,7 @@ impl BucketThread<'_> {
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
-        let level = self.context.members.borrow().feature_level;
+        let level = self.context.log.members.borrow().feature_level;
         if term.is_none() {
             let why = "the leader has no [bucket] in its graven.toml, or is older, so nothing is uploaded";
             progress.log_problem = Some(BucketError::Unavailable(why.to_owned()));
@@ -333,14 +339,14 @@ impl BucketThread<'_> {
     /// Learns the extent of the backup from the leader. A leader that has not listed the bucket
     /// asks all others, because it may have just started.
     async fn ask_others(&self) -> Option<()> {
-        let me = self.context.identity.node;
+        let me = self.context.local.identity.node;
         loop {
-            let view = *self.context.view.borrow();
+            let view = *self.context.log.view.borrow();
             let mut has_idle_leader = false;
             match view.leader.map(|leader| leader.0) {
                 Some(leader) if leader != me => has_idle_leader = self.ask(leader).await == Some(false),
                 Some(_) if self.keeper.progress(view.term.0).uploaded.is_none() => {
-                    let ids: Vec<u64> = self.context.members.borrow().present().map(|member| member.id).collect();
+                    let ids: Vec<u64> = self.context.log.members.borrow().present().map(|member| member.id).collect();
                     for id in ids.into_iter().filter(|id| *id != me) {
                         self.ask(id).await;
                     }
@@ -355,7 +361,7 @@ impl BucketThread<'_> {
     /// Adopts the extent that the leader reports, or a newer one from another node. Returns whether
     /// that node has a bucket; `None` if it does not answer.
     async fn ask(&self, node: u64) -> Option<bool> {
-        let answer = Box::pin(ask_member(self.context, node, Request::NodeValues)).await;
+        let answer = Box::pin(ask_other_member(&self.context.log, node, Request::NodeValues)).await;
         let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
         let field = |name: &str| status.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         let number = |name| if let NodeValue::Number(number) = field(name)? { Some(*number) } else { None };
@@ -364,19 +370,19 @@ impl BucketThread<'_> {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
             // The leader's recovery point may fall, when it finds an object missing.
-            let leads = self.context.view.borrow().leader.is_some_and(|leader| leader.0 == node);
+            let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == node);
             let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
-            self.context.uploads.extent.send_modify(adopt);
+            self.context.bucket.uploads.extent.send_modify(adopt);
         }
         Some(field(BUCKET_URL).is_some())
     }
 
     async fn verify(&self) -> Option<()> {
-        let (uploads, mut wanted) = (&self.context.uploads, self.context.uploads.wanted.subscribe());
+        let (uploads, mut wanted) = (&self.context.bucket.uploads, self.context.bucket.uploads.wanted.subscribe());
         loop {
-            let done = uploads.verdict.borrow().0;
+            let done = uploads.verified.borrow().run;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;
-            let term = self.context.view.borrow().term.0;
+            let term = self.context.log.view.borrow().term.0;
             let verdict = match Box::pin(self.verify_once(term)).await {
                 Ok(found) => {
                     self.adopt(&found.losses).await?;
@@ -391,15 +397,15 @@ impl BucketThread<'_> {
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
             // The caller's next request must see the finding.
-            let since = uploads.progress.borrow().as_ref().map(|(_, since)| *since);
-            uploads.progress.send_replace(self.progress().zip(since));
-            uploads.verdict.send_replace((run, verdict));
+            let since = uploads.progress.borrow().as_ref().map(|reported| reported.since);
+            uploads.report(self.progress(), since);
+            uploads.verified.send_replace(Verification { run, verdict });
         }
     }
 
     /// Makes findings of a verification's losses, and gives them time to be committed.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
-        let Some(task) = look(self.context, Replica::bucket_task).await.ok()? else { return Some(()) };
+        let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
         self.keeper.on_verified(&task, losses);
 
         let began = Instant::now();
@@ -413,7 +419,7 @@ impl BucketThread<'_> {
     /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a
     /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
-        let (cluster, progress) = (self.context.identity.cluster, self.keeper.progress(term));
+        let (cluster, progress) = (self.context.local.identity.cluster, self.keeper.progress(term));
         let mut found = verify_without(&self.bucket, cluster, &self.keeper.unneeded_bases()).await?;
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {

@@ -122,13 +122,13 @@ pub struct LogMeasures {
 impl LogMeasures {
     pub(crate) fn new(context: &NodeContext) -> LogMeasures {
         LogMeasures {
-            syncs: context.metrics.counter(SYNCS),
-            sync_duration: context.metrics.histogram(SYNC_DURATION),
-            entries: context.metrics.counter(ENTRIES),
-            written_bytes: context.metrics.counter(WRITTEN_BYTES),
-            write_times: Arc::clone(&context.write_times),
-            stages: Arc::clone(&context.stages),
-            activity: Arc::clone(&context.log_activity),
+            syncs: context.telemetry.metrics.counter(SYNCS),
+            sync_duration: context.telemetry.metrics.histogram(SYNC_DURATION),
+            entries: context.telemetry.metrics.counter(ENTRIES),
+            written_bytes: context.telemetry.metrics.counter(WRITTEN_BYTES),
+            write_times: Arc::clone(&context.storage.write_times),
+            stages: Arc::clone(&context.telemetry.stages),
+            activity: Arc::clone(&context.storage.log_activity),
         }
     }
 }

@@ -31,8 +31,8 @@ pub(super) struct PeerWatch {
 impl PeerWatch {
     pub(super) fn new(context: &NodeContext) -> PeerWatch {
         PeerWatch {
-            status: Arc::clone(&context.peer_status),
-            round_trips: context.metrics.histogram(PEER_ROUND_TRIP),
+            status: Arc::clone(&context.log.peer_status),
+            round_trips: context.telemetry.metrics.histogram(PEER_ROUND_TRIP),
             commits: VecDeque::new(),
             progressed_at: Instant::now(),
         }

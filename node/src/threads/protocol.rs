@@ -4,6 +4,8 @@
 //! the resulting effects and publishes the new state. The thread never waits for the disk, not even
 //! through a page fault: entries for followers are in memory, or are loaded by another thread.
 
+pub(crate) mod metrics;
+
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
+use self::metrics::ProtocolMetrics;
 use super::log::{LogInput, LogReport};
 use super::peer_watch::PeerWatch;
 use super::turn;
@@ -38,7 +41,6 @@ use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
 use crate::input::{Input, PendingAppend, ReplyTo};
-use crate::metrics::{Counter, Histogram, Metric, Metrics};
 use crate::peers_file::roster_of;
 use crate::refused::client_error;
 use crate::replica_requests::ReplicaRequest;
@@ -56,51 +58,6 @@ const STEP_DOWN_MAX: Duration = Duration::from_secs(3);
 /// How long a node waits for its peers to receive its reason for stopping. This applies when the
 /// node stops permanently because its log has diverged.
 const CLOSE_REASON_MAX: Duration = Duration::from_secs(1);
-
-struct ProtocolMetrics {
-    elections: Counter,
-    appends_acked: Counter,
-    records_acked: Counter,
-    cold_loads: Counter,
-    appends_dropped: Counter,
-    leader_changes: Counter,
-    append_duration: Histogram,
-}
-
-pub(crate) const ELECTIONS: Metric = Metric { name: "elections_won_total", help: "Elections that this node won." };
-pub(crate) const APPENDS_ACKED: Metric =
-    Metric { name: "appends_acked_total", help: "Appends that this node acknowledged as the leader." };
-pub(crate) const RECORDS_ACKED: Metric =
-    Metric { name: "records_acked_total", help: "Records in the appends that this node acknowledged." };
-pub(crate) const COLD_LOADS: Metric = Metric {
-    name: "cold_loads_total",
-    help: "Reads of the log for followers that lacked more than the entries kept in memory.",
-};
-pub(crate) const APPENDS_DROPPED: Metric = Metric {
-    name: "network_peer_sent_failures_total",
-    help: "Messages with entries that were not sent because the connection to the follower was full or down.",
-};
-
-const LEADER_CHANGES: Metric =
-    Metric { name: "server_leader_changes_seen_total", help: "Leaders that this node has seen, one after the other." };
-const APPEND_DURATION: Metric = Metric {
-    name: "append_duration",
-    help: "From the arrival of an append at the leader until its answer. One of eight is measured.",
-};
-
-impl ProtocolMetrics {
-    fn new(metrics: &Metrics) -> ProtocolMetrics {
-        ProtocolMetrics {
-            elections: metrics.counter(ELECTIONS),
-            appends_acked: metrics.counter(APPENDS_ACKED),
-            records_acked: metrics.counter(RECORDS_ACKED),
-            cold_loads: metrics.counter(COLD_LOADS),
-            appends_dropped: metrics.counter(APPENDS_DROPPED),
-            leader_changes: metrics.counter(LEADER_CHANGES),
-            append_duration: metrics.histogram(APPEND_DURATION),
-        }
-    }
-}
 
 pub(crate) struct Channels {
     pub(crate) inputs: mpsc::Receiver<Input>,
@@ -237,21 +194,21 @@ impl Protocol {
             replica,
             plane,
             channels,
-            metrics: ProtocolMetrics::new(&context.metrics),
-            stages: Arc::clone(&context.stages),
-            peer_status: Arc::clone(&context.peer_status),
+            metrics: ProtocolMetrics::new(&context.telemetry.metrics),
+            stages: Arc::clone(&context.telemetry.stages),
+            peer_status: Arc::clone(&context.log.peer_status),
             peer_watch: PeerWatch::new(context),
-            space: Arc::clone(&context.space),
-            forwarded_clients: context.forwarded_clients.clone(),
+            space: Arc::clone(&context.storage.space),
+            forwarded_clients: context.clients.forwarded.clone(),
             forwarding: ForwardingThread::default(),
-            started: context.started,
+            started: context.local.started,
             pending: IdMap::default(),
             next_request: 0,
             members_version: 0,
             names_version: 0,
             stepping_down: None,
             led_in: 0,
-            elections: Arc::clone(&context.elections),
+            elections: Arc::clone(&context.telemetry.elections),
             answered: 0,
             answered_streams: Vec::new(),
             arrived: Vec::new(),

@@ -19,15 +19,15 @@ use tracing::warn;
 use super::checkpoints::open_checkpoint;
 use super::snapshot_source::SnapshotSource;
 use crate::config::Congestion;
-use crate::context::NodeContext;
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::damage::intact;
 use crate::input::Input;
 use crate::peers_file::roster_of;
 
 /// Serves this node's log entries, checkpoints and snapshots to other nodes that download them.
-#[derive(Debug)]
 pub(crate) struct NodeBulk {
-    context: Arc<NodeContext>,
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
     snapshots: SnapshotSource,
     /// Highest entry index that a peer has requested to check for log divergence. It is stored so
     /// that this node warns only once, although the peer repeats its requests.
@@ -35,33 +35,37 @@ pub(crate) struct NodeBulk {
 }
 
 impl NodeBulk {
-    pub(crate) fn new(context: Arc<NodeContext>) -> NodeBulk {
-        let inputs = context.inputs.clone();
+    pub(crate) fn new(context: &NodeContext) -> NodeBulk {
+        let inputs = context.log.inputs.clone();
         // Reports a damaged snapshot file to the replica; runs on threads that may block. Sending
         // fails only if the node is stopping.
         let lost = move |id| drop(inputs.blocking_send(Input::SnapshotLost(id)));
-        let disk = RealDisk::open(&context.config.data_dir);
-        let snapshots = SnapshotSource::new(disk, context.snapshot_readers.clone(), Box::new(lost));
-        NodeBulk { context, snapshots, compared: AtomicU64::new(0) }
+        let disk = RealDisk::open(&context.local.config.data_dir);
+        let snapshots = SnapshotSource::new(disk, context.snapshots.readers.clone(), Box::new(lost));
+        NodeBulk {
+            log: Arc::clone(&context.log),
+            storage: Arc::clone(&context.storage),
+            snapshots,
+            compared: AtomicU64::new(0),
+        }
     }
 }
 
 impl BulkSource for NodeBulk {
     fn local(&self) -> BulkIdentity {
-        self.context.bulk_identity()
+        self.log.local.bulk_identity()
     }
 
     fn congestion(&self) -> Congestion {
-        self.context.config.congestion
+        self.log.local.config.congestion
     }
 
     fn roster(&self) -> Roster {
-        roster_of(&self.context.members.borrow())
+        roster_of(&self.log.members.borrow())
     }
 
     fn frames(&self, wanted: FrameRange, max_bytes: usize) -> Result<Vec<Frame>, Refusal> {
-        let context = &self.context;
-        let view = *context.view.borrow();
+        let view = *self.log.view.borrow();
         if wanted.only == FrameFilter::Compared
             && self.compared.fetch_max(wanted.first, Ordering::Relaxed) < wanted.first
         {
@@ -83,11 +87,11 @@ impl BulkSource for NodeBulk {
             // would wrongly claim that the node never had the requested entries.
             return Err(if view.recovering { Refusal::Busy } else { Refusal::NotYet { last } });
         }
-        let frames = match context.reader.frames(wanted.first, wanted.last.min(last), max_bytes) {
+        let frames = match self.storage.reader.frames(wanted.first, wanted.last.min(last), max_bytes) {
             Ok(frames) => frames,
             Err(ReadError::Trimmed { first, .. }) => return Err(Refusal::Trimmed { first }),
             Err(ReadError::Damaged(damage)) => {
-                context.damage_reports.report(damage.first_index);
+                self.storage.damage_reports.report(damage.first_index);
                 return Err(Refusal::Damaged { index: wanted.first });
             }
             Err(ReadError::NotYet { last, .. }) => return Err(Refusal::NotYet { last }),
@@ -95,18 +99,18 @@ impl BulkSource for NodeBulk {
         };
         let (frames, broken) = intact(frames);
         match broken {
-            Some(index) => context.damage_reports.report(index),
+            Some(index) => self.storage.damage_reports.report(index),
             None => return Ok(frames),
         }
         if frames.is_empty() { Err(Refusal::Damaged { index: wanted.first }) } else { Ok(frames) }
     }
 
     fn checkpoint_from(&self, place: &[u8]) -> Result<Box<dyn CheckpointReader>, Refusal> {
-        let base = self.context.reader.first_index() - 1;
+        let base = self.storage.reader.first_index() - 1;
         // Reports a damaged checkpoint to the replica. Best effort: if the queue is full, the next
         // startup notices that the file is gone.
-        let lost = |index| drop(self.context.inputs.try_send(Input::CheckpointLost(index)));
-        open_checkpoint(&self.context.config.data_dir, place, base, lost)
+        let lost = |index| drop(self.log.inputs.try_send(Input::CheckpointLost(index)));
+        open_checkpoint(&self.log.local.config.data_dir, place, base, lost)
     }
 
     fn snapshots(&self) -> Result<Vec<Bytes>, Refusal> {
@@ -118,12 +122,12 @@ impl BulkSource for NodeBulk {
     }
 
     fn archive(&self, wanted: ArchiveRange) -> Option<Vec<u8>> {
-        read_archive(&self.context, wanted)
+        read_archive(&self.log.local, wanted)
     }
 }
 
 /// Reads a range of one of this node's archive files. Blocks on the disk.
-pub(crate) fn read_archive(context: &NodeContext, wanted: ArchiveRange) -> Option<Vec<u8>> {
+pub(crate) fn read_archive(local: &LocalNode, wanted: ArchiveRange) -> Option<Vec<u8>> {
     let ArchiveRange { serial, crc, from, to } = wanted;
-    read_range(&RealDisk::open(&context.config.data_dir), FileId { serial, crc }, from..to)
+    read_range(&RealDisk::open(&local.config.data_dir), FileId { serial, crc }, from..to)
 }

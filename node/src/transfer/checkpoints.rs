@@ -16,7 +16,7 @@ use graven_wal::RealDisk;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::input::Input;
 
 /// An open checkpoint file. Its content stays readable after the file is renamed or removed.
@@ -110,7 +110,7 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn Checkpo
 /// `fetches` is closed.
 pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Receiver<Wanted>) {
     while let Some((wanted, guest)) = fetches.recv().await {
-        let fetched = match fetch(&context, &wanted, guest).await {
+        let fetched = match fetch(&context.log, &wanted, guest).await {
             Ok(checkpoint) => {
                 info!(
                     index = checkpoint.base.index,
@@ -123,7 +123,7 @@ pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Rece
                 None
             }
         };
-        if context.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
+        if context.log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
             return;
         }
     }
@@ -164,8 +164,8 @@ pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
 /// A new node does not know the members yet, only the sender's peer address (`guest`). The new node
 /// guesses that the client port is the peer port plus one, which is how `graven init` assigns
 /// ports. A wrong guess is safe, because the certificate is checked.
-fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
-    if let Some(member) = context.members.borrow().by_id(from) {
+fn offering_node(log: &ReplicatedLog, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
+    if let Some(member) = log.members.borrow().by_id(from) {
         return Some((member.name.clone(), member.client_address.clone()));
     }
     let guest = guest?;
@@ -174,10 +174,10 @@ fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -
     Some((guest.name, format!("{host}:{port}")))
 }
 
-async fn fetch(context: &NodeContext, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
-    let (name, address) = offering_node(context, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
-    let config = BulkConfig::new(address, name, wanted.from.0, context.bulk_identity());
-    fetch_from(config, &context.tls, wanted.base.index.0).await
+async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
+    let (name, address) = offering_node(log, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
+    let config = BulkConfig::new(address, name, wanted.from.0, log.local.bulk_identity());
+    fetch_from(config, &log.local.tls, wanted.base.index.0).await
 }
 
 /// Downloads a peer's oldest checkpoint whose index is at least `from`.

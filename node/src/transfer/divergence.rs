@@ -47,22 +47,22 @@ const ASK_MAX: Duration = Duration::from_secs(3);
 /// Compares this node's log with the other members' logs whenever the replica requests a
 /// comparison. Runs until the node stops.
 pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Receiver<Compare>) {
-    let fetcher = Fetcher { local: context.bulk_identity(), tls: context.tls.clone() };
+    let fetcher = Fetcher { local: context.local.bulk_identity(), tls: context.local.tls.clone() };
     while let Some(Compare { index, leader, again }) = wanted.recv().await {
         if again {
             tokio::time::sleep(ASK_EVERY).await;
         }
         let mut asked = JoinSet::new();
-        let peers = peers_file::others(&context.members.borrow(), context.identity.node);
+        let peers = peers_file::others(&context.log.members.borrow(), context.local.identity.node);
         let (leaders, others): (Vec<&Peer>, Vec<&Peer>) = peers.iter().partition(|peer| peer.id == leader.0);
         for (peer, leader) in others.iter().flat_map(|peer| leaders.iter().map(move |leader| (*peer, *leader))) {
-            let (own, node) = (Log::Own(context.reader.clone()), NodeId(peer.id));
+            let (own, node) = (Log::Own(context.storage.reader.clone()), NodeId(peer.id));
             let (other, leader) = (Log::other(&fetcher, peer.clone()), Log::other(&fetcher, leader.clone()));
             let answer = async move {
                 let agrees = agrees(&own, &other, &leader, index).await?;
                 Ok(agrees.map(|agrees| Said { node, agrees }))
             };
-            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * context.peer_status.longest_round_trip(), answer));
+            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * context.log.peer_status.longest_round_trip(), answer));
         }
         let mut said = Vec::new();
         while let Some(answer) = asked.join_next().await {
@@ -74,7 +74,7 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
                 _ => {}
             }
         }
-        if context.inputs.send(Input::Compared(said)).await.is_err() {
+        if context.log.inputs.send(Input::Compared(said)).await.is_err() {
             return;
         }
     }

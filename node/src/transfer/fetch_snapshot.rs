@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use crate::background_io::{BackgroundPace, LogActivity};
-use crate::context::NodeContext;
+use crate::context::{LocalNode, Storage};
 use crate::peers_file::Peer;
 
 /// Fetches snapshots into this node's data directory.
@@ -120,19 +120,19 @@ impl Goal<'_> {
 }
 
 impl SnapshotFetcher {
-    pub(crate) fn of(context: &NodeContext) -> SnapshotFetcher {
+    pub(crate) fn of(local: &LocalNode, storage: &Storage) -> SnapshotFetcher {
         SnapshotFetcher {
-            local: context.bulk_identity(),
-            tls: context.tls.clone(),
-            disk: RealDisk::open(&context.config.data_dir),
-            bytes_per_second: context.config.snapshot.transfer_rate,
+            local: local.bulk_identity(),
+            tls: local.tls.clone(),
+            disk: RealDisk::open(&local.config.data_dir),
+            bytes_per_second: local.config.snapshot.transfer_rate,
             // A snapshot may use half of the margin, because storing one can free the log.
-            keep_free_bytes: match context.space.balance() {
+            keep_free_bytes: match storage.space.balance() {
                 Some(balance) => balance.owed_bytes.saturating_sub(balance.margin_bytes / 2),
-                None => 2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES,
+                None => 2 * local.config.wal.segment_bytes + LOG_MARGIN_BYTES,
             },
             pause: PAUSE,
-            log_activity: Arc::clone(&context.log_activity),
+            log_activity: Arc::clone(&storage.log_activity),
         }
     }
 

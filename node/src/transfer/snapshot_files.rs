@@ -2,7 +2,7 @@
 //! the files that the log no longer refers to, and periodically verifies the remaining files.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::OptionFuture;
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::fetch_snapshot::SnapshotFetcher;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::input::Input;
 use crate::peers_file;
 
@@ -47,7 +47,7 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<SnapshotFileTask>) {
     let mut fetching: Option<(u64, Fetching)> = None;
     let mut removing: Option<Removing> = None;
-    let mut names = context.snapshot_names.clone();
+    let mut names = context.snapshots.names.clone();
     let mut told: Option<(u64, Instant)> = None;
     loop {
         let wanted = fetching.as_ref().map(|(id, _)| *id);
@@ -87,7 +87,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
             warn!("{words}");
             told = Some((id, Instant::now()));
         }
-        if context.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
+        if context.log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
             return;
         }
     }
@@ -114,13 +114,15 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
 }
 
 async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
-    let (members, me) = (context.members.clone(), context.identity.node);
+    let (members, me) = (context.log.members.clone(), context.local.identity.node);
     let peers = move || peers_file::others(&members.borrow(), me);
     let fits = move |found: &Info| {
         (found.header.offset, found.bytes, u128::from(found.digest))
             == (snapshot.offset, snapshot.bytes, snapshot.digest)
     };
-    let fetched = SnapshotFetcher::of(&context).fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits).await;
+    let fetched = SnapshotFetcher::of(&context.local, &context.storage)
+        .fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits)
+        .await;
     match fetched {
         Ok(found) => {
             info!(name, offset = snapshot.offset, bytes = found.bytes, "fetched a snapshot");
@@ -132,15 +134,15 @@ async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) 
 
 /// Removes a snapshot's file, and any partial download of that snapshot.
 async fn forget(context: &NodeContext, id: u64) {
-    let disk = RealDisk::open(&context.config.data_dir);
-    let log = Arc::clone(&context.log_activity);
+    let disk = RealDisk::open(&context.local.config.data_dir);
+    let log_activity = Arc::clone(&context.storage.log_activity);
     let removed = task::spawn_blocking(move || {
         let file = body::file_of(id);
         match disk.remove(&format!("{file}{PARTIAL}")) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause),
             _ => {}
         }
-        log.remove(&disk, &file).map_err(std::io::Error::from)
+        log_activity.remove(&disk, &file).map_err(std::io::Error::from)
     });
     if let Ok(Err(cause)) = removed.await {
         warn!("cannot remove the file of a dropped snapshot before the next start: {cause}");
@@ -170,10 +172,10 @@ pub(crate) fn sweep<D: Disk>(
 
 /// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
 /// files are set aside and fetched again.
-pub(crate) async fn scrub(context: std::sync::Weak<NodeContext>) {
+pub(crate) async fn scrub(context: Weak<NodeContext>) {
     loop {
         let Some(running) = context.upgrade() else { return };
-        let (disk, cluster) = (RealDisk::open(&running.config.data_dir), running.identity.cluster);
+        let (disk, cluster) = (RealDisk::open(&running.local.config.data_dir), running.local.identity.cluster);
         drop(running);
         for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
             scrub_one(&context, id).await;
@@ -192,14 +194,14 @@ fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
     stored.iter().filter(|stored| is_own(stored)).filter_map(|stored| body::id_of(&stored.file)).collect()
 }
 
-async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
+async fn scrub_one(context: &Weak<NodeContext>, id: u64) {
     let file = body::file_of(id);
     let Some(running) = context.upgrade() else { return };
-    let bytes_per_second = running.config.wal.scrub_bytes_per_second;
+    let bytes_per_second = running.local.config.wal.scrub_bytes_per_second;
     if bytes_per_second == 0 {
         return;
     }
-    let disk = RealDisk::open(&running.config.data_dir);
+    let disk = RealDisk::open(&running.local.config.data_dir);
     drop(running);
     let own = file.clone();
     let Ok(mut opened) = task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
@@ -225,14 +227,14 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
     // A missing file is not damage: the snapshot is still being downloaded, or was removed
     // meanwhile.
     if !cause.is_missing() {
-        drop(task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
+        drop(task::spawn_blocking(move || set_damaged_aside(&running.log, &file, id, &cause)).await);
     }
 }
 
 /// If a snapshot file is damaged, renames it out of the way and requests a new copy from a peer.
 /// Does blocking I/O.
-pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, cause: &BodyError) {
-    let disk = RealDisk::open(&context.config.data_dir);
+pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause: &BodyError) {
+    let disk = RealDisk::open(&log.local.config.data_dir);
     warn!("cannot read a snapshot: {cause}");
     // Verify the snapshot file again. Another reader may have reported the damage already, and an
     // intact copy may have replaced the file in the meantime.
@@ -252,7 +254,7 @@ pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, caus
     }
     // Sending fails only if the node is stopping. The next startup then notices that the snapshot
     // file is missing.
-    let _ = context.inputs.blocking_send(Input::SnapshotLost(id));
+    let _ = log.inputs.blocking_send(Input::SnapshotLost(id));
 }
 
 /// Suffix of partially received files.

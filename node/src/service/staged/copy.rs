@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{ErrorCode, Failure};
+use graven_net::task;
 use graven_replica::Replica;
 use graven_replica::staged::copy::{Copier, CopyError, Part, Progress};
 use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal};
@@ -19,8 +20,8 @@ use tracing::{error, warn};
 
 use super::POLL_EVERY;
 use crate::ask::{ask, look};
-use crate::context::NodeContext;
 use crate::context::staged_state::StagedState;
+use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::with_permit;
 
 use crate::range::now_ms;
@@ -51,16 +52,19 @@ impl Admitted {
             let (context, claim, deadline) = (&self.node.context, self.claim(id)?, Instant::now() + WAIT_MAX);
             let progress = || {
                 let id = id.to_owned();
-                look(context, move |replica| replica.progress_of(&id))
+                look(&context.log, move |replica| replica.progress_of(&id))
             };
             let from = unconstrained(progress()).await?.for_client();
             let begun = from.begun;
             // Take one of the caller's request slots. The limit on concurrent requests thus also
             // limits how many transaction parts are in memory.
-            let turn = context.forwarded_clients.turn(&self.caller).await?;
-            let part = read(context, Copier::default(), from).await?.1.map_err(|cause| unread(context, &cause))?;
+            let turn = context.clients.forwarded.turn(&self.caller).await?;
+            let part = read(&context.log, &context.storage, Copier::default(), from)
+                .await?
+                .1
+                .map_err(|cause| unread(&context.storage, &cause))?;
             let is_last = part.is_last();
-            ask(context, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part))
+            ask(&context.log, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part))
                 .await?;
             drop(turn);
             if is_last {
@@ -70,7 +74,7 @@ impl Admitted {
             while Instant::now() < deadline {
                 sleep(POLL_EVERY).await;
                 let id = id.to_owned();
-                if look(context, move |replica| replica.transactional_ids().has_finished(&id, begun)).await? {
+                if look(&context.log, move |replica| replica.transactional_ids().has_finished(&id, begun)).await? {
                     return Ok(());
                 }
             }
@@ -82,49 +86,61 @@ impl Admitted {
 /// Reads the next part of a transaction's staged batches, starting at the position `from`. First
 /// waits until the transaction's staged log entries are readable on this node.
 async fn read(
-    context: &NodeContext,
+    log: &ReplicatedLog,
+    storage: &Storage,
     mut copier: Copier,
     from: Progress,
 ) -> Result<(Copier, Result<Part, CopyError>), Failure> {
     let last = from.last;
-    if context.view.borrow().readable_index < last {
-        let mut view = context.view.clone();
+    if log.view.borrow().readable_index < last {
+        let mut view = log.view.clone();
         let is_readable = timeout(WAIT_MAX, view.wait_for(|view| view.readable_index >= last)).await.is_ok();
         if !is_readable {
             return Err(client_error(Refusal::Busy.into()));
         }
     }
-    let log = context.reader.clone();
+    let reader = storage.reader.clone();
     let read = move || {
-        let part = copier.read(&log, &from);
+        let part = copier.read(&reader, &from);
         (copier, part)
     };
-    with_permit(&context.disk_reads.recent, read).await
+    with_permit(&storage.disk_reads.recent, read).await
 }
 
 /// Converts a failed read of staged batches to a client error. Also reports any log damage, which
 /// makes this node transfer the leadership and repair its log.
-fn unread(context: &NodeContext, cause: &CopyError) -> Failure {
+fn unread(storage: &Storage, cause: &CopyError) -> Failure {
     if let CopyError::Damaged(index) = cause {
-        context.damage_reports.report(*index);
+        storage.damage_reports.report(*index);
     }
     Failure::refused(ErrorCode::Unavailable, format!("this node cannot read the transaction: {cause}"))
+}
+
+/// Starts the task that finishes the commits of Kafka's transactions.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_copying(
+        Arc::downgrade(&context.log),
+        Arc::downgrade(&context.storage),
+        Arc::clone(&context.staged),
+    ));
 }
 
 /// Background task for Kafka transactions. While this node is the leader, the task copies the
 /// remaining batches of committed transactions. On every node, it publishes the state of unfinished
 /// transactions. It ends when the node shuts down.
-pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedState>) {
+async fn keep_copying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, staged: Arc<StagedState>) {
     let (mut copiers, mut last_warning) = (HashMap::<String, Copier>::new(), String::new());
     let mut has_copied = false;
     loop {
         if !has_copied {
-            let _ = timeout(PAUSE, state.decided.notified()).await;
+            let _ = timeout(PAUSE, staged.decided.notified()).await;
         }
-        let Some(context) = context.upgrade().filter(|context| !context.is_embedded) else { return };
-        let copies = survey(&context).await.unwrap_or_default();
+        let Some(log) = log.upgrade().filter(|log| !log.local.is_embedded) else { return };
+        let Some(storage) = storage.upgrade() else { return };
+
+        let copies = survey(&log, &staged).await.unwrap_or_default();
         let mut before = std::mem::take(&mut copiers);
-        let copy = |from: Progress| copy_next(&context, before.remove(&from.id).unwrap_or_default(), from);
+        let copy = |from: Progress| copy_next(&log, &storage, before.remove(&from.id).unwrap_or_default(), from);
         let results = join_all(Vec::from_iter(copies.iter().cloned().map(copy))).await;
         let mut warning = String::new();
         for (Progress { id, .. }, result) in copies.into_iter().zip(results) {
@@ -143,30 +159,29 @@ pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedSt
 }
 
 /// Publishes the state of unfinished transactions. Returns the transactions to copy next.
-async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
+async fn survey(log: &ReplicatedLog, staged: &StagedState) -> Result<Vec<Progress>, Failure> {
     let survey = |replica: &Replica| {
         let copies = Vec::from_iter(replica.copies().take(COPIES_MAX));
         (replica.transactional_ids().summary(now_ms()), copies)
     };
-    let (open, copies) = look(context, survey).await?;
-    context.staged.set_open(open);
+    let (open, copies) = look(log, survey).await?;
+    staged.set_open(open);
     Ok(copies)
 }
 
 /// Copies the next part of a transaction's staged batches into their streams, starting at the
 /// position `from`.
-async fn copy_next(context: &NodeContext, copier: Copier, from: Progress) -> Result<Copier, Failure> {
+async fn copy_next(log: &ReplicatedLog, storage: &Storage, copier: Copier, from: Progress) -> Result<Copier, Failure> {
     let (id, begun) = (from.id.clone(), from.begun);
-    let (copier, part) = read(context, copier, from).await?;
+    let (copier, part) = read(log, storage, copier, from).await?;
     match part {
-        Ok(part) => ask(context, move |replica, now, request| replica.copy(now, request, None, part)).await?,
+        Ok(part) => ask(log, move |replica, now, request| replica.copy(now, request, None, part)).await?,
         Err(cause @ CopyError::Lost(_)) => {
             error!("only a part of the Kafka transaction {id:?} is committed: {cause}");
             let claim = Claim { id, by: "".into(), is_restricted: false };
-            ask(context, move |replica, now, request| replica.stage(now, request, claim, Action::Abandon(begun)))
-                .await?
+            ask(log, move |replica, now, request| replica.stage(now, request, claim, Action::Abandon(begun))).await?
         }
-        Err(cause) => return Err(unread(context, &cause)),
+        Err(cause) => return Err(unread(storage, &cause)),
     };
     Ok(copier)
 }

@@ -52,7 +52,8 @@ impl Admitted {
     pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, Failure>> {
         Box::pin(unconstrained(async move {
             let claim = self.claim(id)?;
-            Ok(ask(&self.node.context, move |replica, now, request| replica.stage(now, request, claim, action)).await?)
+            Ok(ask(&self.node.context.log, move |replica, now, request| replica.stage(now, request, claim, action))
+                .await?)
         }))
     }
 
@@ -98,7 +99,7 @@ impl Admitted {
                 replica.stage(now, request, claim, Action::Stage(groups));
             });
             // If sending fails, the request is dropped, and its receiver reports the error.
-            let _ = context.inputs.send(Input::Request(request)).await;
+            let _ = context.log.inputs.send(Input::Request(request)).await;
             requests.push((answer, counts));
         }
         Ok(requests)
@@ -108,7 +109,7 @@ impl Admitted {
     /// the leader.
     pub fn transactional_ids(&self) -> BoxFuture<'_, Result<Vec<Listed>, Failure>> {
         let restricted = self.caller.scope.is_some().then(|| self.caller.name.clone());
-        Box::pin(look(&self.node.context, move |replica| {
+        Box::pin(look(&self.node.context.log, move |replica| {
             if replica.leads() { replica.transactional_ids().list(restricted.as_deref(), now_ms()) } else { Vec::new() }
         }))
     }
@@ -151,7 +152,7 @@ impl NodeHandle {
             let mut awaited = None;
             loop {
                 let (streams, before) = (streams.clone(), awaited.take());
-                let (left, ends) = look(&self.context, move |replica| unsettled(replica, &streams, before)).await?;
+                let (left, ends) = look(&self.context.log, move |replica| unsettled(replica, &streams, before)).await?;
                 if left.is_empty() || Instant::now() >= deadline {
                     return Ok(ends);
                 }

@@ -10,7 +10,7 @@ use graven_replica::Replica;
 use graven_replica::streams::table::Stream;
 
 use crate::ask::{look, read_index};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 use crate::service::Admitted;
 use crate::service::execute::Execute;
@@ -21,8 +21,8 @@ impl Execute for DescribeCompacted {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<Compacted>, Refused> {
         // The caller may have read at a node that is ahead of this one.
-        read_index(context).await?;
-        Ok(describe(context, caller, self).await?.map(|progress| progress.compacted))
+        read_index(&context.log).await?;
+        Ok(describe(&context.log, caller, self).await?.map(|progress| progress.compacted))
     }
 }
 
@@ -30,7 +30,7 @@ impl Execute for DescribeTombstones {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<RemovedTombstones, Refused> {
-        Ok(describe(context, caller, self.0).await?.unwrap_or_default().tombstones())
+        Ok(describe(&context.log, caller, self.0).await?.unwrap_or_default().tombstones())
     }
 }
 
@@ -38,14 +38,14 @@ impl Admitted {
     /// How far the streams of `source` are compacted in the files that this node reads.
     pub fn compacted(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<Option<Compacted>, Failure>> {
         Box::pin(async move {
-            Ok(describe(&self.node.context, &self.caller, source).await?.map(|progress| progress.compacted))
+            Ok(describe(&self.node.context.log, &self.caller, source).await?.map(|progress| progress.compacted))
         })
     }
 
     /// The tombstones of `source` that are missing from the files that this node reads.
     pub fn removed_tombstones(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<RemovedTombstones, Failure>> {
         Box::pin(async move {
-            Ok(describe(&self.node.context, &self.caller, source).await?.unwrap_or_default().tombstones())
+            Ok(describe(&self.node.context.log, &self.caller, source).await?.unwrap_or_default().tombstones())
         })
     }
 }
@@ -71,7 +71,7 @@ impl Progress {
 }
 
 async fn describe(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     source: DescribeCompacted,
 ) -> Result<Option<Progress>, Failure> {
@@ -98,7 +98,7 @@ async fn describe(
             streams_of(replica, (scope.as_deref(), Access::Read), prefix, "").filter_map(progress).reduce(Progress::max)
         }
     };
-    look(context, find).await
+    look(log, find).await
 }
 
 /// Notices that the archive has changed between two reads of a subscription.
@@ -109,13 +109,13 @@ pub(super) struct ArchiveWatch {
 
 impl ArchiveWatch {
     pub(super) fn new(context: &NodeContext) -> ArchiveWatch {
-        ArchiveWatch { as_of: context.records.list().as_of }
+        ArchiveWatch { as_of: context.storage.records.list().as_of }
     }
 
     /// The archive's previous `as_of`, if it has changed since the last call. Tombstones with a
     /// higher `tombstones_as_of` were removed meanwhile.
     pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<u64> {
-        let before = std::mem::replace(&mut self.as_of, context.records.list().as_of);
+        let before = std::mem::replace(&mut self.as_of, context.storage.records.list().as_of);
         (before != self.as_of).then_some(before)
     }
 }

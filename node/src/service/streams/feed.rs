@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use super::compacted::ArchiveWatch;
 use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
-use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
+use crate::context::{NodeContext, Storage};
 use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
 use crate::service::rights::check_stream_id;
 use crate::service::subscriptions::{NodeFeed, read_failure};
@@ -94,10 +94,10 @@ pub(crate) async fn open(
     (id, start): (u64, StreamStart),
     request: &SubscribeRequest,
 ) -> Result<Opened<StreamFeed>, Failure> {
-    check_stream_id(context, caller, id, Access::Read).await?;
+    check_stream_id(&context.log, caller, id, Access::Read).await?;
     let mut followed = follow(context, id).await?;
     if may_be_behind(&followed, start, request.resume) {
-        read_index(context).await?;
+        read_index(&context.log).await?;
         followed = follow(context, id).await?;
     }
     let seen = followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped);
@@ -110,17 +110,17 @@ pub(crate) async fn open(
         let message = format!("offset {offset} is beyond the end of the stream; the next record gets offset {end}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
     }
-    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let (reader, first_offset) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
     let find = move || Waiter::Opening.run(|| StreamCursor::open(&reader, &stream, first_offset, start));
-    let found = with_permit(&context.disk_reads.old, find).await?;
-    let (cursor, begins) = found.map_err(|error| unread(context, &error))?;
+    let found = with_permit(&context.storage.disk_reads.old, find).await?;
+    let (cursor, begins) = found.map_err(|error| unread(&context.storage, &error))?;
     let from = cursor.next_offset();
     if from < begins && !request.skip_trimmed && !request.resume {
         let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
     let archive = ArchiveWatch::new(context);
-    let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
+    let (context, view, until) = (Arc::clone(context), context.log.view.clone(), request.until);
     let (unsent, is_at_gap, tells_gaps) = (VecDeque::new(), false, true);
     let feed = StreamFeed {
         context,
@@ -141,7 +141,7 @@ pub(crate) async fn open(
 /// The first readable offset of a stream, considering both the stream's own trims and trims of the
 /// whole log.
 pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
-    find_first(context, stream).await?.map_err(|error| unread(context, &error))
+    find_first(context, stream).await?.map_err(|error| unread(&context.storage, &error))
 }
 
 /// Like [`first_offset`], but returns a lower bound if a necessary read from the bucket fails.
@@ -149,17 +149,17 @@ pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stre
     let bound = stream.first_offset();
     match find_first(context, stream).await? {
         Err(RecordReadError::Bucket(_)) => Ok(bound),
-        found => found.map_err(|error| unread(context, &error)),
+        found => found.map_err(|error| unread(&context.storage, &error)),
     }
 }
 
 async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result<u64, RecordReadError>, Failure> {
-    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
+    let (reader, log_first) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
     if log_first == 0 {
         return Ok(Ok(stream.first_offset()));
     }
     let find = move || StreamCursor::first_offset(&mut Entries::new(&reader, log_first), &stream);
-    with_permit(&context.disk_reads.old, || Waiter::Hurried.run(find)).await
+    with_permit(&context.storage.disk_reads.old, || Waiter::Hurried.run(find)).await
 }
 
 /// Computes the position at which a new fork branches off stream `id`. The position is `further`
@@ -173,7 +173,7 @@ pub(crate) async fn fork_point(
 ) -> Result<StreamSource, Failure> {
     let followed = follow(context, id).await?;
     let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
-    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let (reader, first_offset) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
     let find = move || -> Result<Option<StreamSource>, RecordReadError> {
         let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
         let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
@@ -201,7 +201,8 @@ pub(crate) async fn fork_point(
         }
         Ok(Some(source))
     };
-    let found = with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?;
+    let found =
+        with_permit(&context.storage.disk_reads.old, find).await?.map_err(|error| unread(&context.storage, &error))?;
     let beyond =
         || Failure::refused(ErrorCode::Usage, "the fork would begin after the end of the append at that offset");
     found.ok_or_else(beyond)
@@ -223,8 +224,8 @@ fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
 }
 
 pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
-    let followers = Arc::clone(&context.stream_followers);
-    look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
+    let followers = Arc::clone(&context.streams.followers);
+    look(&context.log, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }
 
 /// Whether a new subscription must first wait for a read index. This is needed if a lagging node
@@ -243,8 +244,8 @@ pub(crate) fn gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
 }
 
-pub(crate) fn unread(context: &NodeContext, error: &RecordReadError) -> Failure {
-    read_failure(&context.damage_reports, error)
+pub(crate) fn unread(storage: &Storage, error: &RecordReadError) -> Failure {
+    read_failure(&storage.damage_reports, error)
 }
 
 impl StreamFeed {
@@ -306,8 +307,8 @@ impl StreamFeed {
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
         self.reading.get_or_insert_with(|| {
-            let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());
-            let DiskReads { recent, old } = &self.context.disk_reads;
+            let (reader, mut cursor) = (self.context.storage.records.clone(), self.cursor.clone());
+            let DiskReads { recent, old } = &self.context.storage.disk_reads;
             let permits = Arc::clone(if cursor.is_near_end(&reader) { recent } else { old });
             let first_offset = self.view.borrow().first_offset;
             let work = move || {
@@ -322,15 +323,15 @@ impl StreamFeed {
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
         let first_offset = self.view.borrow().first_offset;
-        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
-            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
-            return step.map_err(|error| unread(&self.context, &error));
+        if self.reading.is_none() && self.cursor.is_near_end(&self.context.storage.records) {
+            let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
+            return step.map_err(|error| unread(&self.context.storage, &error));
         }
         let read = self.begin_read(stream, max_bytes).await;
         self.reading = None;
         let (cursor, step) = read.map_err(ended)??;
         self.cursor = cursor;
-        step.map_err(|error| unread(&self.context, &error))
+        step.map_err(|error| unread(&self.context.storage, &error))
     }
 }
 

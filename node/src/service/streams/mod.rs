@@ -25,7 +25,7 @@ use super::audit::describe_retention;
 use super::execute::{Change, Execute, Target};
 use super::rights::{check_create, check_stream_id, streams_of};
 use crate::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
@@ -61,10 +61,10 @@ impl Execute for CreateStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
         let CreateStream { name, attributes, is_closed, source, retention } = self;
-        check_create(context, caller, &name, source.map(|source| source.id)).await?;
+        check_create(&context.log, caller, &name, source.map(|source| source.id)).await?;
         check(&attributes, retention)?;
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
-        match submit(context, caller, StreamCommand::Create(new)).await? {
+        match submit(&context.log, caller, StreamCommand::Create(new)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
@@ -85,8 +85,8 @@ impl Execute for SetStream {
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
         let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
-        let id = info(context, name).await?.ok_or(missing)?.id;
-        submit(context, caller, StreamCommand::Set { id, changes }).await.map(drop)
+        let id = info(&context.log, name).await?.ok_or(missing)?.id;
+        submit(&context.log, caller, StreamCommand::Set { id, changes }).await.map(drop)
     }
 }
 
@@ -99,9 +99,10 @@ impl Execute for TrimStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let TrimStream { id, before } = self;
-        check_stream_id(context, caller, id, Access::Write).await?;
-        submit(context, caller, StreamCommand::Trim { id, before }).await?;
-        let first = look(context, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
+        check_stream_id(&context.log, caller, id, Access::Write).await?;
+        submit(&context.log, caller, StreamCommand::Trim { id, before }).await?;
+        let first =
+            look(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
         // The trim is committed, so report success even if the lookup of the new first offset
         // failed.
         Ok(first.ok().flatten().unwrap_or(0).max(before))
@@ -113,9 +114,9 @@ impl Execute for DescribeStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        read_index(context).await?;
+        read_index(&context.log).await?;
 
-        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = feed::first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
@@ -127,7 +128,7 @@ impl Execute for DescribeLocalStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         // Readers without a leader ask this, and must reach new records while the bucket is down.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
@@ -142,24 +143,24 @@ impl Execute for DescribeFront {
 }
 
 /// Information on a stream, including all changes acknowledged before the call.
-pub(super) async fn info(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
-    read_index(context).await?;
-    seen(context, name).await
+pub(super) async fn info(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
+    read_index(log).await?;
+    seen(log, name).await
 }
 
 /// Information on a stream from this node's local state, which may be outdated.
-pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
+pub(super) async fn seen(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
     let named = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)
             .map(|()| replica.streams().named(&name).map(|stream| stream.info.clone()))
     };
-    look(context, named).await?
+    look(log, named).await?
 }
 
 /// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
 /// the streams that the caller may not read.
 pub(super) async fn list(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     prefix: String,
     after: String,
@@ -173,5 +174,5 @@ pub(super) async fn list(
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };
-    look_linearizable(context, page).await?
+    look_linearizable(log, page).await?
 }

@@ -32,7 +32,7 @@ pub struct Reading<T>(JoinHandle<Result<T, Failure>>);
 
 impl StreamReads {
     pub(crate) fn new(context: &Arc<NodeContext>) -> StreamReads {
-        StreamReads { context: Arc::clone(context), view: context.view.clone() }
+        StreamReads { context: Arc::clone(context), view: context.log.view.clone() }
     }
 
     /// The first offset of the whole log that is not trimmed.
@@ -50,13 +50,14 @@ impl StreamReads {
 
     /// Whether the log from `log_offset` on can be read without waiting for the disk.
     pub fn is_in_memory(&self, log_offset: u64) -> bool {
-        log_offset >= self.context.records.front() && self.context.reader.age_at(log_offset) == Age::Current
+        log_offset >= self.context.storage.records.front()
+            && self.context.storage.reader.age_at(log_offset) == Age::Current
     }
 
     /// Returns a reader of log entries that runs on the calling thread; see
     /// [`StreamReads::is_in_memory`].
     pub fn entries(&self) -> Entries<'_> {
-        Entries::new(&self.context.records, self.view.borrow().first_offset)
+        Entries::new(&self.context.storage.records, self.view.borrow().first_offset)
     }
 
     /// Runs the closure `read` on the blocking pool. `log_offset` is the lowest log offset that the
@@ -66,8 +67,8 @@ impl StreamReads {
         log_offset: u64,
         read: impl FnOnce(&StreamReads) -> T + Send + 'static,
     ) -> Reading<T> {
-        let DiskReads { recent, old } = &self.context.disk_reads;
-        let permits = Arc::clone(if self.context.reader.age_at(log_offset) == Age::Old { old } else { recent });
+        let DiskReads { recent, old } = &self.context.storage.disk_reads;
+        let permits = Arc::clone(if self.context.storage.reader.age_at(log_offset) == Age::Old { old } else { recent });
         let reads = self.clone();
         Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
     }
@@ -85,7 +86,7 @@ impl StreamReads {
 
     /// Completes when a request to the bucket ends after this call; never, without a bucket.
     pub fn bucket_answered(&self) -> impl Future<Output = ()> + use<> {
-        let answers = self.context.objects.as_ref().map(|objects| objects.hangs.subscribe());
+        let answers = self.context.bucket.objects.as_ref().map(|objects| objects.hangs.subscribe());
         async move {
             let Some(mut answers) = answers else { return std::future::pending().await };
             // Cannot fail while a `StreamReads` exists.
@@ -96,7 +97,7 @@ impl StreamReads {
     /// Converts a failed read of records to the error for the client. Also reports any log damage
     /// to the scrubber.
     pub fn failure(&self, error: &RecordReadError) -> Failure {
-        unread(&self.context, error)
+        unread(&self.context.storage, error)
     }
 }
 

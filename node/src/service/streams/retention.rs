@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use graven_frame::{Frame, Kind};
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_net::task;
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
@@ -21,8 +22,9 @@ use tracing::debug;
 
 use super::feed::unread;
 use crate::ask::{ask, look};
-use crate::context::NodeContext;
 use crate::context::log_front::{Append, Front};
+use crate::context::pending_events::PendingEvents;
+use crate::context::{NodeContext, ReplicatedLog, Storage, StreamsState};
 use crate::disk_calls::{Waiter, with_permit};
 use crate::range::now_ms;
 use crate::service::audit::record_retention;
@@ -33,44 +35,60 @@ use crate::service::subscriptions::NodeFeed;
 const PAUSE: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 1 << 20;
 
+/// Starts the task that trims streams and the log.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_trimmed(
+        Arc::downgrade(&context.log),
+        Arc::downgrade(&context.storage),
+        Arc::clone(&context.streams),
+        Arc::clone(&context.pending_events),
+    ));
+}
+
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the
 /// node shuts down.
-pub(crate) async fn keep_trimmed(context: Weak<NodeContext>) {
+async fn keep_trimmed(
+    log: Weak<ReplicatedLog>,
+    storage: Weak<Storage>,
+    streams: Arc<StreamsState>,
+    pending_events: Arc<PendingEvents>,
+) {
     // These variables track the trims that are not in the audit log yet. `audited_first` is the
     // log's first offset at the last audit event, and `has_trimmed_streams` tells whether streams
     // were trimmed since then.
     let (mut audited_first, mut has_trimmed_streams) = (None, false);
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;
-        let Some(context) = context.upgrade() else { return };
-        let View { role, first_offset, .. } = *context.view.borrow();
+        let Some(log) = log.upgrade() else { return };
+        let Some(storage) = storage.upgrade() else { return };
+
+        let View { role, first_offset, .. } = *log.view.borrow();
         let seen = *audited_first.get_or_insert(first_offset);
         // Only the leader trims. A node with an embedded state machine is skipped too, because its
         // log has no streams.
-        if role != Role::Leader || context.is_embedded {
+        if role != Role::Leader || log.local.is_embedded {
             audited_first = Some(first_offset);
             continue;
         }
-        if record_retention(&context, seen, has_trimmed_streams).await {
+        if record_retention(&log, &pending_events, seen, has_trimmed_streams).await {
             (audited_first, has_trimmed_streams) = (Some(first_offset), false);
         }
         // A failed trim is routine: a snapshot still needs the records, or leadership has moved.
         let failed = |failure| debug!("cannot trim now: {failure}");
-        if !(checks_front && trim_log(&context).await.map_err(failed).unwrap_or(false)) {
-            let _ = trim_streams(&context, &mut has_trimmed_streams).await.map_err(failed);
+        if !(checks_front && trim_log(&log, &storage, &streams).await.map_err(failed).unwrap_or(false)) {
+            let _ = trim_streams(&log, &storage, &mut has_trimmed_streams).await.map_err(failed);
         }
     }
 }
 
-async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(), Failure> {
-    if context.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
+async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut bool) -> Result<(), Failure> {
+    if log.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
         return Ok(());
     }
-    let due = ask(context, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
-    let (due, reader) = (due.typed::<DueStreams>()?, context.records.clone());
+    let due = ask(log, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
+    let (due, reader) = (due.typed::<DueStreams>()?, storage.records.clone());
     for &id in due.expired() {
-        let ended =
-            ask(context, move |replica, now, request| replica.submit(now, request, "", StreamCommand::Drop(id)));
+        let ended = ask(log, move |replica, now, request| replica.submit(now, request, "", StreamCommand::Drop(id)));
         if let Err(failure) = ended.await.map_err(Failure::from) {
             debug!("cannot drop an expired stream now: {failure}");
         }
@@ -80,51 +98,51 @@ async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(
     }
     let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
     let plan = move || Waiter::Hurried.run(|| due.plan(&reader));
-    let (trims, error) = with_permit(&context.disk_reads.old, plan).await?;
+    let (trims, error) = with_permit(&storage.disk_reads.old, plan).await?;
     let deletes = trims.first_offsets().any(|(id, first)| firsts.get(&id) < Some(&first));
     if !trims.is_empty() {
-        ask(context, move |replica, now, request| replica.submit(now, request, "", trims)).await?;
+        ask(log, move |replica, now, request| replica.submit(now, request, "", trims)).await?;
         *has_trimmed |= deletes;
     }
-    error.map_or(Ok(()), |error| Err(unread(context, &error)))
+    error.map_or(Ok(()), |error| Err(unread(storage, &error)))
 }
 
 /// Trims the log up to the first record that is needed. Returns whether there was anything to trim.
-async fn trim_log(context: &Arc<NodeContext>) -> Result<bool, Failure> {
-    let view = *context.view.borrow();
-    let mut front = stored(context).clone();
+async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState) -> Result<bool, Failure> {
+    let view = *log.view.borrow();
+    let mut front = stored(streams).clone();
     if front.offset < view.first_offset {
         front = Front { offset: view.first_offset, append: None };
     }
-    let searched = advance(context, &mut front, view.next_offset).await;
+    let searched = advance(log, storage, &mut front, view.next_offset).await;
     let found = front.offset;
-    *stored(context) = front;
+    *stored(streams) = front;
     searched?;
     if found <= view.first_offset {
         return Ok(false);
     }
-    let before = look(context, |replica| replica.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
+    let before = look(log, |replica| replica.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > view.first_offset {
-        ask(context, move |replica, now, request| replica.trim(now, request, before)).await?;
+        ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");
     }
     Ok(before > view.first_offset)
 }
 
-fn stored(context: &NodeContext) -> MutexGuard<'_, Front> {
-    context.log_front.lock().unwrap_or_else(PoisonError::into_inner)
+fn stored(streams: &StreamsState) -> MutexGuard<'_, Front> {
+    streams.log_front.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Moves `front` forward to the oldest record that is still needed, but not beyond the offset
 /// `end`.
-async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Result<(), Failure> {
+async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end: u64) -> Result<(), Failure> {
     if let Some(append) = front.append.clone() {
-        front.append = look(context, move |replica| first_needed(replica, vec![append])).await?;
+        front.append = look(log, move |replica| first_needed(replica, vec![append])).await?;
     }
     if front.append.is_some() {
         return Ok(());
     }
-    let mut feed = NodeFeed::new(context, front.offset, Some(end));
+    let mut feed = NodeFeed::new(log, storage, front.offset, Some(end));
     while front.offset < end && front.append.is_none() {
         let frames = match feed.next(READ_BYTES).await {
             FeedItem::Frames(frames) => frames,
@@ -137,7 +155,7 @@ async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Res
             FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => continue,
         };
         let (appends, next) = appends_in(&frames, front.offset)?;
-        let append = look(context, move |replica| first_needed(replica, appends)).await?;
+        let append = look(log, move |replica| first_needed(replica, appends)).await?;
         *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
     }
     Ok(())
@@ -179,8 +197,10 @@ fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
 /// further. Returns `None` if that record is archived, or if there is no disk space to reclaim from
 /// dropped or trimmed streams.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
-    let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
-    let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);
+    let Some(Append { offset, timestamp_ms, stream }) = stored(&context.streams).append.clone() else {
+        return Ok(None);
+    };
+    let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.storage.reader.stats().bytes);
     let describe = move |replica: &Replica| {
         let streams = replica.streams();
         let stream = match stream {
@@ -196,5 +216,5 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
             stream_bytes,
         })
     };
-    look(context, describe).await
+    look(&context.log, describe).await
 }

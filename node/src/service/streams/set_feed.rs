@@ -137,7 +137,7 @@ impl Members {
         loop {
             let after = all.last().map(|last| last.stream.info.name.clone()).unwrap_or_default();
             let members = Arc::clone(self);
-            let (page, is_more) = look(context, move |replica| members.page(replica, &after, misses)).await??;
+            let (page, is_more) = look(&context.log, move |replica| members.page(replica, &after, misses)).await??;
             all.extend(page);
             if !is_more {
                 return Ok(all);
@@ -170,12 +170,12 @@ pub(crate) fn open<'a>(
         let members = Arc::new(Members { set, caller: caller.clone() });
         let is_strict = !request.skip_trimmed && !request.resume;
         let mut from = resolve(context, start, request).await?;
-        let mut changes = context.stream_changes.reader();
+        let mut changes = context.streams.changes.reader();
         let (horizon, _) = changes.read(|_| false);
         let streams = match members.list(context, misses).await {
             // This node may not know the topic yet.
             Err(failure) if failure.code == ErrorCode::NotFound => {
-                read_index(context).await?;
+                read_index(&context.log).await?;
                 members.list(context, misses).await?
             }
             listed => listed?,
@@ -231,9 +231,9 @@ async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeR
         StreamStart::Offset(offset) => Start::Offset(offset),
         StreamStart::Time(ms) => Start::Time(ms),
     };
-    let from = start_offset(context, &start, request.skip_trimmed || request.resume).await?;
-    if from > context.view.borrow().next_offset && !request.resume {
-        let next_offset = read_index(context).await?;
+    let from = start_offset(&context.log, &context.storage, &start, request.skip_trimmed || request.resume).await?;
+    if from > context.log.view.borrow().next_offset && !request.resume {
+        let next_offset = read_index(&context.log).await?;
         if from > next_offset {
             let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
             return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
@@ -259,7 +259,7 @@ impl SetFeed {
         let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
         self.charge = None;
         if streams > FREE_STREAMS {
-            self.charge = self.context.set_streams.try_charge(caller, streams);
+            self.charge = self.context.streams.set_budget.try_charge(caller, streams);
             let message = "the readers of topics and prefixes on this node are behind in too many streams; try again";
             self.charge.as_ref().ok_or_else(|| Failure::refused(ErrorCode::Unavailable, message))?;
         }
@@ -310,7 +310,7 @@ impl SetFeed {
             let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|it| !it.info.is_dropped);
             rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
         };
-        let streams = look(&self.context, find).await??;
+        let streams = look(&self.context.log, find).await??;
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             // Keep in `changed` only the streams that are missing from `streams`. Those streams
             // have been dropped, so they are removed from the cursor.
@@ -384,7 +384,8 @@ impl SetFeed {
     /// Fails if a tombstone that the subscriber has not got was removed since the last call.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
         let change = self.archive.take_change(&self.context);
-        let Some(as_of) = change.filter(|_| self.delivered < self.context.records.list().front.min(self.until)) else {
+        let Some(as_of) = change.filter(|_| self.delivered < self.context.storage.records.list().front.min(self.until))
+        else {
             return Ok(());
         };
 

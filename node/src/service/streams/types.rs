@@ -59,16 +59,16 @@ impl StreamTypes {
 
     /// Looks up whether stream `id` has the JSON content type, and caches the answer.
     async fn find(&self, context: &NodeContext, id: u64) -> Result<bool, Failure> {
-        let find = |context| {
-            look(context, move |replica| {
+        let find = || {
+            look(&context.log, move |replica| {
                 replica.streams().get(id).map(|stream| is_json_type(&stream.info.attributes.content_type))
             })
         };
-        let mut found = find(context).await?;
+        let mut found = find().await?;
         if found.is_none() {
             // The stream may have been created a moment ago through another node.
-            read_index(context).await?;
-            found = find(context).await?;
+            read_index(&context.log).await?;
+            found = find().await?;
         }
         // An unknown stream needs no JSON check: it was dropped, and the replica will reject the
         // append.

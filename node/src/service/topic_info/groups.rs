@@ -53,11 +53,11 @@ impl Execute for DescribeGroups {
             }
         };
         caller.check_stream(&topic, Access::Read)?;
-        read_index(context).await?;
+        read_index(&context.log).await?;
         let members = Members::load(context, Some(caller), Some(&topic)).await?;
         let scope = caller.scope.clone();
         let find = move |replica: &Replica| of_topic(replica, scope.as_deref(), &members, (&topic, &names));
-        let mut found = look(context, find).await??;
+        let mut found = look(&context.log, find).await??;
         let more = found.len() > PAGE;
         found.truncate(PAGE);
         Ok((describe(context, found, usize::MAX).await, more))
@@ -68,7 +68,7 @@ impl Execute for DescribeGroups {
 pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> Result<Vec<GroupInfo>, Failure> {
     let members = Members::load(context, caller, None).await?;
     let scope = caller.and_then(|caller| caller.scope.clone());
-    let found = look(context, move |replica| of_all_topics(replica, scope.as_deref(), &members)).await?;
+    let found = look(&context.log, move |replica| of_all_topics(replica, scope.as_deref(), &members)).await?;
     let mut groups = describe(context, found, READS_MAX).await;
     groups.sort_by_key(|group| Reverse(group.lag));
     Ok(groups)
@@ -90,7 +90,7 @@ impl Members {
         };
         let own = caller.filter(|caller| caller.scope.is_some()).map(|caller| &*caller.name);
         let (mut groups, split) = (BTreeMap::new(), topic.map(split_partition));
-        for (name, stored) in look(context, copy).await? {
+        for (name, stored) in look(&context.log, copy).await? {
             let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
             teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
             // If the request describes a single partition other than partition 0, keep only the

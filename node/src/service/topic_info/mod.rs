@@ -69,7 +69,7 @@ impl Execute for DescribeScheduled {
         let count = move |replica: &Replica| {
             partitions_named(replica, scope.as_deref(), &self.0).map(|partitions| replica.scheduled_for(&partitions))
         };
-        Ok(look_linearizable(context, count).await??)
+        Ok(look_linearizable(&context.log, count).await??)
     }
 }
 
@@ -81,7 +81,7 @@ impl Execute for DescribePartitions {
         let scope = caller.scope.clone();
         let find = move |replica: &Replica| partitions_named(replica, scope.as_deref(), &self.0);
         let mut partitions = Vec::new();
-        for (partition, stream) in (0..).zip(look_linearizable(context, find).await??) {
+        for (partition, stream) in (0..).zip(look_linearizable(&context.log, find).await??) {
             partitions.push(PartitionInfo {
                 partition,
                 first_offset: first_readable(context, &stream).await,
@@ -99,7 +99,7 @@ impl Execute for ListTopics {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<TopicInfo>, bool), Refused> {
         let scope = caller.scope.clone();
-        Ok(look_linearizable(context, move |replica| list(replica, scope.as_deref(), &self)).await?)
+        Ok(look_linearizable(&context.log, move |replica| list(replica, scope.as_deref(), &self)).await?)
     }
 }
 
@@ -129,7 +129,7 @@ impl NodeHandle {
             let (mut largest, mut after) = (Vec::new(), String::new());
             loop {
                 let request = ListTopics { prefix: String::new(), after };
-                let (page, more) = look(&self.context, move |replica| list(replica, None, &request)).await?;
+                let (page, more) = look(&self.context.log, move |replica| list(replica, None, &request)).await?;
                 after = page.last().map(|last| last.first.name.clone()).unwrap_or_default();
                 largest.extend(page);
                 largest.sort_by_key(|topic| std::cmp::Reverse(topic.kept_bytes));

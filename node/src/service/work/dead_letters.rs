@@ -11,7 +11,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYTES};
-use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::server::{Caller, ErrorCode, Failure, ForwardedClients};
+use graven_net::task;
 use graven_net::tls::Role;
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
@@ -28,7 +29,8 @@ use serde_json::{Value, json};
 use super::change;
 use super::reads::read;
 use crate::ask::{ask, look};
-use crate::context::NodeContext;
+use crate::context::archive_state::ArchiveState;
+use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
 use crate::service::forward;
 use crate::service::rights::check_dead_letters;
@@ -42,22 +44,42 @@ const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters.
 const PRODUCER_IDS: usize = 4;
 
+/// Starts the task that moves dead letters.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_moving(
+        Arc::downgrade(&context.log),
+        Arc::downgrade(&context.storage),
+        Arc::downgrade(&context.work),
+        Arc::clone(&context.archive),
+        context.clients.forwarded.clone(),
+    ));
+}
+
 /// Background task that moves failed records to `STREAM/failed` whenever this node is the leader.
 /// Ends when the node shuts down.
-pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
+async fn keep_moving(
+    log: Weak<ReplicatedLog>,
+    storage: Weak<Storage>,
+    work: Weak<WorkState>,
+    archive: Arc<ArchiveState>,
+    clients: ForwardedClients,
+) {
     let mut last_warning = String::new();
     loop {
         tokio::time::sleep(PAUSE).await;
-        let Some(context) = context.upgrade() else { return };
-        context.work_positions.clear();
-        context.topic_waiters.remove_idle();
-        if context.view.borrow().role != graven_raft::Role::Leader {
+        let Some(log) = log.upgrade() else { return };
+        let Some(storage) = storage.upgrade() else { return };
+        let Some(work) = work.upgrade() else { return };
+
+        work.positions.clear();
+        work.topic_waiters.remove_idle();
+        if log.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }
-        let failing = look(&context, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
+        let failing = look(&log, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
-            if let Err(failure) = move_all(&context, &key).await {
+            if let Err(failure) = move_letters(&log, &storage, &work, &archive, &clients, &key).await {
                 warning = format!("cannot move the dead letters of the cursor {:?} yet: {failure}", key.1);
             }
         }
@@ -71,6 +93,17 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
 /// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
 /// if there was nothing to move.
 pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<u64>, Failure> {
+    move_letters(&context.log, &context.storage, &context.work, &context.archive, &context.clients.forwarded, key).await
+}
+
+async fn move_letters(
+    log: &ReplicatedLog,
+    storage: &Storage,
+    work: &WorkState,
+    archive: &ArchiveState,
+    clients: &ForwardedClients,
+    key: &CursorKey,
+) -> Result<Option<u64>, Failure> {
     let owned = key.clone();
     let find = move |replica: &Replica| {
         let dead = |(offset, it): (&u64, &Delivery)| match it.state {
@@ -80,19 +113,19 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
         let letters: Vec<_> = replica.stream_cursors().get(&owned)?.unfinished.iter().filter_map(dead).collect();
         Some((Arc::clone(replica.streams().get(owned.0)?), letters))
     };
-    let Some((stream, mut letters)) = look(context, find).await? else { return Ok(None) };
+    let Some((stream, mut letters)) = look(log, find).await? else { return Ok(None) };
     letters.sort_unstable_by_key(|(number, ..)| *number);
     if letters.is_empty() {
         return Ok(None);
     }
-    let node = Caller::new(context.config.name.as_str(), Role::Admin);
-    let target = open_target(context, &stream).await?;
+    let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
+    let target = open_target(log, &stream).await?;
     let (mut last, mut stored) = (None, Ok(()));
     for (number, offset, records, delivery) in letters {
         let store = async {
-            check_dead_letters(context, &stream).await?;
-            let (meta, payload) = letter(context, (&stream, &key.1), (offset, records), &delivery).await?;
-            append_once(context, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
+            check_dead_letters(log, storage, archive, &stream).await?;
+            let (meta, payload) = letter(log, storage, work, (&stream, &key.1), (offset, records), &delivery).await?;
+            append_once(log, clients, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
         };
         stored = store.await;
         if stored.is_err() {
@@ -103,20 +136,25 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
     // Even if one dead letter could not be stored, acknowledge the dead letters that were stored
     // before the failure.
     let Some(last) = last else { return stored.map(|()| None) };
-    let offset = change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
+    let offset = change(log, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
     stored.map(|()| Some(offset))
 }
 
 /// Builds the metadata and the payload of one dead letter. The dead letter stands for `records`
 /// failed records, starting at `offset`.
 async fn letter(
-    context: &NodeContext,
+    log: &ReplicatedLog,
+    storage: &Storage,
+    work: &WorkState,
     (stream, cursor): (&Arc<Stream>, &str),
     (offset, records): (u64, u64),
     delivery: &Delivery,
 ) -> Result<(String, Vec<u8>), Failure> {
-    let record =
-        read(context, (Arc::clone(stream), None), vec![(offset, 0)], 0).await?.found.pop().filter(|_| records == 1);
+    let record = read(log, storage, work, (Arc::clone(stream), None), vec![(offset, 0)], 0)
+        .await?
+        .found
+        .pop()
+        .filter(|_| records == 1);
     let mut meta = json!({"offset": offset, "cursor": cursor, "attempts": delivery.failures, "error": delivery.error});
     match &record {
         Some(WorkRecord { timestamp, meta: own, .. }) => {
@@ -126,7 +164,7 @@ async fn letter(
         None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
     }
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
-    let takes_large = context.members.borrow().feature_level >= LARGE_META_LEVEL;
+    let takes_large = log.members.borrow().feature_level >= LARGE_META_LEVEL;
     let large_room = if takes_large { MAX_RECORD_BYTES - payload.len() } else { 0 };
     Ok((with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload))
 }
@@ -158,7 +196,7 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
 
 /// Creates the stream for the dead letters of `source`, unless that stream exists. Returns the
 /// dead-letter stream's id and name.
-async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, String), Failure> {
+async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<(u64, String), Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
@@ -168,9 +206,7 @@ async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, Str
     // The dead-letter stream outlives its source, so it counts against the quota of the source's
     // creator.
     let by = source.creator();
-    match ask(context, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new)))
-        .await?
-    {
+    match ask(log, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new))).await? {
         Answer::StreamOpened { id, .. } => Ok((id, name)),
         other => Err(Failure::unexpected(&other)),
     }
@@ -179,7 +215,8 @@ async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, Str
 /// Appends the dead letter `number` of the cursor `key`. Succeeds without a duplicate if an earlier
 /// attempt already stored it.
 async fn append_once(
-    context: &NodeContext,
+    log: &ReplicatedLog,
+    clients: &ForwardedClients,
     node: &Caller,
     target: &(u64, String),
     (key, number): (&CursorKey, u64),
@@ -187,7 +224,7 @@ async fn append_once(
 ) -> Result<(), Failure> {
     for spare in 0..PRODUCER_IDS {
         let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
-        let epoch = match append(context, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
+        let epoch = match append(clients, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
             Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
             // The last append of the dead-letter producer was this dead letter, so the letter is
             // already stored.
@@ -204,7 +241,7 @@ async fn append_once(
                 |wanted| unfinished().any(|it| matches!(it.state, State::Failed { number, .. } if number == wanted));
             epoch.is_some_and(has) || !has(number)
         };
-        if look(context, is_stored).await? {
+        if look(log, is_stored).await? {
             return Ok(());
         }
     }
@@ -213,7 +250,7 @@ async fn append_once(
 }
 
 async fn append(
-    context: &NodeContext,
+    clients: &ForwardedClients,
     node: &Caller,
     (id, name): &(u64, String),
     producer: Producer,
@@ -224,7 +261,7 @@ async fn append(
     let pushed = group.push(&[&head.encode(), meta].concat(), payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
     let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
-    context.forwarded_clients.append(node, &group).await.map(drop).map_err(forward::failure)
+    clients.append(node, &group).await.map(drop).map_err(forward::failure)
 }
 
 #[cfg(test)]

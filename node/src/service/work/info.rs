@@ -33,22 +33,24 @@ impl Execute for DescribeCursors {
         let scope = caller.scope.clone();
         let mut found = match self {
             DescribeCursors::One(cursor) => {
-                let key = (stream_of(context, caller, &cursor).await?.info.id, cursor.name);
+                let key = (stream_of(&context.log, caller, &cursor).await?.info.id, cursor.name);
                 let find = move |replica: &Replica| {
                     let (stream, queue) = (replica.streams().get(key.0)?, replica.stream_cursors().get(&key)?);
                     let (stream, info) = describe(replica, stream, &key.1, queue);
                     Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
                 };
-                Vec::from_iter(look_linearizable(context, find).await?)
+                Vec::from_iter(look_linearizable(&context.log, find).await?)
             }
             DescribeCursors::List { stream, after } => {
                 if let Some(stream) = &stream {
                     caller.check_stream(stream, Access::Read)?;
-                    named(context, stream).await?;
+                    named(&context.log, stream).await?;
                 }
                 let after = after.map(|after| (after.stream, after.name)).unwrap_or_default();
-                look_linearizable(context, move |replica| list(replica, scope.as_deref(), stream.as_deref(), &after))
-                    .await?
+                look_linearizable(&context.log, move |replica| {
+                    list(replica, scope.as_deref(), stream.as_deref(), &after)
+                })
+                .await?
             }
             DescribeCursors::Lagging => return Ok((lagging(context, scope).await?, false)),
         };
@@ -87,7 +89,7 @@ pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) ->
         });
         all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
     };
-    with_ages(context, look(context, find).await?).await
+    with_ages(context, look(&context.log, find).await?).await
 }
 
 pub(super) fn describe(
@@ -136,7 +138,14 @@ pub(crate) fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
 
 /// When a record was appended; `None` if the record is trimmed or unreadable.
 pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: u64) -> Option<u64> {
-    Some(read(context, (stream, None), vec![(offset, 0)], 0).await.ok()?.found.pop()?.timestamp)
+    Some(
+        read(&context.log, &context.storage, &context.work, (stream, None), vec![(offset, 0)], 0)
+            .await
+            .ok()?
+            .found
+            .pop()?
+            .timestamp,
+    )
 }
 
 /// Fills in the age of each cursor's oldest unacknowledged record.

@@ -30,7 +30,7 @@ use self::reads::{Records, read, size};
 use super::execute::{Change, Execute, Target};
 use super::streams::feed::{first_offset, follow, unread};
 use crate::ask::{look, look_linearizable, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_permit;
 use crate::range::now_ms;
 use crate::refused::Refused;
@@ -55,12 +55,12 @@ pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
 
 /// Checks the caller's right to a cursor, and looks up its stream.
 pub(super) async fn stream_of(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     cursor: &CursorName,
 ) -> Result<Arc<Stream>, Failure> {
     check_cursor(caller, cursor)?;
-    named(context, &cursor.stream).await
+    named(log, &cursor.stream).await
 }
 
 pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &CursorName) -> Result<(), Failure> {
@@ -69,25 +69,25 @@ pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &Cursor
 
 /// Looks up the stream with this name. Asks the leader only if the stream is missing from this
 /// node's local state.
-pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Stream>, Failure> {
+pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>, Failure> {
     let owned = name.to_owned();
     let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
-    if let Some(stream) = look(context, find.clone()).await? {
+    if let Some(stream) = look(log, find.clone()).await? {
         return Ok(stream);
     }
-    let found = look_linearizable(context, find).await?;
+    let found = look_linearizable(log, find).await?;
     found.ok_or_else(|| {
         Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
     })
 }
 
 pub(super) async fn change(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     (stream, name): (&Stream, &str),
     change: CursorChange,
 ) -> Result<Applied, Refused> {
-    Ok(submit(context, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
+    Ok(submit(log, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
 }
 
 /// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
@@ -96,12 +96,13 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
     if let StreamStart::Offset(offset) = start {
         return Ok(offset);
     }
-    look_linearizable(context, |_| ()).await?;
+    look_linearizable(&context.log, |_| ()).await?;
     let (stream, reader, first) =
-        (named(context, name).await?, context.records.clone(), context.view.borrow().first_offset);
+        (named(&context.log, name).await?, context.storage.records.clone(), context.log.view.borrow().first_offset);
     let found =
-        with_permit(&context.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start)).await?;
-    Ok(found.map_err(|error| unread(context, &error))?.1)
+        with_permit(&context.storage.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start))
+            .await?;
+    Ok(found.map_err(|error| unread(&context.storage, &error))?.1)
 }
 
 impl Execute for MoveCursor {
@@ -109,7 +110,7 @@ impl Execute for MoveCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
         let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
-        let stream = stream_of(context, caller, cursor).await?;
+        let stream = stream_of(&context.log, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
             // A conditional advance, as by `graven read --cursor`, must not discard unfinished
@@ -118,7 +119,7 @@ impl Execute for MoveCursor {
                 CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
             }
         };
-        let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
+        let applied = change(&context.log, caller, (&stream, &cursor.name), wanted).await?;
         if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
             let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
             return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
@@ -138,14 +139,14 @@ impl Execute for ManageCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let ManageCursor(cursor, management) = self;
-        let stream = stream_of(context, caller, &cursor).await?;
+        let stream = stream_of(&context.log, caller, &cursor).await?;
         let wanted = match management {
             Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
             Management::Drop => CursorChange::Drop,
             Management::Retry(offsets) => CursorChange::Retry(offsets),
             Management::Skip(offsets) => return skip(context, caller, (&stream, &cursor.name), offsets).await,
         };
-        Ok(change(context, caller, (&stream, &cursor.name), wanted).await?.offset)
+        Ok(change(&context.log, caller, (&stream, &cursor.name), wanted).await?.offset)
     }
 }
 
@@ -161,7 +162,8 @@ async fn skip(
     let (key, end) = ((cursor.0.info.id, cursor.1.to_owned()), cursor.0.info.next_offset);
     let next = {
         let key = key.clone();
-        look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
+        look_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
+            .await?
     };
     // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
     // can be skipped only if they are consecutive and start at the cursor's next offset.
@@ -172,7 +174,7 @@ async fn skip(
         return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
     }
     let error = format!("skipped by {}", caller.name);
-    let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
+    let skipped = change(&context.log, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
     // Move the skipped records to the dead-letter stream. Best effort: if the move fails, the
     // leader's background task retries it later.
     Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
@@ -183,9 +185,9 @@ impl Execute for FinishWork {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
         let FinishWork { cursor, hold, offsets, report } = self;
-        let stream = stream_of(context, caller, &cursor).await?;
+        let stream = stream_of(&context.log, caller, &cursor).await?;
         let (is_failure, report) = (matches!(report, Report::Fail(_)), CursorChange::Report { hold, offsets, report });
-        let finished = change(context, caller, (&stream, &cursor.name), report).await?.finished;
+        let finished = change(&context.log, caller, (&stream, &cursor.name), report).await?.finished;
         if is_failure {
             // Best effort: on failure, the leader's background task moves the record later.
             let _ = unblock(context, (stream.info.id, cursor.name)).await;
@@ -201,7 +203,7 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
         let owned = key.clone();
         let is_blocked =
             move |replica: &Replica| replica.stream_cursors().get(&owned).is_some_and(WorkQueue::awaits_dead_letter);
-        if look(context, is_blocked).await? {
+        if look(&context.log, is_blocked).await? {
             dead_letters::move_all(context, &key).await?;
         }
         Ok(())
@@ -225,7 +227,7 @@ fn take_from_stream<'a>(
     order: Order,
 ) -> BoxFuture<'a, Result<Taken, Refused>> {
     Box::pin(async move {
-        let (stream, terms) = (stream_of(context, caller, &cursor).await?, of_caller(terms, caller));
+        let (stream, terms) = (stream_of(&context.log, caller, &cursor).await?, of_caller(terms, caller));
         let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
         let is_done = !waits || taken.is_drained || !taken.records.is_empty();
         if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
@@ -264,7 +266,7 @@ pub(super) async fn wait(
         // A deleted cursor ends the wait too, so that the worker's next request gets the error.
         let has_work =
             move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
-        if look(context, has_work).await? {
+        if look(&context.log, has_work).await? {
             return Ok(true);
         }
         let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), followed.stream.changed()).await;
@@ -274,11 +276,9 @@ pub(super) async fn wait(
 
 /// Whether the work queue has reached its limit of unfinished records, and so delivers no new
 /// records. The answer comes from this node's local state.
-pub(super) async fn is_full(context: &NodeContext, key: CursorKey) -> Result<bool, Failure> {
-    look(context, move |replica| {
-        replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it))
-    })
-    .await
+pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool, Failure> {
+    look(log, move |replica| replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it)))
+        .await
 }
 
 /// Leases the next records of the work queue to a worker, and reads them from the log.
@@ -293,10 +293,10 @@ async fn take(
     loop {
         let take = CursorChange::Take { terms: terms.clone(), first, end: 0 };
         let applied: Applied = match order {
-            Order::Any => change(context, caller, at, take).await?,
+            Order::Any => change(&context.log, caller, at, take).await?,
             Order::ByOffset => {
                 let take = OrderedTake::Stream(CursorCommand::new(stream.info.id, cursor.name.clone(), take));
-                submit(context, caller, take).await?.typed()?
+                submit(&context.log, caller, take).await?.typed()?
             }
         };
         if applied.taken.is_empty() {
@@ -309,7 +309,7 @@ async fn take(
         }
         // None of the leased records could be delivered. A trim of the whole log may have removed
         // them without updating the work queue, so retry from the stream's real first offset.
-        first = first_offset(context, current(context, stream.info.id).await?).await?;
+        first = first_offset(context, current(&context.log, stream.info.id).await?).await?;
     }
 }
 
@@ -342,11 +342,11 @@ fn deliver<'a>(
         let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
         let has_more =
             move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
-        let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+        let delay_ms = if look(&context.log, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
         // No worker has seen the records, so release them without counting an attempt. If the
         // release fails too, the cluster has an outage, and a lease that expires in an outage
         // counts no attempt either.
-        let _ = submit(context, caller, release(delay_ms)).await;
+        let _ = submit(&context.log, caller, release(delay_ms)).await;
         // The records were leased, so the error must not claim that nothing has happened.
         Err(Failure { outcome: Outcome::Unknown, ..failure })
     })
@@ -364,13 +364,13 @@ impl Drop for Undelivered<'_> {
     fn drop(&mut self) {
         if let (Some(release), Ok(_)) = (self.release.take(), tokio::runtime::Handle::try_current()) {
             let (context, caller) = (Arc::clone(self.context), self.caller.clone());
-            task::spawn(async move { submit(&context, &caller, release).await.is_ok() });
+            task::spawn(async move { submit(&context.log, &caller, release).await.is_ok() });
         }
     }
 }
 
-async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure> {
-    look(context, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
+async fn current(log: &ReplicatedLog, id: u64) -> Result<Arc<Stream>, Failure> {
+    look(log, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
 }
 
 /// Reads the records `taken`, which are leased under the lease id `hold`. Releases records that do
@@ -381,8 +381,9 @@ async fn load(
     at: (&Stream, &str),
     (hold, taken): (u64, Vec<(u64, u32)>),
 ) -> Result<Vec<WorkRecord>, Failure> {
-    let stream = current(context, at.0.info.id).await?;
-    let Records { mut found, trimmed, mut left } = read(context, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
+    let stream = current(&context.log, at.0.info.id).await?;
+    let Records { mut found, trimmed, mut left } =
+        read(&context.log, &context.storage, &context.work, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
     let (mut skipped, mut error) = (trimmed, TRIMMED);
     if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
         tracing::warn!(
@@ -395,10 +396,12 @@ async fn load(
         (skipped, error) = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
     }
     if !left.is_empty() {
-        change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) }).await?;
+        change(&context.log, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) })
+            .await?;
     }
     if !skipped.is_empty() {
-        change(context, caller, at, CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 }).await?;
+        change(&context.log, caller, at, CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 })
+            .await?;
     }
     Ok(found)
 }

@@ -8,8 +8,8 @@ use graven_protocol::work::WorkRecord;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::table::Stream;
 
-use crate::context::NodeContext;
 use crate::context::work_positions::{Position, lock};
+use crate::context::{ReplicatedLog, Storage, WorkState};
 use crate::disk_calls::{Waiter, with_permit};
 use crate::service::streams::feed::unread;
 
@@ -31,13 +31,15 @@ pub(super) fn size(record: &WorkRecord) -> usize {
 /// the attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
 /// `queue` names the work queue whose cached read position is used and updated.
 pub(super) async fn read(
-    context: &NodeContext,
+    log: &ReplicatedLog,
+    storage: &Storage,
+    work: &WorkState,
     (stream, queue): (Arc<Stream>, Option<&str>),
     wanted: Vec<(u64, u32)>,
     max_bytes: usize,
 ) -> Result<Records, Failure> {
-    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
-    let position = queue.map(|name| context.work_positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
+    let (reader, log_first) = (storage.records.clone(), log.view.borrow().first_offset);
+    let position = queue.map(|name| work.positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
     // Most requests for work find their records in the log entry that the previous request has
     // cached, and need no blocking read.
     let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
@@ -86,6 +88,6 @@ pub(super) async fn read(
         records.left.extend(wanted.map(|(offset, _)| offset));
         Ok(records)
     };
-    let records = if is_in_memory { read() } else { with_permit(&context.disk_reads.old, read).await? };
-    records.map_err(|error| unread(context, &error))
+    let records = if is_in_memory { read() } else { with_permit(&storage.disk_reads.old, read).await? };
+    records.map_err(|error| unread(storage, &error))
 }

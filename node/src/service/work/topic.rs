@@ -53,7 +53,7 @@ impl<'a> TopicCursor<'a> {
         caller: &'a Caller,
         cursor: &CursorName,
     ) -> Result<TopicCursor<'a>, Failure> {
-        let (topic, CursorName { stream, name }) = (stream_of(context, caller, cursor).await?, cursor);
+        let (topic, CursorName { stream, name }) = (stream_of(&context.log, caller, cursor).await?, cursor);
         let partitions_max = partitions_max(caller.scope.as_deref(), stream, name);
         let what = || format!("use the cursor {name:?} in all partitions of {stream:?}");
         caller.check_scope(|_| topic.partitions() <= partitions_max, what)?;
@@ -63,8 +63,8 @@ impl<'a> TopicCursor<'a> {
     fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
         let command = TopicCursorCommand { key: self.key.clone(), partitions_max: self.partitions_max, change };
         match order {
-            Order::Any => Box::pin(submit(self.context, self.caller, command)),
-            Order::ByOffset => Box::pin(submit(self.context, self.caller, OrderedTake::Topic(command))),
+            Order::Any => Box::pin(submit(&self.context.log, self.caller, command)),
+            Order::ByOffset => Box::pin(submit(&self.context.log, self.caller, OrderedTake::Topic(command))),
         }
     }
 
@@ -90,7 +90,7 @@ impl<'a> TopicCursor<'a> {
                 if !taken.records.is_empty() {
                     return Ok(TakenFromTopic { partition, taken, is_full });
                 }
-                trimmed = Some((partition, first_offset(context, current(context, stream.info.id).await?).await?));
+                trimmed = Some((partition, first_offset(context, current(&context.log, stream.info.id).await?).await?));
             }
         })
     }
@@ -101,7 +101,7 @@ impl<'a> TopicCursor<'a> {
         if Instant::now() >= until {
             return Ok(None);
         }
-        let line = self.context.topic_waiters.line(&self.key);
+        let line = self.context.work.topic_waiters.line(&self.key);
         let wait = async {
             let mut first = Arc::clone(&line).lock_owned().await;
             if first.passes == 0 {
@@ -122,13 +122,13 @@ impl<'a> TopicCursor<'a> {
         loop {
             line.followed.iter_mut().for_each(|partition| partition.stream.mark_unchanged());
             let ((id, name), known) = (self.key.clone(), line.followed.len());
-            let followers = Arc::clone(&self.context.stream_followers);
+            let followers = Arc::clone(&self.context.streams.followers);
             let search = move |replica: &Replica| {
                 let partitions = partitions_of(replica.streams(), id);
                 let added = partitions.iter().skip(known).map(|it| followers.follow(it.info.id, Some(Arc::clone(it))));
                 (added.collect::<Vec<_>>(), replica.stream_cursors().available(&partitions, &name, now_ms()))
             };
-            let (added, records) = look(self.context, search).await?;
+            let (added, records) = look(&self.context.log, search).await?;
             line.followed.extend(added);
             match records {
                 Some(0) => {}
@@ -203,8 +203,8 @@ impl Execute for CountPartitions {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u32, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        read_index(context).await?;
-        Ok(named(context, &self.0).await?.partitions())
+        read_index(&context.log).await?;
+        Ok(named(&context.log, &self.0).await?.partitions())
     }
 }
 
@@ -229,7 +229,7 @@ impl TopicCursor<'_> {
     async fn resolve(&self, start: StreamStart) -> Result<Vec<u64>, Failure> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
-        let partitions: Vec<Arc<Stream>> = look_linearizable(self.context, list).await?;
+        let partitions: Vec<Arc<Stream>> = look_linearizable(&self.context.log, list).await?;
         resolve(self.context, &partitions, start).await
     }
 }
@@ -295,7 +295,7 @@ impl Admitted {
                 };
                 Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
             };
-            look_linearizable(context, find).await?
+            look_linearizable(&context.log, find).await?
         }))
     }
 }

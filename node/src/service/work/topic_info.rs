@@ -25,18 +25,18 @@ impl Execute for DescribeTopicCursor {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
-        read_index(context).await?;
+        read_index(&context.log).await?;
         let found = match self {
             DescribeTopicCursor::Named(cursor) => {
                 let (id, name) = TopicCursor::open(context, caller, &cursor).await?.key;
-                look(context, move |replica| summary(replica, id, name, UNFINISHED_MAX)).await?
+                look(&context.log, move |replica| summary(replica, id, name, UNFINISHED_MAX)).await?
             }
             DescribeTopicCursor::After(CursorName { stream, name }) => {
                 caller.check_stream(&stream, Access::Read)?;
-                let (id, scope) = (named(context, &stream).await?.info.id, caller.scope.clone());
+                let (id, scope) = (named(&context.log, &stream).await?.info.id, caller.scope.clone());
                 let next =
                     move |replica: &Replica| summary(replica, id, after(replica, scope.as_deref(), id, &name)?, 0);
-                look(context, next).await?
+                look(&context.log, next).await?
             }
         };
         let Some((info, partitions)) = found else { return Ok(None) };

@@ -20,7 +20,7 @@ pub(super) fn resolve<'a>(
     start: StreamStart,
 ) -> BoxFuture<'a, Result<Vec<u64>, Failure>> {
     Box::pin(async move {
-        let log_end = context.view.borrow().next_offset;
+        let log_end = context.log.view.borrow().next_offset;
         match start {
             StreamStart::Offset(offset) if offset > log_end => {
                 let message = format!("for a topic, a number is an offset of the log, which ends at {log_end}");
@@ -46,7 +46,7 @@ fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
 /// Uses binary search to find the log offset at which the last `count` records of the partitions
 /// begin.
 async fn last(context: &NodeContext, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
-    let (mut low, mut high) = (0, context.view.borrow().next_offset);
+    let (mut low, mut high) = (0, context.log.view.borrow().next_offset);
     let (mut at_low, mut at_high) = (resolve(context, partitions, StreamStart::Beginning).await?, ends(partitions));
     while high - low > 1 {
         let (middle, mut at_middle) = (low.midpoint(high), at_low.clone());
@@ -69,10 +69,11 @@ async fn search(context: &NodeContext, stream: &Arc<Stream>, start: StreamStart)
     if stream.first_offset() == stream.info.next_offset {
         return Ok(stream.info.next_offset);
     }
-    let (stream, reader, first) = (Arc::clone(stream), context.records.clone(), context.view.borrow().first_offset);
+    let (stream, reader, first) =
+        (Arc::clone(stream), context.storage.records.clone(), context.log.view.borrow().first_offset);
     let search = move || match start {
         StreamStart::Offset(offset) => StreamCursor::offset_at(&reader, &stream, first, offset),
         start => Ok(StreamCursor::open(&reader, &stream, first, start)?.1),
     };
-    with_permit(&context.disk_reads.old, search).await?.map_err(|error| unread(context, &error))
+    with_permit(&context.storage.disk_reads.old, search).await?.map_err(|error| unread(&context.storage, &error))
 }

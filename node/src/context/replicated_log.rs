@@ -1,0 +1,61 @@
+//! The handle to the replicated log: the queue to the protocol thread, and the state of the cluster
+//! that this thread publishes. The functions of [`crate::ask`] make requests through the handle.
+
+use std::sync::{Arc, OnceLock};
+
+use graven_net::peer::PeerStreams;
+use graven_net::server::{Failure, LeaderView};
+use graven_replica::View;
+use graven_replica::membership::Members;
+use tokio::sync::{mpsc, watch};
+
+use super::local_node::LocalNode;
+use super::peer_status::PeerStatus;
+use crate::input::Input;
+use crate::last_answer::LastAnswer;
+
+/// A node has one such handle, in an `Arc`. It must not become `Clone`, because the protocol thread
+/// counts every further receiver of `view` as an active reader.
+pub(crate) struct ReplicatedLog {
+    /// The node that holds this replica of the log.
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) inputs: mpsc::Sender<Input>,
+    /// State of the replica: role, term, commit and other positions.
+    pub(crate) view: watch::Receiver<View>,
+    pub(crate) leader: watch::Receiver<LeaderView>,
+    pub(crate) members: watch::Receiver<Members>,
+    /// The log's current [history](graven_replica::histories).
+    pub(crate) history: watch::Receiver<u64>,
+    /// Cached result of the check that this node has every acknowledged append.
+    pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
+    pub(crate) peer_status: Arc<PeerStatus>,
+    /// Opens network streams to other nodes. This field is set once the endpoint for peer
+    /// connections has started.
+    pub(crate) peer_streams: OnceLock<PeerStreams>,
+}
+
+impl ReplicatedLog {
+    /// Whether the cluster has an audit log. If so, a request that is forwarded to the leader may
+    /// name its original caller.
+    pub(crate) fn audits(&self) -> bool {
+        self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
+    }
+
+    /// The specific reason why this node has no leader; `None` if the node knows only that too few
+    /// members answer.
+    pub(crate) fn exclusion(&self) -> Option<String> {
+        let refusals = self.peer_status.read().refusals;
+        let is_recovering = self.view.borrow().recovering;
+        let members = self.members.borrow();
+        if members.by_id(self.local.identity.node).is_none() && !is_recovering {
+            let advice = "if it was removed, stop it; else add it with `graven member add`";
+            return Some(format!("{} is not a member of the cluster; {advice}", self.local.config.name));
+        }
+        refusals.into_iter().find(|(node, _)| members.by_id(*node).is_some()).map(|(_, cause)| cause)
+    }
+
+    /// The error message for requests while no leader is known. It names the likeliest cause.
+    pub(crate) fn no_leader(&self) -> String {
+        format!("no leader is known; {}", self.exclusion().as_deref().unwrap_or("is a majority of the nodes up?"))
+    }
+}

@@ -1,0 +1,45 @@
+//! Read access to this node's copy of the log, and the state of its disk.
+
+use std::sync::Arc;
+
+use graven_replica::archive::RecordReader;
+use graven_wal::LogReader;
+use tokio::sync::watch;
+
+use super::space_state::SpaceState;
+use super::write_times::WriteTimes;
+use crate::background_io::LogActivity;
+use crate::damage::{DamageReports, LogHealth};
+use crate::disk_calls::DiskReads;
+
+pub(crate) struct Storage {
+    pub(crate) reader: LogReader,
+    /// Reads records by offset, also from the archive.
+    pub(crate) records: RecordReader,
+    pub(crate) disk_reads: DiskReads,
+    pub(crate) damage_reports: DamageReports,
+    pub(crate) log_health: watch::Receiver<LogHealth>,
+    pub(crate) space: Arc<SpaceState>,
+    pub(crate) log_activity: Arc<LogActivity>,
+    pub(crate) write_times: Arc<WriteTimes>,
+}
+
+impl Storage {
+    pub(crate) fn new(
+        reader: LogReader,
+        records: RecordReader,
+        damage_reports: DamageReports,
+        log_health: watch::Receiver<LogHealth>,
+    ) -> Storage {
+        Storage {
+            reader,
+            records,
+            disk_reads: DiskReads::default(),
+            damage_reports,
+            log_health,
+            space: Arc::default(),
+            log_activity: Arc::default(),
+            write_times: Arc::default(),
+        }
+    }
+}
