@@ -17,7 +17,7 @@ use super::table::{
     Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
     StreamCursors,
 };
-use super::topic::{Rotation, Surveys, TopicCursorCommand};
+use super::topic::{Backlogs, Rotation, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::cursors::commands::check_name;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -66,7 +66,7 @@ impl Command for CursorCommand {
 
 /// Validates a change of the cursor `name`, as far as that is possible without the cursor table.
 fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
-    // Accept group names too, because a consumer group's cursors have the group's name. `Judge`
+    // Accept group names too, because a consumer group's cursors have the group's name. `Validator`
     // refuses to create a cursor with such a name.
     if !(matches!(change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(name)) {
         check_name(name)?;
@@ -86,6 +86,7 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
             Err("the worker's name is too long")
         }
         CursorChange::Take { terms, .. } => lease(terms.lease_ms),
+
         CursorChange::Report { offsets, .. } | CursorChange::Skip { offsets, .. } | CursorChange::Retry(offsets)
             if offsets.len() > TAKE_MAX =>
         {
@@ -99,6 +100,7 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
             error.truncate((0..=WORK_TEXT_BYTES_MAX).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
             Ok(())
         }
+
         CursorChange::TakeIsolating { .. }
         | CursorChange::Claim
         | CursorChange::Decide(_)
@@ -130,16 +132,18 @@ impl StreamCursorQueue {
     /// Builds the commands that give a topic's new partitions the cursors of its older partitions.
     /// Covers the partitions added since the last call, up to a size limit. The commands are
     /// written to disk together with the entry that adds the partitions.
-    fn inherit(&mut self, judge: &mut Judge<'_>) -> Vec<CursorCommand> {
-        let (streams, latest) = (&judge.tables.streams, judge.tables.stream_cursors.latest());
+    fn inherit(&mut self, validator: &mut Validator<'_>) -> Vec<CursorCommand> {
+        let streams = &validator.tables.streams;
+        let latest = validator.tables.stream_cursors.latest();
         let known_id = std::mem::replace(&mut self.known_id, streams.last_id());
         let mut commands = Vec::new();
         if known_id == self.known_id {
             return commands;
         }
+
         for command in inherited_cursors(streams, latest, known_id).take(INHERITED_MAX) {
             let by = Submitter::for_owner("".into(), command.owner);
-            if judge.grow(&by, None, CURSOR_BYTES).is_ok() {
+            if validator.grow(&by, None, CURSOR_BYTES).is_ok() {
                 commands.push(command);
             }
         }
@@ -164,11 +168,14 @@ impl Queue for StreamCursorQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let (mut trial, mut surveys, mut answers) = (Trial::new(leader), Surveys::default(), Vec::new());
-        for command in self.inherit(&mut trial.judge) {
+        let mut trial = Trial::new(leader);
+        for command in self.inherit(&mut trial.validator) {
             // Cannot fail: the command creates its cursor.
             let _ = trial.run(command);
         }
+
+        let mut backlogs = Backlogs::default();
+        let mut answers = Vec::new();
         let commands_max = trial.commands.len() + COMMANDS_MAX;
         while answers.len() < COMMANDS_MAX
             && trial.commands.len() < commands_max
@@ -178,7 +185,7 @@ impl Queue for StreamCursorQueue {
             let answer = match queued {
                 Queued::Stream(mut command) => {
                     if !matches!(command.change, CursorChange::Report { .. }) {
-                        surveys.clear();
+                        backlogs.clear();
                     }
                     if matches!(command.change, CursorChange::Take { .. }) {
                         trial.take(&by, command, order).map(Answer::of)
@@ -186,33 +193,43 @@ impl Queue for StreamCursorQueue {
                         trial.admit(&by, &mut command).and_then(|()| trial.run(command)).map(Answer::of)
                     }
                 }
-                Queued::Topic(command) => command.run(&mut trial, (&by, order), &mut surveys, &mut self.rotation),
+                Queued::Topic(command) => command.run(&mut trial, &by, order, &mut backlogs, &mut self.rotation),
             };
-            answers.push((request, first..trial.commands.len(), answer));
+            answers.push(Answered { request, commands: first..trial.commands.len(), answer });
         }
+
         if answers.is_empty() && trial.commands.is_empty() { Draft::default() } else { trial.into_draft(answers) }
     }
 }
 
 /// A trial run of one log entry's commands, on copies of their cursors.
 pub(super) struct Trial<'a> {
-    pub(super) judge: Judge<'a>,
+    pub(super) validator: Validator<'a>,
     pub(super) time_ms: u64,
     touched: BTreeMap<CursorKey, Option<WorkQueue>>,
     counter: u64,
     commands: Vec<CursorCommand>,
 }
 
-/// A request's id, the index range of its commands in a [`Trial`], and its answer.
-pub(super) type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
+/// A request that has run in a [`Trial`].
+pub(super) struct Answered {
+    request: RequestId,
+    /// The range of the request's commands among those of the trial.
+    commands: Range<usize>,
+    answer: Result<Answer, Rejection>,
+}
 
 impl<'a> Trial<'a> {
     pub(super) fn new(leader: &Leader<'a>) -> Trial<'a> {
-        let (tables, level) = (leader.tables, leader.ctx.feature_level());
-        let (isolates, orders) = (level >= ISOLATION_LEVEL, level >= ORDERED_LEVEL);
-        let latest = tables.stream_cursors.latest();
+        let level = leader.ctx.feature_level();
+        let latest = leader.tables.stream_cursors.latest();
         Trial {
-            judge: Judge { tables, room: Room::new(latest), isolates, orders },
+            validator: Validator {
+                tables: leader.tables,
+                room: Room::new(latest),
+                isolates: level >= ISOLATION_LEVEL,
+                orders: level >= ORDERED_LEVEL,
+            },
             time_ms: leader.time_ms,
             touched: BTreeMap::new(),
             counter: latest.counter,
@@ -222,19 +239,19 @@ impl<'a> Trial<'a> {
 
     /// The state of a cursor after the commands that have run so far.
     pub(super) fn row(&self, key: &CursorKey) -> Option<&WorkQueue> {
-        self.touched.get(key).map_or_else(|| self.judge.room.latest.get(key), Option::as_ref)
+        self.touched.get(key).map_or_else(|| self.validator.room.latest.get(key), Option::as_ref)
     }
 
-    /// Validates a command against its cursor's state in this trial; see [`Judge::admit`].
+    /// Validates a command against its cursor's state in this trial; see [`Validator::admit`].
     pub(super) fn admit(&mut self, by: &Submitter, command: &mut CursorCommand) -> Result<(), Rejection> {
-        let latest = self.judge.room.latest;
+        let latest = self.validator.room.latest;
         let row = self.touched.get(&command.key).map_or_else(|| latest.get(&command.key), Option::as_ref);
-        self.judge.admit(by, command, row)
+        self.validator.admit(by, command, row)
     }
 
     /// Runs an admitted command. Fails if it needs a cursor that does not exist.
     pub(super) fn run(&mut self, command: CursorCommand) -> Result<Applied, Rejection> {
-        let latest = self.judge.room.latest;
+        let latest = self.validator.room.latest;
         let row = self.touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
         let applied = command.run(row, &mut Clock { now_ms: self.time_ms, counter: &mut self.counter });
         let applied = applied.ok_or_else(|| missing(&command.key.1))?;
@@ -243,25 +260,34 @@ impl<'a> Trial<'a> {
     }
 
     pub(super) fn into_draft(self, answers: Vec<Answered>) -> Draft {
-        let Trial { judge, time_ms, touched, counter, commands } = self;
-        let (mut draft, latest) = (Draft::default(), judge.room.latest);
+        let Trial { validator, time_ms, touched, counter, commands } = self;
+        let latest = validator.room.latest;
+
         // If any command took a new id from `counter`, log all commands, even those for cursors
         // that end up unchanged. Otherwise followers would assign different ids.
         let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
         let changed: BTreeSet<&CursorKey> = touched.keys().filter(|key| is_changed(key)).collect();
-        for (request, own, answer) in answers {
+
+        let mut draft = Draft::default();
+        for Answered { request, commands: own, answer } in answers {
             match answer {
-                Ok(answer) if commands[own].iter().any(|it| changed.contains(&it.key)) => {
+                Ok(answer) if commands[own].iter().any(|command| changed.contains(&command.key)) => {
                     draft.replies.push((request, answer));
                 }
                 answer => draft.judged.push((request, answer)),
             }
         }
-        let claims = |it: &&CursorCommand| is_by_consumer(&it.change) && latest.groups().is_unclaimed(&it.key);
-        let claimed: BTreeSet<_> =
-            commands.iter().filter(|it| judge.isolates && claims(it)).map(|it| it.key.clone()).collect();
+
+        let claims =
+            |command: &&CursorCommand| is_by_consumer(&command.change) && latest.groups().is_unclaimed(&command.key);
+        let claimed: BTreeSet<_> = commands
+            .iter()
+            .filter(|command| validator.isolates && claims(command))
+            .map(|command| command.key.clone())
+            .collect();
         let claims = claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim));
-        let commands = commands.into_iter().filter(|it| changed.contains(&it.key)).chain(claims).collect();
+
+        let commands = commands.into_iter().filter(|command| changed.contains(&command.key)).chain(claims).collect();
         let batch = Batch { time_ms, commands };
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
@@ -287,7 +313,7 @@ impl StreamCursors {
 
 /// Validates the cursor commands of one log entry against their streams and the size limit of the
 /// cursor table.
-pub(super) struct Judge<'a> {
+pub(super) struct Validator<'a> {
     pub(super) tables: &'a Tables,
     room: Room<'a>,
     /// Whether the feature level allows [`CursorChange::TakeIsolating`].
@@ -296,17 +322,19 @@ pub(super) struct Judge<'a> {
     pub(super) orders: bool,
 }
 
-impl Judge<'_> {
+impl Validator<'_> {
     /// Validates a command for the cursor `row` (`None` if it does not exist yet). Writes the
     /// stream's current offset range into commands that need it.
     fn admit(&mut self, by: &Submitter, command: &mut CursorCommand, row: Option<&WorkQueue>) -> Result<(), Rejection> {
         let streams = &self.tables.streams;
-        let latest = streams.latest(command.key.0).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        let latest =
+            streams.latest(command.key.0).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
         // Workers are given only committed records. Cursor moves are checked against the end of the
         // log instead, because a reader on another node may be ahead of this node.
-        let readable = streams.get(command.key.0).map_or(0, |it| it.info.next_offset);
-        let (named, creates) = (command.creates_at(), row.is_none());
-        if creates && named.is_some() {
+        let readable = streams.get(command.key.0).map_or(0, |stream| stream.info.next_offset);
+
+        let creates = row.is_none() && command.creates_at().is_some();
+        if creates {
             check_name(&command.key.1)?;
         }
         if is_by_consumer(&command.change) {
@@ -321,15 +349,18 @@ impl Judge<'_> {
                 return Err(Rejection::refused(ErrorCode::Usage, message));
             }
             CursorChange::Take { terms, first, end } => {
-                (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
+                *first = latest.first_offset().max(*first).min(readable);
+                *end = readable;
                 let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;
                 let new = new + usize::from(row.is_some_and(|row| row.next < *first));
+
                 // If the cursor table is full, deliver no new records. Still redeliver unfinished
                 // records, because finishing them frees space.
                 match self.grow(by, row, new * DELIVERY_BYTES) {
                     Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
                     grown => grown?,
                 }
+
                 if self.isolates {
                     command.change =
                         CursorChange::TakeIsolating { terms: std::mem::take(terms), first: *first, end: *end };
@@ -350,7 +381,7 @@ impl Judge<'_> {
             {
                 return Err(Rejection::Beyond { next_offset: latest.info.next_offset });
             }
-            _ if creates && named.is_some() => self.grow(by, None, CURSOR_BYTES)?,
+            _ if creates => self.grow(by, None, CURSOR_BYTES)?,
             _ => {}
         }
         Ok(())
@@ -386,6 +417,7 @@ impl Room<'_> {
                            `graven cursor list --all`";
             return Err(Rejection::refused(ErrorCode::Conflict, message));
         }
+
         CAPACITY.admit(by, used, self.latest.usage.of(owner) + self.growth_by_owner.of(owner) + bytes)?;
         self.growth += bytes;
         self.growth_by_owner.add(owner, bytes);

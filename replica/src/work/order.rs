@@ -85,9 +85,10 @@ impl Trial<'_> {
         let decided = self.row(&take.key).and_then(WorkQueue::order);
         if decided.is_some() {
             order.check(&take.key.1, [decided].into_iter())?;
-        } else if self.judge.orders {
+        } else if self.validator.orders {
             self.check_partitions(&take.key, order)?;
         }
+
         self.admit(by, &mut take)?;
         if decided.is_none() {
             self.maybe_decide(take.key.clone(), order)?;
@@ -98,7 +99,7 @@ impl Trial<'_> {
     /// Fails if a cursor with this name has a delivery order other than `order` in any partition of
     /// the same topic.
     fn check_partitions(&self, (id, name): &CursorKey, order: Order) -> Result<(), Rejection> {
-        let streams = &self.judge.tables.streams;
+        let streams = &self.validator.tables.streams;
         let topic = streams.latest(*id).and_then(|stream| streams.latest_named(topic_of(streams, stream)));
         let all = topic.map(|topic| partitions(topic, |id| streams.latest(id), |name| streams.latest_named(name)));
         order.check(name, all.iter().flatten().map(|stream| self.row(&(stream.info.id, name.clone()))?.order()))
@@ -107,7 +108,7 @@ impl Trial<'_> {
     /// Sets the cursor's delivery order, if the order is not set yet and the feature level allows
     /// it.
     pub(super) fn maybe_decide(&mut self, (id, name): CursorKey, order: Order) -> Result<(), Rejection> {
-        if self.judge.orders {
+        if self.validator.orders {
             self.run(CursorCommand::new(id, name, CursorChange::Decide(order)))?;
         }
         Ok(())
@@ -131,23 +132,23 @@ impl WorkQueue {
     /// to `STREAM/failed`.
     #[must_use]
     pub fn awaits_dead_letter(&self) -> bool {
-        self.is_ordered() && self.blocking().next().is_some_and(|(_, it)| it.is_failed())
+        self.is_ordered() && self.blocking().next().is_some_and(|(_, delivery)| delivery.is_failed())
     }
 
     /// The unfinished records that block the delivery of later records. Trimmed records do not
     /// block. Otherwise the queue could stall forever, with retention trimming more records while
     /// each dead letter is being moved.
     fn blocking(&self) -> impl Iterator<Item = (&u64, &Delivery)> {
-        self.unfinished.iter().filter(|(_, it)| !(it.is_failed() && it.error == TRIMMED))
+        self.unfinished.iter().filter(|(_, delivery)| !(delivery.is_failed() && delivery.error == TRIMMED))
     }
 
     /// Whether an unfinished record is due for redelivery at `now_ms`.
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
         if !self.is_ordered() {
-            return self.unfinished.values().any(|it| it.is_due(now_ms));
+            return self.unfinished.values().any(|delivery| delivery.is_due(now_ms));
         }
-        self.blocking().next().is_some_and(|(_, it)| it.is_due(now_ms))
-            && self.unfinished.values().all(|it| it.state != State::Held || it.has_expired(now_ms))
+        self.blocking().next().is_some_and(|(_, delivery)| delivery.is_due(now_ms))
+            && self.unfinished.values().all(|delivery| delivery.state != State::Held || delivery.has_expired(now_ms))
     }
 
     /// Whether an ordered queue may give out a new record now. `end` is the stream's next offset.
@@ -159,11 +160,13 @@ impl WorkQueue {
     /// is leased alone. Otherwise up to `max` records are leased, stopping at the first record that
     /// is not due.
     pub(super) fn choose_in_order(&mut self, max: usize, end: u64, clock: &mut Clock<'_>) -> Vec<u64> {
-        let (now_ms, blocking) = (clock.now_ms, self.blocking().count());
+        let now_ms = clock.now_ms;
+        let blocking = self.blocking().count();
         if blocking > 0 && !self.has_due(now_ms) {
             return Vec::new();
         }
-        let ready = self.blocking().take_while(|(_, it)| it.is_due(now_ms) && !it.is_suspect);
+
+        let ready = self.blocking().take_while(|(_, delivery)| delivery.is_due(now_ms) && !delivery.is_suspect);
         let mut offsets: Vec<u64> = ready.map(|(offset, _)| *offset).take(max).collect();
         if offsets.len() == blocking {
             self.add_new(&mut offsets, max, end);
@@ -172,6 +175,7 @@ impl WorkQueue {
         if offsets.is_empty() {
             offsets.extend(self.blocking().next().map(|(offset, _)| *offset));
         }
+
         // Give all unfinished records an unused lease id, so that a previous worker cannot finish
         // them late.
         let void = clock.number();
@@ -188,16 +192,17 @@ impl WorkQueue {
             return u64::MAX;
         }
         let named: BTreeSet<&u64> = offsets.iter().collect();
-        let passed = self.unfinished.iter().find(|(offset, it)| !it.is_failed() && !named.contains(offset));
+        let passed = self.unfinished.iter().find(|(offset, delivery)| !delivery.is_failed() && !named.contains(offset));
         passed.map_or(u64::MAX, |(offset, _)| *offset)
     }
 
     /// Releases all leased records that come after a record awaiting redelivery, because the worker
     /// can no longer finish them in order.
     pub(super) fn release_later(&mut self, now_ms: u64) {
-        let later = self.unfinished.values_mut().skip_while(|it| it.state != State::Waiting);
-        for delivery in later.filter(|it| it.state == State::Held) {
-            (delivery.state, delivery.until_ms) = (State::Waiting, now_ms);
+        let later = self.unfinished.values_mut().skip_while(|delivery| delivery.state != State::Waiting);
+        for delivery in later.filter(|delivery| delivery.state == State::Held) {
+            delivery.state = State::Waiting;
+            delivery.until_ms = now_ms;
         }
     }
 }

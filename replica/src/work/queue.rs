@@ -11,6 +11,7 @@
 //! repeated while the queue gives out nothing else.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
@@ -132,26 +133,44 @@ impl<K> Turn<K> {
     /// Determines the `Turn` from the unfinished records of one queue, or of all partitions of a
     /// topic.
     pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
-        let mut leased = records.clone().map(|(_, it)| it).filter(|it| it.state == State::Held && it.until_ms > now_ms);
+        let mut leased = records
+            .clone()
+            .map(|(_, delivery)| delivery)
+            .filter(|delivery| delivery.state == State::Held && delivery.until_ms > now_ms);
         let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
-        if leased.clone().any(|it| it.error == RUNS_ALONE && is_recent(it.since_ms)) {
+        if leased.clone().any(|delivery| delivery.error == RUNS_ALONE && is_recent(delivery.since_ms)) {
             return Turn::Paused;
         }
-        match records.find(|(_, it)| it.error == WAITS_TO_RUN_ALONE && it.is_due(now_ms)) {
+
+        match records.find(|(_, delivery)| delivery.error == WAITS_TO_RUN_ALONE && delivery.is_due(now_ms)) {
             None => Turn::Any,
-            Some((_, it)) if is_recent(it.until_ms) && leased.next().is_some() => Turn::Paused,
+            Some((_, delivery)) if is_recent(delivery.until_ms) && leased.next().is_some() => Turn::Paused,
             Some((record, _)) => Turn::Only(record),
         }
+    }
+}
+
+/// The time that one or more leases cover. The default is empty.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TimeSpan {
+    pub(super) since_ms: u64,
+    pub(super) until_ms: u64,
+}
+
+impl TimeSpan {
+    fn union(self, other: TimeSpan) -> TimeSpan {
+        TimeSpan { since_ms: self.since_ms.min(other.since_ms), until_ms: self.until_ms.max(other.until_ms) }
     }
 }
 
 /// The time span covered by the expired leases among `records`; `None` unless several leases
 /// overlap that span. A lease that overlaps the span may belong to the same crashed worker, even if
 /// it has not expired yet.
-pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<(u64, u64)> {
-    let expired = records.clone().filter(|it| it.has_expired(now_ms));
-    let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
-    records.filter(|it| it.overlaps(span)).nth(1).map(|_| span)
+pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<TimeSpan> {
+    let expired = records.clone().filter(|delivery| delivery.has_expired(now_ms));
+    let spans = expired.map(|delivery| TimeSpan { since_ms: delivery.since_ms, until_ms: delivery.until_ms });
+    let span = spans.reduce(TimeSpan::union)?;
+    records.filter(|delivery| delivery.overlaps(span)).nth(1).map(|_| span)
 }
 
 /// The time of the command being applied, and the counter that assigns ids to leases and dead
@@ -192,8 +211,8 @@ impl Delivery {
     }
 
     /// Whether the record's lease overlaps this time span.
-    pub(super) fn overlaps(&self, (since_ms, until_ms): (u64, u64)) -> bool {
-        self.state == State::Held && self.since_ms < until_ms && self.until_ms > since_ms
+    pub(super) fn overlaps(&self, span: TimeSpan) -> bool {
+        self.state == State::Held && self.since_ms < span.until_ms && self.until_ms > span.since_ms
     }
 
     /// Whether the record was leased by the request described by `terms`, which means that the
@@ -208,12 +227,28 @@ impl Delivery {
         self.retry_ms.saturating_mul(1 << failures.min(32)).min(DELAY_MS_MAX)
     }
 
+    /// Leases the record to the worker of `terms`, under the lease id `hold`.
+    fn lease(&mut self, hold: u64, terms: &Terms, span: TimeSpan) {
+        self.state = State::Held;
+        self.hold = hold;
+        self.since_ms = span.since_ms;
+        self.until_ms = span.until_ms;
+
+        self.holder.clone_from(&terms.worker);
+        self.take = terms.take;
+        self.attempts = terms.attempts;
+        self.retry_ms = terms.retry_ms;
+    }
+
     /// Records a failure at `at_ms`. Schedules a redelivery, or gives up if the attempts are used
     /// up.
     fn fail(&mut self, error: &str, at_ms: u64, clock: &mut Clock<'_>) {
-        (self.state, self.until_ms) = (State::Waiting, at_ms.saturating_add(self.delay_ms(self.failures)));
+        self.state = State::Waiting;
+        self.until_ms = at_ms.saturating_add(self.delay_ms(self.failures));
+
         let counts = !self.is_in_batch || self.is_excused();
-        (self.is_suspect, self.error) = (true, error.to_owned());
+        self.is_suspect = true;
+        self.error = error.to_owned();
         self.failures += u32::from(counts);
         if counts && self.failures >= self.attempts {
             self.give_up(error, 1, clock);
@@ -224,7 +259,9 @@ impl Delivery {
     fn end_lease(&mut self, clock: &mut Clock<'_>) {
         if self.is_excused() {
             let error = if self.is_last_attempt() { WAITS_TO_RUN_ALONE } else { LEASE_ENDED };
-            (self.state, self.until_ms, self.error) = (State::Waiting, clock.now_ms, error.to_owned());
+            self.state = State::Waiting;
+            self.until_ms = clock.now_ms;
+            self.error = error.to_owned();
         } else {
             self.fail(LEASE_ENDED, self.until_ms, clock);
         }
@@ -234,7 +271,8 @@ impl Delivery {
     /// batch needs no mark, because its expiry never counts.
     fn excuse(&mut self) {
         if !self.is_in_batch {
-            (self.is_in_batch, self.is_suspect) = (true, true);
+            self.is_in_batch = true;
+            self.is_suspect = true;
         }
     }
 
@@ -250,7 +288,8 @@ impl Delivery {
     }
 
     fn give_up(&mut self, error: &str, records: u64, clock: &mut Clock<'_>) {
-        (self.state, self.error) = (State::Failed { number: clock.number(), records }, error.to_owned());
+        self.state = State::Failed { number: clock.number(), records };
+        self.error = error.to_owned();
     }
 
     pub(super) fn is_failed(&self) -> bool {
@@ -274,14 +313,16 @@ impl WorkQueue {
     }
 
     fn turn(&self, now_ms: u64) -> Turn<u64> {
-        Turn::among(self.unfinished.iter().map(|(offset, it)| (*offset, it)), now_ms)
+        Turn::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
     }
 
     /// Handles a cluster outage that began at `since_ms`. If a lease that was running at that time
     /// expires, the expiry does not count as a failed attempt.
     pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
-        for delivery in self.unfinished.values_mut().filter(|it| it.state == State::Held && it.until_ms > since_ms) {
-            delivery.excuse();
+        for delivery in self.unfinished.values_mut() {
+            if delivery.state == State::Held && delivery.until_ms > since_ms {
+                delivery.excuse();
+            }
         }
     }
 
@@ -308,61 +349,73 @@ impl WorkQueue {
         self.next = offset;
     }
 
-    /// Leases records to a worker; `first..end` is the stream's range of offsets. Returns the
-    /// lease's id, and each record's offset with its attempt number.
+    /// Leases records to a worker; `stored` is the stream's range of offsets. Returns the lease's
+    /// id, and each record's offset with its attempt number.
     pub(crate) fn take(
         &mut self,
         terms: &Terms,
-        (first, end): (u64, u64),
+        stored: Range<u64>,
         blame: Blame,
         clock: &mut Clock<'_>,
     ) -> (u64, Vec<(u64, u32)>) {
-        let (now_ms, until_ms) = (clock.now_ms, clock.now_ms.saturating_add(terms.lease_ms));
-        if let Some(hold) = self.unfinished.values().find(|it| it.is_taken_by(terms)).map(|it| it.hold) {
+        let now_ms = clock.now_ms;
+
+        // A retried request gets the same records again.
+        if let Some(&Delivery { hold, .. }) = self.unfinished.values().find(|delivery| delivery.is_taken_by(terms)) {
             self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
-            return (hold, self.held_by(hold).map(|(offset, it)| (offset, it.failures + 1)).collect());
+            return (hold, self.held_by(hold).map(|(offset, delivery)| (offset, delivery.failures + 1)).collect());
         }
+
         if blame == Blame::Isolated
             && let Some(span) = shared_span(self.unfinished.values(), now_ms)
         {
             self.excuse_last_attempts(span);
         }
-        self.notice_losses(first, clock);
+        self.notice_losses(stored.start, clock);
+
         let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
         let offsets = match turn {
-            Turn::Any | Turn::Only(_) if self.is_ordered() => self.choose_in_order(terms.max as usize, end, clock),
-            Turn::Any => self.choose(terms.max as usize, end, now_ms),
+            Turn::Any | Turn::Only(_) if self.is_ordered() => {
+                self.choose_in_order(terms.max as usize, stored.end, clock)
+            }
+            Turn::Any => self.choose(terms.max as usize, stored.end, now_ms),
             Turn::Only(offset) => vec![offset],
             Turn::Paused => Vec::new(),
         };
-        let (hold, is_in_batch) = (if offsets.is_empty() { 0 } else { clock.number() }, offsets.len() > 1);
-        self.has_workers |= !offsets.is_empty();
-        let give = |offset| {
-            let it = self.unfinished.entry(offset).or_default();
-            (it.state, it.hold, it.is_in_batch, it.since_ms, it.until_ms) =
-                (State::Held, hold, is_in_batch, now_ms, until_ms);
-            (it.take, it.attempts, it.retry_ms) = (terms.take, terms.attempts, terms.retry_ms);
-            it.holder.clone_from(&terms.worker);
+        if offsets.is_empty() {
+            return (0, Vec::new());
+        }
+
+        let hold = clock.number();
+        let until_ms = now_ms.saturating_add(terms.lease_ms);
+        self.has_workers = true;
+
+        let mut taken = Vec::with_capacity(offsets.len());
+        for &offset in &offsets {
+            let delivery = self.unfinished.entry(offset).or_default();
+            delivery.lease(hold, terms, TimeSpan { since_ms: now_ms, until_ms });
+            delivery.is_in_batch = offsets.len() > 1;
             if turn != Turn::Any {
-                RUNS_ALONE.clone_into(&mut it.error);
-            } else if blame == Blame::Isolated && it.error == RUNS_ALONE {
+                RUNS_ALONE.clone_into(&mut delivery.error);
+            } else if blame == Blame::Isolated && delivery.error == RUNS_ALONE {
                 // The worker released the record during its isolated attempt, so clear the
                 // isolation mark.
-                LEASE_ENDED.clone_into(&mut it.error);
+                LEASE_ENDED.clone_into(&mut delivery.error);
             }
-            (offset, it.failures + 1)
-        };
-        (hold, offsets.into_iter().map(give).collect())
+            taken.push((offset, delivery.failures + 1));
+        }
+        (hold, taken)
     }
 
     /// Picks the offsets to lease to a worker. A record that has failed before is leased alone.
     /// Otherwise up to `max` records are leased, with redeliveries before new records.
     fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
-        let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
-        if let Some((offset, _)) = due.next_if(|(_, it)| it.is_suspect) {
+        let mut due = self.unfinished.iter().filter(|(_, delivery)| delivery.is_due(now_ms)).peekable();
+        if let Some((offset, _)) = due.next_if(|(_, delivery)| delivery.is_suspect) {
             return vec![*offset];
         }
-        let mut offsets: Vec<u64> = due.filter(|(_, it)| !it.is_suspect).map(|(offset, _)| *offset).take(max).collect();
+        let mut offsets: Vec<u64> =
+            due.filter(|(_, delivery)| !delivery.is_suspect).map(|(offset, _)| *offset).take(max).collect();
         self.add_new(&mut offsets, max, end);
         offsets
     }
@@ -372,13 +425,14 @@ impl WorkQueue {
     pub(super) fn add_new(&mut self, offsets: &mut Vec<u64>, max: usize, end: u64) {
         let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
         let next = end.min(self.next + room as u64).max(self.next);
-        offsets.extend(std::mem::replace(&mut self.next, next)..next);
+        offsets.extend(self.next..next);
+        self.next = next;
     }
 
     /// Finds the records on their last attempt whose leases overlap `span` (see [`shared_span`]).
     /// Marks them so that an expiry of the lease does not count as a failed attempt.
-    fn excuse_last_attempts(&mut self, span: (u64, u64)) {
-        for delivery in self.unfinished.values_mut().filter(|it| it.overlaps(span)) {
+    fn excuse_last_attempts(&mut self, span: TimeSpan) {
+        for delivery in self.unfinished.values_mut().filter(|delivery| delivery.overlaps(span)) {
             if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
                 delivery.excuse();
             }
@@ -387,7 +441,7 @@ impl WorkQueue {
 
     /// Ends the expired leases without leasing any record. `span` is the [`shared_span`] of all
     /// partitions of a topic, or empty.
-    pub(crate) fn end_leases(&mut self, span: (u64, u64), clock: &mut Clock<'_>) {
+    pub(crate) fn end_leases(&mut self, span: TimeSpan, clock: &mut Clock<'_>) {
         self.excuse_last_attempts(span);
         self.notice_losses(0, clock);
     }
@@ -396,13 +450,14 @@ impl WorkQueue {
     /// before `first`, the stream's first untrimmed offset.
     fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
         let now_ms = clock.now_ms;
-        for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, it)| it.is_due(now_ms)) {
+        for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, delivery)| delivery.is_due(now_ms)) {
             if *offset < first {
                 delivery.give_up(TRIMMED, 1, clock);
             } else if delivery.state == State::Held {
                 delivery.end_lease(clock);
             }
         }
+
         if self.next < first && self.unfinished.len() < UNFINISHED_MAX {
             self.unfinished.entry(self.next).or_default().give_up(TRIMMED, first - self.next, clock);
             self.next = first;
@@ -412,8 +467,8 @@ impl WorkQueue {
     fn held_by(&self, hold: u64) -> impl Iterator<Item = (u64, &Delivery)> {
         self.unfinished
             .iter()
-            .filter(move |(_, it)| it.hold == hold && it.state == State::Held)
-            .map(|(at, it)| (*at, it))
+            .filter(move |(_, delivery)| delivery.hold == hold && delivery.state == State::Held)
+            .map(|(at, delivery)| (*at, delivery))
     }
 
     /// Applies a worker's report (ack, fail, release or extend) to `offsets` of the lease `hold`.
@@ -421,23 +476,31 @@ impl WorkQueue {
     pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
         let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
         let offsets = if offsets.is_empty() { all() } else { offsets.to_vec() };
-        let (ack_limit, mut foreign) = (self.ack_limit(&offsets), Vec::new());
+        let ack_limit = self.ack_limit(&offsets);
+        let mut foreign = Vec::new();
+
         for offset in offsets {
-            let Some(it) = self.unfinished.get_mut(&offset) else {
+            let Some(delivery) = self.unfinished.get_mut(&offset) else {
                 // A record that is not among the unfinished records was either acknowledged, or the
                 // cursor was moved back to before it. In the second case, tell the worker that it
                 // no longer holds the record.
-                foreign.extend((offset >= self.next).then_some(offset));
+                if offset >= self.next {
+                    foreign.push(offset);
+                }
                 continue;
             };
-            match (report, it.state) {
-                _ if it.hold != hold => foreign.push(offset),
+
+            match (report, delivery.state) {
+                _ if delivery.hold != hold => foreign.push(offset),
                 (Report::Ack, _) if offset > ack_limit => foreign.push(offset),
                 (Report::Ack, State::Held | State::Waiting) => drop(self.unfinished.remove(&offset)),
-                (Report::Extend(ms), State::Held) => it.until_ms = it.until_ms.max(clock.now_ms.saturating_add(*ms)),
-                (Report::Fail(error), State::Held) => it.fail(error, clock.now_ms, clock),
+                (Report::Extend(ms), State::Held) => {
+                    delivery.until_ms = delivery.until_ms.max(clock.now_ms.saturating_add(*ms))
+                }
+                (Report::Fail(error), State::Held) => delivery.fail(error, clock.now_ms, clock),
                 (Report::Release(ms), State::Held) => {
-                    (it.state, it.until_ms) = (State::Waiting, clock.now_ms.saturating_add(*ms))
+                    delivery.state = State::Waiting;
+                    delivery.until_ms = clock.now_ms.saturating_add(*ms);
                 }
                 (Report::Ack | Report::Extend(_), _) => foreign.push(offset),
                 // The record is no longer leased, so this is a retry of an earlier report. Ignore
@@ -445,6 +508,7 @@ impl WorkQueue {
                 (Report::Fail(_) | Report::Release(_), _) => {}
             }
         }
+
         if self.is_ordered() && matches!(report, Report::Fail(_) | Report::Release(_)) {
             self.release_later(clock.now_ms);
         }
@@ -460,7 +524,7 @@ impl WorkQueue {
                 self.unfinished.entry(*offset).or_default();
                 self.next += 1;
             }
-            if let Some(delivery) = self.unfinished.get_mut(offset).filter(|it| !it.is_failed()) {
+            if let Some(delivery) = self.unfinished.get_mut(offset).filter(|delivery| !delivery.is_failed()) {
                 delivery.give_up(error, 1, clock);
             }
         }
@@ -469,7 +533,7 @@ impl WorkQueue {
     /// Ends the redelivery delay of the records at `offsets`, so that they are due now. Empty
     /// `offsets` means all records that wait for redelivery.
     pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
-        let waiting = self.unfinished.iter_mut().filter(|(_, it)| it.state == State::Waiting);
+        let waiting = self.unfinished.iter_mut().filter(|(_, delivery)| delivery.state == State::Waiting);
         for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
             delivery.until_ms = delivery.until_ms.min(now_ms);
         }
@@ -497,7 +561,7 @@ mod tests {
     }
 
     fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(u64, u32)>) {
-        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, (0, 3), Blame::Isolated, clock))
+        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, 0..3, Blame::Isolated, clock))
     }
 
     #[test]
@@ -529,10 +593,10 @@ mod tests {
     fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
         let mut queue = WorkQueue::default();
         let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
-        let first = at(1, |clock| queue.take(&terms, (5, 9), Blame::Isolated, clock));
+        let first = at(1, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock));
         assert_eq!(
             (&first.1, &first),
-            (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, (5, 9), Blame::Isolated, clock)))
+            (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock)))
         );
         assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
     }
@@ -543,7 +607,7 @@ mod tests {
         let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());
         for now_ms in (1..3000).map(|step| step * 300) {
             let clock = &mut Clock { now_ms, counter: &mut counter };
-            let (hold, taken) = queue.take(terms, (0, 30), blame, clock);
+            let (hold, taken) = queue.take(terms, 0..30, blame, clock);
             if taken.iter().any(|(offset, _)| offset % 7 == 3) {
                 held.clear();
                 continue;
@@ -573,7 +637,7 @@ mod tests {
         let mut take = |lease_ms, now_ms| {
             let has_work = queue.has_work(9, now_ms);
             let terms = Terms { lease_ms, ..terms.clone() };
-            (has_work, at(now_ms, |clock| queue.take(&terms, (0, 9), Blame::Isolated, clock)).1)
+            (has_work, at(now_ms, |clock| queue.take(&terms, 0..9, Blame::Isolated, clock)).1)
         };
         assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(0, 1)], vec![(1, 1)]));
         assert_eq!((take(1000, 2000).1, take(1000, 3000)), (vec![], (false, vec![])));

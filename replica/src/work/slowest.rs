@@ -78,8 +78,10 @@ impl<'a> Slowest<'a> {
     }
 }
 
-/// Checks that `by` may create or advance the cursor `name`. Where reading deletes records, a
-/// caller that may only read needs a cursor of its own, which must not be the stream's first.
+/// Checks that `by` may create or advance the cursor `name`.
+///
+/// If the stream deletes records once they are read, a read-only caller may move only its own
+/// cursors, and may create a cursor only if the stream already has one.
 pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name: &str) -> Result<(), Rejection> {
     if by.may_consume || !tables.streams.latest(stream).is_some_and(|row| row.is_kept_until_read()) {
         return Ok(());
@@ -126,15 +128,18 @@ pub(super) fn inherited_cursors<'a>(
     for stream in streams.uncommitted_after(known_id).filter(|stream| stream.is_kept_until_read()) {
         grown.entry(topic_of(streams, stream)).or_default().insert(stream.info.id);
     }
+
     grown.into_iter().flat_map(move |(topic, new)| {
         let partitions = 0..streams.latest_named(topic).map_or(0, |first| first.partitions());
         let ids = partitions.filter_map(|at| Some(streams.latest_named(&partition_name(topic, at))?.info.id));
         let old: Vec<u64> = ids.filter(|id| !new.contains(id)).collect();
         let first = old.first().copied().unwrap_or(0);
+
         let of_all = cursors.of_stream(first, "").filter(move |(name, row)| {
             cursors.group_of(first, name, row).is_none()
                 && old.iter().all(|id| cursors.get(&(*id, (*name).to_owned())).is_some())
         });
+
         of_all.flat_map(move |(name, row)| {
             let create = move |id| CursorCommand {
                 key: (id, name.to_owned()),

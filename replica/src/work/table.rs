@@ -13,7 +13,7 @@ use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
 use super::order::Order;
-use super::queue::{Blame, Clock, WorkQueue};
+use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
 use crate::codec::Fields;
 use crate::groups::table as consumer_groups;
 use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
@@ -157,6 +157,7 @@ impl CursorCommand {
                 ..WorkQueue::default()
             });
         }
+
         let queue = row.as_mut()?;
         let before = queue.offset();
         match &self.change {
@@ -169,10 +170,10 @@ impl CursorCommand {
                 return Some(Applied { offset: before, ..applied });
             }
             CursorChange::Take { terms, first, end } => {
-                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), Blame::Shared, clock)
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Shared, clock)
             }
             CursorChange::TakeIsolating { terms, first, end } => {
-                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), Blame::Isolated, clock)
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Isolated, clock)
             }
             CursorChange::Report { hold, offsets, report } => {
                 applied.finished = queue.report(*hold, offsets, report, clock)
@@ -181,8 +182,9 @@ impl CursorCommand {
             CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
             CursorChange::Decide(order) => queue.decided = Some(*order),
             CursorChange::Moved(last) => queue.moved(*last),
-            CursorChange::EndLeases { since_ms, until_ms } => queue.end_leases((*since_ms, *until_ms), clock),
+            &CursorChange::EndLeases { since_ms, until_ms } => queue.end_leases(TimeSpan { since_ms, until_ms }, clock),
         }
+
         if queue.offset() != before {
             queue.moved_ms = clock.now_ms;
         }
@@ -262,8 +264,8 @@ impl StreamCursors {
 
     /// The cursors of `stream` whose names sort after `after`, in ascending order of name.
     pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
-        let behind = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
-        behind.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
+        let later = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
+        later.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
     }
 
     /// All cursors, by stream id and name.
@@ -306,6 +308,31 @@ impl StreamCursors {
         self.groups.next_end().is_some() || self.rows.values().any(|row| !row.unfinished.is_empty())
     }
 
+    fn apply_batch(&mut self, Batch { time_ms, commands }: &Batch) {
+        // Remove each cursor from the table once, run all its commands, and reinsert it.
+        // Reinserting per command would scan its unfinished records each time.
+        let mut touched = BTreeMap::new();
+        for command in commands {
+            match command.change {
+                CursorChange::Claim => self.groups.claim(&command.key),
+                CursorChange::Outage(ms) => self.exclude_outage(ms, *time_ms),
+                _ => {}
+            }
+            let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
+            command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
+        }
+
+        for (key, row) in touched {
+            match row {
+                Some(row) => {
+                    self.insert(key.clone(), row);
+                    self.keep_group(key, *time_ms);
+                }
+                None => self.forget_commit(key),
+            }
+        }
+    }
+
     fn exclude_outage(&mut self, ms: u64, time_ms: u64) {
         self.groups.exclude_time(ms, time_ms);
         for row in self.rows.values_mut() {
@@ -318,7 +345,8 @@ impl StreamCursors {
         let mut forgotten = Vec::new();
         match change {
             GroupChange::Members(protocol_type, members) => {
-                (group.protocol_type, group.members) = (protocol_type.clone(), members.clone());
+                group.protocol_type = protocol_type.clone();
+                group.members = members.clone();
             }
             GroupChange::Commit(offsets) => {
                 for (stream, committed) in offsets {
@@ -335,6 +363,7 @@ impl StreamCursors {
             GroupChange::Forget(streams) => forgotten.clone_from(streams),
             GroupChange::Delete => forgotten.extend(group.offsets.keys()),
         }
+
         for stream in forgotten {
             // Keep a cursor that a work queue or another consumer has taken over from the group.
             let key = (stream, name.clone());
@@ -343,6 +372,7 @@ impl StreamCursors {
                 self.remove(&key);
             }
         }
+
         if *change != GroupChange::Delete {
             self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
         }
@@ -441,31 +471,11 @@ impl Table for StreamCursors {
                 }
             }
             CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
-                commands.iter().for_each(|command| self.change_group(command, *time_ms));
-            }
-            CursorEntry::Batch(Batch { time_ms, commands }) => {
-                // Remove each cursor from the table once, run all its commands, and reinsert it.
-                // Reinserting per command would scan its unfinished records each time.
-                let mut touched = BTreeMap::new();
                 for command in commands {
-                    match command.change {
-                        CursorChange::Claim => self.groups.claim(&command.key),
-                        CursorChange::Outage(ms) => self.exclude_outage(ms, *time_ms),
-                        _ => {}
-                    }
-                    let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
-                    command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
-                }
-                for (key, row) in touched {
-                    match row {
-                        Some(row) => {
-                            self.insert(key.clone(), row);
-                            self.keep_group(key, *time_ms);
-                        }
-                        None => self.forget_commit(key),
-                    }
+                    self.change_group(command, *time_ms);
                 }
             }
+            CursorEntry::Batch(batch) => self.apply_batch(batch),
         }
     }
 
@@ -486,17 +496,8 @@ impl Table for StreamCursors {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
-        type Rows = Vec<(CursorKey, WorkQueue)>;
-        let bytes = from.bytes(from.rest().len())?;
-        let without_groups =
-            |_| wire::decode::<DECODED_BYTES_MAX, (u64, Rows)>(bytes).map(|it| (it.0, it.1, BTreeMap::new()));
-        let without_orders = |_| {
-            let (counter, rows, groups) = wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(without_groups)?;
-            let orders = vec![None; rows.len()];
-            Ok::<_, wire::WireError>((counter, rows, groups, orders))
-        };
-        let (counter, rows, groups, orders): (_, Rows, _, Vec<Option<Order>>) =
-            wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(without_orders).ok()?;
+        let Section { counter, rows, groups, orders } = Section::decode(from.bytes(from.rest().len())?)?;
+
         let mut table = StreamCursors { counter, ..StreamCursors::default() };
         if !rows.is_sorted_by(|one, next| one.0 < next.0) || orders.len() != rows.len() {
             return None;
@@ -504,8 +505,34 @@ impl Table for StreamCursors {
         for ((key, row), decided) in rows.into_iter().zip(orders) {
             table.insert(key, WorkQueue { decided, ..row });
         }
-        groups.into_iter().for_each(|(name, group)| table.insert_group(name, group));
+        for (name, group) in groups {
+            table.insert_group(name, group);
+        }
         Some(table)
+    }
+}
+
+/// The table's section of a checkpoint.
+struct Section {
+    counter: u64,
+    rows: Vec<(CursorKey, WorkQueue)>,
+    groups: BTreeMap<String, ConsumerGroup>,
+    /// The delivery order of each of `rows`.
+    orders: Vec<Option<Order>>,
+}
+
+impl Section {
+    /// Tries the three layouts, longest first. A section omits its last fields while they are
+    /// unused.
+    fn decode(bytes: &[u8]) -> Option<Section> {
+        if let Ok((counter, rows, groups, orders)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+            return Some(Section { counter, rows, groups, orders });
+        }
+        if let Ok((counter, rows, groups)) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>, _)>(bytes) {
+            return Some(Section { orders: vec![None; rows.len()], counter, rows, groups });
+        }
+        let (counter, rows) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>)>(bytes).ok()?;
+        Some(Section { orders: vec![None; rows.len()], counter, rows, groups: BTreeMap::new() })
     }
 }
 

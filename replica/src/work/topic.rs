@@ -123,28 +123,32 @@ impl TopicCursorCommand {
     pub(super) fn run(
         &self,
         trial: &mut Trial<'_>,
-        (by, order): (&Submitter, Order),
-        surveys: &mut Surveys,
+        by: &Submitter,
+        order: Order,
+        backlogs: &mut Backlogs,
         rotation: &mut Rotation,
     ) -> Result<Answer, Rejection> {
-        let streams = &trial.judge.tables.streams;
-        let topic = streams.latest(self.key.0).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        let streams = &trial.validator.tables.streams;
+        let topic = streams.latest(self.key.0).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
         if topic.partitions() > self.partitions_max {
             let message = "the caller's rights do not cover all partitions of this topic";
             return Err(Rejection::refused(ErrorCode::Forbidden, message));
         }
+
         let all = || partitions(topic, |id| streams.latest(id), |name| streams.latest_named(name));
         let mut request = Request { trial, by, name: &self.key.1 };
         let TopicChange::Take { terms, trimmed } = &self.change else {
-            surveys.clear();
+            backlogs.clear();
             return request.change(&all(), &self.change).map(Answer::of);
         };
-        if !surveys.contains_key(&self.key) {
-            surveys.insert(self.key.clone(), request.survey(&all(), order)?);
+
+        if !backlogs.contains_key(&self.key) {
+            backlogs.insert(self.key.clone(), request.prepare_take(&all(), order)?);
         }
-        order.check(&self.key.1, [Some(surveys[&self.key].order)].into_iter())?;
+        order.check(&self.key.1, [Some(backlogs[&self.key].order)].into_iter())?;
+
         let first = trimmed.map_or_else(|| rotation.next(&self.key, topic.partitions()), |(partition, _)| partition);
-        let taken = request.take(&surveys[&self.key], &self.change, terms, first)?;
+        let taken = request.take(&backlogs[&self.key], &self.change, terms, first)?;
         if let Some((partition, ..)) = taken.leased {
             rotation.served(&self.key, partition);
         }
@@ -155,11 +159,11 @@ impl TopicCursorCommand {
 /// For each topic cursor, a cached list of the partitions with unacknowledged records. The take
 /// requests of one log entry share this cache. Leasing or finishing records does not invalidate it,
 /// because neither adds records to an idle partition.
-pub(super) type Surveys = HashMap<CursorKey, Survey>;
+pub(super) type Backlogs = HashMap<CursorKey, Backlog>;
 
 /// The partitions of a topic that may have records to lease.
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(super) struct Backlog {
     /// The partitions with unacknowledged records, in ascending order.
     busy: Vec<Busy>,
     is_closed: bool,
@@ -217,6 +221,7 @@ impl Request<'_, '_> {
         if is_new && !creates {
             return Err(missing(self.name));
         }
+
         if !is_new && matches!(change, TopicChange::Join | TopicChange::Create(_)) {
             self.join(partitions, &before)?;
         } else {
@@ -225,6 +230,7 @@ impl Request<'_, '_> {
                 concerned.map(|(number, stream)| self.command(stream, change.in_partition(number))).collect(),
             )?;
         }
+
         let by_partition = if matches!(change, TopicChange::Drop) { before } else { self.offsets(partitions) };
         Ok(Offsets { by_partition, is_new })
     }
@@ -233,20 +239,23 @@ impl Request<'_, '_> {
     /// the cursors that belong to a consumer group. Otherwise the cursors of idle partitions would
     /// be deleted when the group expires.
     fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
-        let groups = self.trial.judge.tables.stream_cursors.latest().groups();
-        let group = groups.get(self.name).filter(|_| self.trial.judge.isolates);
+        let groups = self.trial.validator.tables.stream_cursors.latest().groups();
+        let group = groups.get(self.name).filter(|_| self.trial.validator.isolates);
         let is_unclaimed = |stream: &Stream| group.is_some_and(|group| group.is_unclaimed(stream.info.id));
         let wanted = partitions.iter().zip(offsets).filter(|(stream, offset)| offset.is_none() || is_unclaimed(stream));
         self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(0))).collect())
     }
 
-    fn survey(&mut self, partitions: &[&Arc<Stream>], order: Order) -> Result<Survey, Rejection> {
+    /// Creates the cursor and sets its delivery order in the partitions that lack them. Returns the
+    /// partitions that have unacknowledged records.
+    fn prepare_take(&mut self, partitions: &[&Arc<Stream>], order: Order) -> Result<Backlog, Rejection> {
         let state = |row: Option<&WorkQueue>| (row.map(WorkQueue::offset), row.and_then(WorkQueue::order));
         let (offsets, orders): (Vec<_>, Vec<_>) = self.rows(partitions).into_iter().map(state).unzip();
         if offsets.iter().all(Option::is_none) {
             return Err(missing(self.name));
         }
         order.check(self.name, orders.iter().copied())?;
+
         // If the cursor table has no room for new cursors, continue with the existing cursors,
         // because finishing their records frees space.
         let incomplete = self.join(partitions, &offsets).err();
@@ -256,40 +265,45 @@ impl Request<'_, '_> {
                 self.trial.maybe_decide(key, order)?;
             }
         }
+
         let mut busy = Vec::new();
         for ((number, stream), offset) in (0..).zip(partitions).zip(offsets) {
             if offset.unwrap_or(0) < stream.info.next_offset {
                 let id = stream.info.id;
-                let readable = self.trial.judge.tables.streams.get(id).map_or(0, |it| it.info.next_offset);
+                let readable = self.trial.validator.tables.streams.get(id).map_or(0, |stream| stream.info.next_offset);
                 busy.push(Busy { number, stream: Arc::clone(stream), key: (id, self.name.to_owned()), readable });
             }
         }
-        Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), order, incomplete })
+        Ok(Backlog { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), order, incomplete })
     }
 
     /// Leases records from the first partition that has any available, starting the search at the
     /// partition `first`.
     fn take(
         &mut self,
-        survey: &Survey,
+        backlog: &Backlog,
         change: &TopicChange,
         terms: &Terms,
         first: u32,
     ) -> Result<TakenFrom, Rejection> {
-        self.end_leases(survey)?;
-        let (now_ms, queues) = (self.trial.time_ms, self.queues(survey));
+        self.end_leases(backlog)?;
+
+        let queues = self.queues(backlog);
         let unfinished = deliveries(&queues).count();
-        let mut is_full = unfinished >= UNFINISHED_MAX && survey.order == Order::Any;
-        let mut refusal = survey.incomplete.clone();
-        for (busy, is_urgent) in candidates(&queues, terms, first, now_ms) {
+        let mut is_full = unfinished >= UNFINISHED_MAX && backlog.order == Order::Any;
+        let mut refusal = backlog.incomplete.clone();
+
+        for Candidate { busy, is_urgent } in candidates(&queues, terms, first, self.trial.time_ms) {
             if is_full && !is_urgent {
                 continue;
             }
+
             let mut command = self.command(&busy.stream, change.in_partition(busy.number));
             if let Err(rejection) = self.trial.admit(self.by, &mut command) {
                 // If this queue has unfinished records, report it as full instead of returning the
                 // error.
-                (is_full, refusal) = (true, refusal.or((unfinished == 0).then_some(rejection)));
+                is_full = true;
+                refusal = refusal.or((unfinished == 0).then_some(rejection));
                 continue;
             }
             if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
@@ -299,64 +313,73 @@ impl Request<'_, '_> {
                 // new records.
                 is_full |= *end < busy.readable;
                 if is_full {
-                    (*first, *end) = (0, 0);
+                    *first = 0;
+                    *end = 0;
                 } else if unfinished >= UNFINISHED_MAX {
                     let next = self.trial.row(&busy.key).map_or(0, |row| row.next).max(*first);
                     *end = (*end).min(next + u64::from(!is_urgent));
                 }
             }
+
             let applied = self.trial.run(command)?;
             if !applied.taken.is_empty() {
                 let leased = Some((busy.number, Arc::clone(&busy.stream), applied));
                 return Ok(TakenFrom { leased, is_drained: false, is_full });
             }
         }
+
         let is_done =
-            |busy: &Busy| self.trial.row(&busy.key).is_some_and(|it| it.offset() >= busy.stream.info.next_offset);
-        let is_drained = survey.is_closed && survey.busy.iter().all(is_done);
+            |busy: &Busy| self.trial.row(&busy.key).is_some_and(|queue| queue.offset() >= busy.stream.info.next_offset);
+        let is_drained = backlog.is_closed && backlog.busy.iter().all(is_done);
         refusal.map_or(Ok(TakenFrom { leased: None, is_drained, is_full }), Err)
     }
 
-    fn queues<'s>(&self, survey: &'s Survey) -> Vec<(&'s Busy, &WorkQueue)> {
-        survey.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
+    fn queues<'s>(&self, backlog: &'s Backlog) -> Vec<(&'s Busy, &WorkQueue)> {
+        backlog.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
     }
 
     /// Ends the expired leases in all partitions before a partition is chosen. Otherwise a record
     /// that crashes its worker could turn another partition's record into a dead letter.
-    fn end_leases(&mut self, survey: &Survey) -> Result<(), Rejection> {
-        if !self.trial.judge.isolates {
+    fn end_leases(&mut self, backlog: &Backlog) -> Result<(), Rejection> {
+        if !self.trial.validator.isolates {
             return Ok(());
         }
-        let (now_ms, queues) = (self.trial.time_ms, self.queues(survey));
-        let span @ (since_ms, until_ms) =
-            shared_span(deliveries(&queues).map(|(_, it)| it), now_ms).unwrap_or_default();
-        let is_concerned = |it: &Delivery| it.has_expired(now_ms) || it.overlaps(span);
+        let now_ms = self.trial.time_ms;
+        let queues = self.queues(backlog);
+        let span = shared_span(deliveries(&queues).map(|(_, delivery)| delivery), now_ms).unwrap_or_default();
+        let is_concerned = |delivery: &Delivery| delivery.has_expired(now_ms) || delivery.overlaps(span);
         let concerned = queues.iter().filter(|(_, queue)| queue.unfinished.values().any(is_concerned));
-        let end = CursorChange::EndLeases { since_ms, until_ms };
+        let end = CursorChange::EndLeases { since_ms: span.since_ms, until_ms: span.until_ms };
         self.run_all(concerned.map(|(busy, _)| self.command(&busy.stream, end.clone())).collect())
     }
 }
 
 /// The unfinished records of several queues, each with its queue's label.
 fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<Item = (K, &'a Delivery)> + Clone {
-    queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
+    queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |delivery| (*label, delivery)))
 }
 
-/// The partitions that a take request tries, in order. The flag marks a partition with unfinished
-/// records to give out, because they are due or the request is a retry; these may be leased even
-/// when the queue is full.
-fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
-    if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
-        return vec![(busy, true)];
+/// A partition that may have records for a take request.
+struct Candidate<'s> {
+    busy: &'s Busy,
+    /// Whether the partition has unfinished records to give out, because they are due or the
+    /// request is a retry. Such records may be leased even when the queue is full.
+    is_urgent: bool,
+}
+
+/// The partitions that a take request tries, in order.
+fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<Candidate<'s>> {
+    if let Some((busy, _)) = deliveries(queues).find(|(_, delivery)| delivery.is_taken_by(terms)) {
+        return vec![Candidate { busy, is_urgent: true }];
     }
     match Turn::among(deliveries(queues), now_ms) {
         Turn::Paused => Vec::new(),
-        Turn::Only(busy) => vec![(busy, true)],
+        Turn::Only(busy) => vec![Candidate { busy, is_urgent: true }],
         Turn::Any => {
             let (before, from) = queues.split_at(queues.partition_point(|(busy, _)| busy.number < first));
             let ready = from.iter().chain(before).filter_map(|(busy, queue)| {
                 let has_due = queue.has_due(now_ms);
-                (has_due || queue.has_new(busy.readable)).then_some((*busy, has_due))
+                (has_due || queue.has_new(busy.readable)).then_some(Candidate { busy, is_urgent: has_due })
             });
             ready.collect()
         }
@@ -394,9 +417,11 @@ pub(super) fn partitions<'a>(
     by_id: impl Fn(u64) -> Option<&'a Arc<Stream>>,
     by_name: impl Fn(&str) -> Option<&'a Arc<Stream>>,
 ) -> Vec<&'a Arc<Stream>> {
-    let (mut all, name) = (vec![topic], topic.info.name.as_str());
+    let mut all = vec![topic];
+    let name = topic.info.name.as_str();
     for number in 1..topic.partitions() {
-        let next = by_id(all[all.len() - 1].info.id + 1).filter(|it| split_partition(&it.info.name) == (name, number));
+        let next =
+            by_id(all[all.len() - 1].info.id + 1).filter(|stream| split_partition(&stream.info.name) == (name, number));
         let Some(stream) = next.or_else(|| by_name(&partition_name(name, number))) else { break };
         all.push(stream);
     }
@@ -433,22 +458,19 @@ impl StreamCursors {
         if queues.is_empty() {
             return None;
         }
-        let ahead = |(stream, queue): (&&Arc<Stream>, &Option<&WorkQueue>)| {
-            stream.info.next_offset.saturating_sub(queue.map_or(0, |queue| queue.next))
-        };
+
+        let ends = partitions.iter().map(|stream| stream.info.next_offset).zip(&all);
+        let ahead = ends.clone().map(|(end, queue)| end.saturating_sub(queue.map_or(0, |queue| queue.next)));
         let room = UNFINISHED_MAX.saturating_sub(deliveries(&queues).count()) as u64;
-        let new = partitions.iter().zip(&all).map(ahead).sum::<u64>().min(room);
-        let is_ready = |(stream, queue): &(&&Arc<Stream>, &Option<&WorkQueue>)| {
-            let end = stream.info.next_offset;
-            queue.map_or(end > 0, |queue| queue.has_new(end) || queue.has_due(now_ms))
-        };
+        let new = ahead.sum::<u64>().min(room);
+        let ready =
+            ends.filter(|&(end, queue)| queue.map_or(end > 0, |queue| queue.has_new(end) || queue.has_due(now_ms)));
+
         Some(match Turn::among(deliveries(&queues), now_ms) {
             Turn::Paused => 0,
             Turn::Only(()) => 1,
-            Turn::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => {
-                partitions.iter().zip(&all).filter(is_ready).count() as u64
-            }
-            Turn::Any => new + deliveries(&queues).filter(|(_, it)| it.is_due(now_ms)).count() as u64,
+            Turn::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => ready.count() as u64,
+            Turn::Any => new + deliveries(&queues).filter(|(_, delivery)| delivery.is_due(now_ms)).count() as u64,
         })
     }
 }

@@ -16,11 +16,13 @@ use crate::effect::Rejection;
 use crate::shares::Submitter;
 
 /// The cursor changes of one transaction. A transaction may change each cursor at most once.
-pub(crate) struct CursorSteps<'a>(Trial<'a>);
+pub(crate) struct CursorSteps<'a> {
+    trial: Trial<'a>,
+}
 
 impl<'a> CursorSteps<'a> {
     pub(crate) fn new(leader: &Leader<'a>) -> CursorSteps<'a> {
-        CursorSteps(Trial::new(leader))
+        CursorSteps { trial: Trial::new(leader) }
     }
 
     /// Moves a cursor forward to `offset`. Fails if the cursor is already past `offset`, or is not
@@ -32,16 +34,18 @@ impl<'a> CursorSteps<'a> {
         (expected, offset): (Option<u64>, u64),
         by_admin: bool,
     ) -> Result<(), Rejection> {
-        let found = self.0.row(&key).map(|row| row.offset());
+        let found = self.trial.row(&key).map(|row| row.offset());
         let change = CursorChange::Advance { offset, expected: None, by_admin };
         let mut command = CursorCommand { key, change, owner: by.owner };
-        self.0.admit(by, &mut command)?;
-        let (name, at) = (&command.key.1, found.unwrap_or(0));
+        self.trial.admit(by, &mut command)?;
+
+        let name = &command.key.1;
+        let at = found.unwrap_or(0);
         let message = match expected {
             Some(1..) if found.is_none() => return Err(missing(name)),
             Some(expected) if expected != at => format!("the cursor {name:?} is at offset {at}, not at {expected}"),
             _ if offset < at => format!("the cursor {name:?} is at offset {at}, and cannot move back to {offset}"),
-            _ => return self.0.run(command).map(drop),
+            _ => return self.trial.run(command).map(drop),
         };
         let failure = Failure::refused(ErrorCode::Conflict, format!("{message}; nothing was changed"));
         Err(failure.with("offset", at).with("next_offset", at).into())
@@ -57,16 +61,18 @@ impl<'a> CursorSteps<'a> {
         offsets: Vec<u64>,
     ) -> Result<(), Rejection> {
         let is_held = |offset: &u64| {
-            let found = self.0.row(&key).and_then(|row| row.unfinished.get(offset));
-            found.is_some_and(|it| it.hold == hold && matches!(it.state, State::Held | State::Waiting))
+            let Some(delivery) = self.trial.row(&key).and_then(|row| row.unfinished.get(offset)) else { return false };
+            delivery.hold == hold && matches!(delivery.state, State::Held | State::Waiting)
         };
         let lost: Vec<u64> = offsets.iter().copied().filter(|offset| !is_held(offset)).collect();
-        let limit = self.0.row(&key).map_or(u64::MAX, |row| row.ack_limit(&offsets));
+        let limit = self.trial.row(&key).map_or(u64::MAX, |row| row.ack_limit(&offsets));
         let early: Vec<u64> = offsets.iter().copied().filter(|offset| *offset > limit).collect();
+
         let change = CursorChange::Report { hold, offsets, report: Report::Ack };
         let mut command = CursorCommand { key, change, owner: by.owner };
-        self.0.admit(by, &mut command)?;
-        self.0.run(command)?;
+        self.trial.admit(by, &mut command)?;
+        self.trial.run(command)?;
+
         let (why, offsets) = if !lost.is_empty() {
             ("the records are acknowledged already, or no longer under this hold", lost)
         } else if !early.is_empty() {
@@ -79,7 +85,7 @@ impl<'a> CursorSteps<'a> {
 
     /// The command for the transaction's entry; `None` if no cursor changes.
     pub(crate) fn into_command(self) -> Option<Vec<u8>> {
-        self.0.into_draft(Vec::new()).body
+        self.trial.into_draft(Vec::new()).body
     }
 }
 
