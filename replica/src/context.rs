@@ -125,8 +125,8 @@ impl Context {
         self.not_serving().or_else(|| self.no_room())
     }
 
-    /// The error for requests while disks are [full](crate::space); `None` if they are roomy or
-    /// only tight.
+    /// The error for requests while disks are [full](crate::space); `None` if they still have
+    /// space, even if it is running low.
     pub(crate) fn no_room(&self) -> Option<Rejection> {
         match self.core.cluster_space() {
             ClusterSpace::Here => None,
@@ -166,6 +166,7 @@ impl Context {
         if judged.is_empty() {
             return;
         }
+
         let round = self.next_round();
         if self.core.read(now.tick, round).is_err() {
             let rejection = Rejection::LostLeadership { leader: self.core.leader() };

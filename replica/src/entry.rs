@@ -20,6 +20,7 @@ pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     if header.kind != Kind::Records || header.has_commands() {
         Tables::check(frame)?;
     }
+
     let id = LogId { term: Term(header.term), index: Index(header.index) };
     Ok(Entry {
         id,
@@ -56,6 +57,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     {
         sessions.append(&stamp.attempt.as_group(), stamp.placed(header));
     }
+
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
             SessionEntry::Open(tag, rule) => sessions.open_as(header.index, session_id(header.index, tag), rule),
@@ -74,8 +76,8 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
                 let (group, record) = start?;
                 // Look up the append's offset within its stream only if the append has a session or
                 // an idempotency key. The session table stores no result for other appends.
-                let own = group.session.and_then(|_| own_number(&group, &record)).unwrap_or(first);
-                sessions.append(&group, placed(&group, header.index, own, header.term, header.timestamp_ms));
+                let offset = group.session.and_then(|_| stream_offset(&group, &record)).unwrap_or(first);
+                sessions.append(&group, placed(&group, header.index, offset, header.term, header.timestamp_ms));
                 first += u64::from(group.count);
             }
         }
@@ -86,7 +88,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
 
 /// The offset of an append's first record within its stream; `None` if the append does not go to a
 /// stream.
-fn own_number(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64> {
+fn stream_offset(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64> {
     stream_of(group.fence)?;
     StreamHeadRef::decode(&first.borrowed_meta()).map(|head| head.number)
 }

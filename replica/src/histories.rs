@@ -1,8 +1,8 @@
 //! The restores and recoveries that this log has gone through.
 //!
-//! Each one begins a new *history*: the log may have lost its end, so offsets that readers have
-//! seen can get other records. A history is named by the timestamp of the membership entry that
-//! begins it. A log that was never restored has the history 0.
+//! Each restore or recovery begins a new *history*: the log may have lost its end, so offsets that
+//! readers have seen can be reused for other records. A history is identified by the timestamp of
+//! the membership entry that begins it. A log that was never restored has the history 0.
 
 use graven_frame::{Frame, Kind};
 
@@ -13,10 +13,11 @@ use crate::tables::table::Table;
 
 /// The lowest feature level at which a restore or a recovery begins a history.
 const HISTORIES_LEVEL: u32 = 13;
-/// Number of histories that are remembered: the first one, and the newest.
+/// Maximum number of remembered histories. Beyond that, the oldest are forgotten, except for the
+/// history of the first restore.
 pub(crate) const HISTORIES_MAX: usize = 64;
 
-/// The histories of a log after its original one, ascending.
+/// The histories that restores and recoveries have begun, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histories(Vec<u64>);
 
@@ -27,12 +28,13 @@ impl Histories {
         self.0.last().copied().unwrap_or(0)
     }
 
-    /// The time before which all records of this log were also in `history`. It is 0 for a history
-    /// that this log does not come from, such as that of another restore of the same backup.
+    /// The time at which this log diverged from `history`: all earlier records are in both. Returns
+    /// 0 if this log does not descend from `history`, for example if that is another restore of the
+    /// same backup.
     #[must_use]
     pub fn shared_before_ms(&self, history: u64) -> u64 {
         let next = match self.0.binary_search(&history) {
-            // The histories that followed the first one may be forgotten.
+            // The list is full, so the successor of the first history may have been forgotten.
             Ok(0) if self.0.len() == HISTORIES_MAX => return history,
             Ok(at) => at + 1,
             Err(_) if history == 0 => 0,
@@ -85,8 +87,8 @@ impl Table for Histories {
 }
 
 impl Replica {
-    /// The histories of this node's log. An entry that begins one is never truncated, so they do
-    /// not wait for the commit.
+    /// The histories of this node's log, including uncommitted ones. That is safe, because an entry
+    /// that begins a history is never truncated.
     #[must_use]
     pub fn histories(&self) -> &Histories {
         self.tables.histories.latest()

@@ -48,7 +48,8 @@ impl IdleTime {
     /// Starts tracking the outage that ended with this node's election as leader. `last_ms` is the
     /// timestamp of the log's last entry.
     pub(crate) fn begins(&mut self, last_ms: u64) {
-        (self.uncounted_since, self.outage_since) = (Some(last_ms), Some(last_ms));
+        self.uncounted_since = Some(last_ms);
+        self.outage_since = Some(last_ms);
     }
 
     /// Records that the disk is full, which counts as an outage. The outage starts at `time_ms`,

@@ -63,6 +63,7 @@ impl Journal {
         if let Some(to) = tables.trims.pending_up_to(index).copied().max().filter(|to| *to > first) {
             self.note_trim(first, to);
         }
+
         for command in tables.tokens.pending_up_to(index) {
             match command {
                 TokenCommand::Add(name, token) => {
@@ -74,16 +75,19 @@ impl Journal {
                 TokenCommand::Nothing => {}
             }
         }
+
         for command in tables.snapshots.pending_up_to(index) {
             if let SnapshotCommand::Drop(name) = command {
                 self.write(now, format!("the named snapshot {name:?} was deleted"));
             }
         }
+
         for wanted in tables.cursors.pending_up_to(index).flat_map(|moves| &moves.moves) {
             if let Move::Drop(name) = wanted {
                 self.write(now, format!("the cursor {name:?} was deleted"));
             }
         }
+
         for entry in tables.stream_cursors.pending_up_to(index) {
             self.note_stream_cursors(tables, entry, now);
         }
@@ -147,7 +151,7 @@ impl Journal {
         let committed = members.entries().partition_point(|(index, _)| *index <= commit);
         for pair in members.entries()[..committed].windows(2) {
             let [(_, before), (_, after)] = pair else { continue };
-            for member in before.present().filter(|member| !after.present().any(|it| it.id == member.id)) {
+            for member in before.present().filter(|member| !after.present().any(|kept| kept.id == member.id)) {
                 self.write(now, format!("the member {} was removed from the cluster", member.name.escape_debug()));
             }
         }
@@ -163,6 +167,7 @@ impl Journal {
             self.trim_told = Some(now);
             self.write(now, format!("the log was trimmed: it begins at offset {to}, it began at {from} before"));
         }
+
         if is_due(self.expired_told)
             && let Some((count, last)) = self.expired.take()
         {
@@ -173,6 +178,7 @@ impl Journal {
             };
             self.write(now, line);
         }
+
         if self.left_out > 0 && now.since(self.since) >= WINDOW_US {
             let left_out = std::mem::take(&mut self.left_out);
             self.write(now, format!("{left_out} more streams, names or tokens were deleted in the last minutes"));
@@ -181,7 +187,8 @@ impl Journal {
 
     fn write(&mut self, now: Tick, line: String) {
         if now.since(self.since) >= WINDOW_US {
-            (self.since, self.written) = (now, 0);
+            self.since = now;
+            self.written = 0;
         }
         if self.written < LINES_MAX && self.lines.len() < LINES_MAX {
             self.written += 1;

@@ -85,9 +85,11 @@ impl ReadCursor {
             self.forget_archived();
             return Step::Trimmed { from, to: self.next };
         }
+
         if self.next < view.next_offset {
             return Step::Read;
         }
+
         // The read cursor may be beyond the committed end of the log, because a state machine that
         // was restored from a snapshot can be ahead of the commit index that this node knows.
         if self.next >= view.next_offset {
@@ -120,10 +122,11 @@ impl ReadCursor {
     /// Returns about `max_bytes` of the frames that were prefetched from the archive, and moves the
     /// read cursor past them. Stops early at a gap in the archive.
     fn take_archived(&mut self, max_bytes: usize) -> Vec<Frame> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         while bytes <= max_bytes
             && let Some(frame) =
-                self.archived_ahead().first().filter(|it| it.header().base_offset <= self.next).cloned()
+                self.archived_ahead().first().filter(|frame| frame.header().base_offset <= self.next).cloned()
         {
             bytes += frame.encoded_len();
             self.next = frame.next_offset();
@@ -153,7 +156,8 @@ impl ReadCursor {
         view: &View,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, RecordReadError> {
-        let (reader, mut found) = (records.log(), self.take_archived(max_bytes));
+        let reader = records.log();
+        let mut found = self.take_archived(max_bytes);
         while found.is_empty() && self.next < view.next_offset && !self.is_at_gap() {
             let from = match self.entry {
                 Some(index) => index,
@@ -167,6 +171,7 @@ impl ReadCursor {
                     Err(cause) => return Err(cause.into()),
                 },
             };
+
             if from > view.readable_index {
                 return Ok(found);
             }

@@ -69,8 +69,10 @@ pub struct LogView {
     ring_bytes: usize,
     ring_bytes_max: usize,
     tail_bytes: usize,
-    /// The log's last index, and the time at which that index last changed.
-    idle: (u64, Tick),
+    /// The log's last index at the last call of [`LogView::maybe_release`].
+    idle_index: u64,
+    /// The time at which `idle_index` last changed.
+    idle_since: Tick,
 }
 
 /// The cache of recent frames is emptied after the log has not grown for this long.
@@ -88,7 +90,8 @@ impl LogView {
             ring_bytes: 0,
             ring_bytes_max,
             tail_bytes: 0,
-            idle: (0, Tick(0)),
+            idle_index: 0,
+            idle_since: Tick(0),
         }
     }
 
@@ -196,12 +199,13 @@ impl LogView {
     /// buffers, which are several times larger than the frame.
     pub(crate) fn maybe_release(&mut self, durable: u64, now: Tick) {
         let last = self.last().index;
-        if self.idle.0 != last {
-            self.idle = (last, now);
-        } else if now.since(self.idle.1) >= IDLE_US {
-            let most = std::mem::replace(&mut self.ring_bytes_max, 0);
+        if self.idle_index != last {
+            self.idle_index = last;
+            self.idle_since = now;
+        } else if now.since(self.idle_since) >= IDLE_US {
+            let max_bytes = std::mem::replace(&mut self.ring_bytes_max, 0);
             self.shrink(durable);
-            self.ring_bytes_max = most;
+            self.ring_bytes_max = max_bytes;
             if self.ring.is_empty() {
                 self.ring.shrink_to_fit();
             }
@@ -231,10 +235,14 @@ impl LogView {
         self.ring.front().map_or(self.last().index + 1, |frame| frame.header().index)
     }
 
-    /// Memory use: the total size of the cached frames, then the total size and the number of the
-    /// entries that are not yet visible to readers.
-    pub(crate) fn footprint(&self) -> (usize, usize, usize) {
-        (self.ring_bytes, self.tail_bytes, self.tail.len())
+    /// Total size of the cached frames.
+    pub(crate) fn ring_bytes(&self) -> usize {
+        self.ring_bytes
+    }
+
+    /// Number of entries that are not yet visible to readers.
+    pub(crate) fn tail_len(&self) -> usize {
+        self.tail.len()
     }
 
     /// Asserts that the entries in memory have no gaps, and that every entry above index `durable`

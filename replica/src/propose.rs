@@ -3,6 +3,7 @@
 use graven_frame::Kind;
 use graven_raft::ProposeError;
 
+use crate::append::draft::AppendTables;
 use crate::append::pending_replies::Ready;
 use crate::append::proposals::Proposal;
 use crate::commands::queue::{Draft, Leader, Queue};
@@ -13,6 +14,7 @@ use crate::replica::Replica;
 use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
 use crate::tables::table::LogTable as _;
+use crate::topics::producers::ProducerValidator;
 use crate::trims::retention::{cluster_time, timestamp};
 use crate::work::table::encode_outage;
 
@@ -27,6 +29,7 @@ impl Replica {
         {
             self.idle_time.pause(time_ms);
         }
+
         let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
             // The disk is full. The commands that are still queued can free disk space, so they may
@@ -34,18 +37,22 @@ impl Replica {
             let time_ms = cluster_time(&self.ctx, &self.reports, now).filter(|_| !self.ctx.disk.is_writing());
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }
+
         if gathers || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
+
         // First propose the entries that postpone expiry times by the outage before this leader's
         // election. The requests below must be checked against the postponed expiry times.
-        let counted = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
+        let time_bytes = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
+
         // Table commands share a disk write with the appends. Otherwise commands and appends would
         // have to wait for each other's writes.
-        let moved = counted + self.propose_commands(now, time_ms, |_| true);
-        let mut proposed = moved;
-        while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
+        let command_bytes = time_bytes + self.propose_commands(now, time_ms, |_| true);
+
+        let mut proposed = command_bytes;
+        while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - command_bytes) {
             proposed += match self.proposals.next_transaction() {
                 Some(Proposal::Transaction(request, queued)) => {
                     self.propose_transaction(now, time_ms, request, *queued)
@@ -79,18 +86,23 @@ impl Replica {
     /// in bytes; 0 if no request needed an entry.
     fn propose_one(&mut self, now: Now) -> usize {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        let mut draft = {
-            let Tables { streams, locks, producers, transactional_ids: ids, .. } = &mut self.tables;
-            let tables = (&mut self.sessions, streams, locks.latest(), producers.latest(), ids.latest());
-            self.proposals.next_entry(&self.ctx, tables, now.tick, timestamp_ms)
+        let mut tables = AppendTables {
+            sessions: &mut self.sessions,
+            streams: &mut self.tables.streams,
+            locks: self.tables.locks.latest(),
+            producers: ProducerValidator::new(self.tables.producers.latest()),
+            transactional_ids: self.tables.transactional_ids.latest(),
         };
+        let mut draft = self.proposals.next_entry(&self.ctx, &mut tables, now.tick, timestamp_ms);
+
         let last = self.ctx.log.last();
         if draft.replies.is_empty() {
             self.ctx.hold(now, last.index, draft.judged);
             return 0;
         }
+
         let frame = draft.seal(last.chain);
-        let (bytes, records) = (frame.encoded_len(), draft.spec.count);
+        let bytes = frame.encoded_len();
         let index = match self.propose_frame(now, frame, None) {
             Ok(index) => index,
             Err(error) => {
@@ -100,8 +112,9 @@ impl Replica {
                 return 0;
             }
         };
+
         self.proposals.proposed(index, (draft.client, bytes), draft.replies.len(), now.tick);
-        self.stage_timer.closed(index, records, now.tick);
+        self.stage_timer.closed(index, draft.spec.count, now.tick);
         for (request, answer) in draft.replies {
             self.ctx.replies.on_commit(index, request, answer);
         }
@@ -118,35 +131,53 @@ impl Replica {
             if !is_due(queue) {
                 continue;
             }
+
             let draft = queue.draft(&mut leader);
             if draft.is_empty() {
                 queue.finish(&mut leader, None);
                 continue;
             }
-            let Draft { body, sequel, uses_reserve, replies, deferred, judged } = draft;
-            let len = body.as_ref().map_or(0, Vec::len);
-            let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
-            let proposed = body.map(|body| self.propose(now, ControlEntry::new(kind, body))).transpose();
-            if let Some(sequel) = sequel.filter(|_| proposed.is_ok()) {
-                let followed = self.propose(now, ControlEntry::new(kind, sequel));
-                debug_assert!(followed.is_ok(), "the core has accepted one entry and refuses the next");
+
+            let body_len = draft.body.as_ref().map_or(0, Vec::len);
+            let index = self.propose_draft(now, draft);
+            if index.is_some() {
+                bytes += body_len;
             }
-            match &proposed {
-                Ok(_) => {
-                    let index = self.ctx.log.last().index;
-                    bytes += len;
-                    self.proposals.proposed_commands(index, replies.len() + deferred.len());
-                    for (request, answer) in replies {
-                        self.ctx.replies.on_commit(index, request, answer);
-                    }
-                    self.ctx.hold(now, index, judged);
-                }
-                Err(error) => self.refuse_all(error, replies.into_iter().map(|(it, _)| it).chain(deferred), judged),
-            }
+
             let (queue, mut leader) = self.queue(at, now, time_ms);
-            queue.finish(&mut leader, proposed.ok().flatten());
+            queue.finish(&mut leader, index);
         }
         bytes
+    }
+
+    /// Proposes the commands of one table. Returns the index of the entry with the draft's
+    /// body; `None` if there is no body, or the Raft core refused it.
+    fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<u64> {
+        let Draft { body, sequel, uses_reserve, replies, deferred, judged } = draft;
+        let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
+
+        let mut body_index = None;
+        if let Some(body) = body {
+            match self.propose(now, ControlEntry::new(kind, body)) {
+                Ok(index) => body_index = Some(index),
+                Err(error) => {
+                    self.refuse_all(&error, replies.into_iter().map(|(request, _)| request).chain(deferred), judged);
+                    return None;
+                }
+            }
+        }
+        if let Some(sequel) = sequel {
+            let followed = self.propose(now, ControlEntry::new(kind, sequel));
+            debug_assert!(followed.is_ok(), "the core has accepted one entry and refuses the next");
+        }
+
+        let last_index = self.ctx.log.last().index;
+        self.proposals.proposed_commands(last_index, replies.len() + deferred.len());
+        for (request, answer) in replies {
+            self.ctx.replies.on_commit(last_index, request, answer);
+        }
+        self.ctx.hold(now, last_index, judged);
+        body_index
     }
 
     fn queue(&mut self, at: usize, now: Now, time_ms: u64) -> (&mut dyn Queue, Leader<'_>) {
@@ -169,6 +200,7 @@ impl Replica {
         if self.ctx.no_room().is_some() {
             return 0;
         }
+
         let index = last.index + 1;
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         self.sessions.exclude_time(index, excluded, timestamp_ms);
@@ -182,8 +214,8 @@ impl Replica {
         bytes
     }
 
-    /// The next time at which a stream expires, or anything else whose expiry an outage would
-    /// postpone. `last_ms` is the log's last timestamp.
+    /// The earliest expiry time that an outage would postpone: that of a stream, a consumer group,
+    /// a replay or a transactional id. `last_ms` is the log's last timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
         let others =
@@ -201,6 +233,7 @@ impl Replica {
             self.idle_time.outage_since = Some(0);
             return 0;
         }
+
         let Some(since) = self.idle_time.outage_since.filter(|_| self.ctx.no_room().is_none()) else { return 0 };
         let mut bytes = 0;
         if time_ms > since && self.tables.needs_outage(since) {

@@ -100,13 +100,13 @@ impl Replica {
         let state = restored.checkpoint.as_ref().map(|checkpoint| State::decode(&checkpoint.state)).transpose()?;
         let start = restored.checkpoint.as_ref().map_or(restored.base, |checkpoint| checkpoint.base.into());
         let mut log = LogView::new(start, config.ring_bytes);
-        let (mut members, mut sessions, mut tables) = (Vec::new(), Sessions::default(), Tables::default());
-        if let Some(state) = state {
-            members.push((state.members_index, state.members));
-            (sessions, tables) = (state.sessions, state.tables);
-        }
+        let (members, mut sessions, mut tables) = match state {
+            Some(state) => (vec![(state.members_index, state.members)], state.sessions, state.tables),
+            None => Default::default(),
+        };
         let mut members = MemberHistory::new(members);
         let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
+
         let mut grown = 0;
         for frame in frames {
             let frame = frame?;
@@ -116,6 +116,7 @@ impl Replica {
                 members.push(index, found);
             }
             tables.note(&frame)?;
+
             grown += frame.encoded_len() as u64;
             log.push(frame);
             if index <= restored.known_commit {
@@ -124,15 +125,18 @@ impl Replica {
                 log.shrink(index);
             }
         }
+
         let commit = log.readable().index;
         tables.pass(commit);
-        let (log_begins, front) = (restored.base.next_offset, tables.archive.latest().list().front);
-        let first_offset = tables.first_offset(if front < log_begins { log_begins } else { 0 });
+        let log_begins = restored.base.next_offset;
+        let archive_end = tables.archive.latest().list().front;
+        let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { 0 });
         // Discard the list of dropped streams that the replay of the log has produced. The node
         // already reported those streams to the operator before it restarted.
         drop(tables.streams.take_dropped());
         sessions.commit(commit);
         members.commit(commit);
+
         // An embedded state machine replays the log from its first entry, so none of the log's
         // entries counts as applied yet.
         let applied = if config.state_machine { restored.base.index } else { commit };
@@ -179,6 +183,7 @@ impl Replica {
                 config,
             },
         };
+
         if let Some(checkpoint) = &restored.checkpoint {
             replica.checkpoints.note_size(checkpoint.state.len(), &replica.tables);
         }
@@ -220,16 +225,19 @@ impl Replica {
         if self.divergence.ignores(&self.ctx, now.tick, from) {
             return;
         }
+
         let report = match &message {
             Message::Report { term, report } => Some((*term, report.clone())),
             _ => None,
         };
         self.stage_timer.received(from, &message, now.tick);
+
         let is_acknowledgement = matches!(message, Message::AppendReply { .. });
         self.ctx.core.receive(now.tick, from, message);
         if is_acknowledgement {
             self.slow_leader.on_acknowledgement(&self.ctx.core, now.tick);
         }
+
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
             self.reports.receive(&self.ctx, now, from, report);
             self.watch_space(now.tick);
@@ -243,12 +251,14 @@ impl Replica {
         if self.divergence.ignores(&self.ctx, now.tick, from) || self.installs.is_installing() {
             return;
         }
+
         self.recovery.on_append(&head);
         let mut entries = match check_append(&self.ctx.log, &head, &frames) {
             Ok(entries) => entries,
             Err(Refused::Diverged(index)) => return self.divergence.begin(&mut self.ctx, now.tick, index, from),
             Err(Refused::Malformed(reason)) => return self.ctx.alarm(Alarm::BadAppend { peer: from, reason }),
         };
+
         entries.truncate(self.ctx.disk.frames_with_room(&self.ctx.log, &frames));
         self.stash = frames.into();
         self.ctx.core.receive_append(now.tick, from, head, entries);
@@ -279,6 +289,7 @@ impl Replica {
                 After::Installed => self.on_installed(now, report.saved),
             }
         }
+
         let ctx = &mut self.ctx;
         ctx.disk.settle_durable(ctx.log.last().index);
         if ctx.disk.is_full {
@@ -287,6 +298,7 @@ impl Replica {
             ctx.core.set_disk_full(now.tick, true);
             self.drain_core(now);
         }
+
         let ctx = &mut self.ctx;
         while let Some((to, message)) = ctx.disk.next_message(report.sequence) {
             ctx.effects.push_back(Effect::Send { to, message });
@@ -425,12 +437,14 @@ impl Replica {
                 break;
             }
         }
+
         self.membership_change.note_growth(&self.ctx, now.tick);
         self.reports.maybe_greet(&mut self.ctx, now);
         self.advance_readable(now);
         if self.recovery.maybe_end(&mut self.ctx) {
             self.update_abstention(now);
         }
+
         self.drain_core(now);
         for (request, answer) in std::mem::take(&mut self.ctx.replies.ready) {
             self.ctx.answer(request, answer);
@@ -448,8 +462,9 @@ impl Replica {
         match output {
             Output::Send { to, message } => ctx.effects.push_back(Effect::Send { to, message }),
             Output::SendAfterPersist { to, message } => {
-                let message = ctx.disk.hold(to, message);
-                ctx.effects.extend(message.map(|message| Effect::Send { to, message }));
+                if let Some(message) = ctx.disk.hold(to, message) {
+                    ctx.effects.push_back(Effect::Send { to, message });
+                }
             }
             Output::Persist(write) => self.persist(now, &write),
             Output::Append { to, prev, first, last, max_bytes, commit, request, epoch, term } => {
@@ -458,6 +473,7 @@ impl Replica {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 self.sender.send(ctx, now.tick, Append { to, head, first: first.0, last: last.0, max_bytes });
             }
+
             Output::Commit { up_to } => {
                 ctx.committed = up_to.0;
                 self.journal.note_members(&ctx.members, up_to.0, now.tick);
@@ -470,6 +486,7 @@ impl Replica {
                 self.on_role(role, term, leader);
                 self.update_abstention(now);
             }
+
             Output::ReadReady { id, index } => {
                 ctx.replies.round_confirmed(id, index.0, ctx.committed);
                 self.leases.round_confirmed(ctx, self.tables.locks.latest(), now.tick, id);
@@ -487,23 +504,8 @@ impl Replica {
                 self.recovery.handed_over();
                 self.update_abstention(now);
             }
-            Output::Alarm(alarm) => {
-                let alarm = match alarm {
-                    graven_raft::Alarm::DiskStalled { since } => {
-                        Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 }
-                    }
-                    graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
-                    graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
-                        Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
-                    }
-                    graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
-                    graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },
-                    graven_raft::Alarm::Diverged { from, index, .. } => {
-                        return self.divergence.begin(ctx, now.tick, index.0, from);
-                    }
-                };
-                ctx.alarm(alarm);
-            }
+            Output::Alarm(alarm) => self.on_alarm(now, alarm),
+
             Output::SnapshotNeeded { to } => {
                 self.installs.needed_by(to, now.tick);
                 self.make_offers(now);
@@ -515,6 +517,22 @@ impl Replica {
                 }
             }
         }
+    }
+
+    fn on_alarm(&mut self, now: Now, alarm: graven_raft::Alarm) {
+        let alarm = match alarm {
+            graven_raft::Alarm::DiskStalled { since } => Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 },
+            graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
+            graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
+                Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
+            }
+            graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
+            graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },
+            graven_raft::Alarm::Diverged { from, index, .. } => {
+                return self.divergence.begin(&mut self.ctx, now.tick, index.0, from);
+            }
+        };
+        self.ctx.alarm(alarm);
     }
 
     fn on_role(&mut self, role: Role, term: Term, leader: Option<NodeId>) {
@@ -537,6 +555,7 @@ impl Replica {
             self.membership_change.growth.forget();
             self.idle_time.begins(self.ctx.log.last().timestamp_ms);
         }
+
         self.reports.forget();
         self.ctx.effects.push_back(Effect::Role { role, term, leader });
     }
@@ -558,8 +577,8 @@ impl Replica {
         let mut frames = Vec::new();
         if let Some(range) = &write.entries {
             for index in range.start().0..=range.end().0 {
-                let (frame, fresh) = self.frame_for(index, write.term, now);
-                if fresh {
+                let (frame, is_unapplied) = self.frame_for(index, write.term, now);
+                if is_unapplied {
                     // The error is ignored: the frame was validated on receipt. A frame that fails
                     // to decode nevertheless comes from a faulty peer, and changes no session.
                     let _ = apply_to_sessions(&mut self.sessions, &frame);
@@ -570,6 +589,7 @@ impl Replica {
                 if let Ok(Some(members)) = members_of(&frame) {
                     self.ctx.members.push(index, members);
                 }
+
                 self.ctx.space.note_entry(index, frame.encoded_len(), &self.tables);
                 self.membership_change.growth.grew(frame.encoded_len());
                 self.checkpoints.grown += frame.encoded_len() as u64;
@@ -577,6 +597,7 @@ impl Replica {
                 frames.push(frame);
             }
         }
+
         let ctx = &mut self.ctx;
         let bytes = frames.iter().map(Frame::encoded_len).sum();
         let first = write.entries.as_ref().map(|range| range.start().0);
@@ -599,6 +620,7 @@ impl Replica {
         {
             return (frame.clone(), !self.ctx.leads());
         }
+
         assert!(self.ctx.leads(), "an entry at {index} without its bytes");
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let last = self.ctx.log.last();
@@ -619,6 +641,7 @@ impl Replica {
             count: 0,
             timestamp_ms: timestamp(&self.ctx, &self.reports, now),
         };
+
         let body = Body::from_chunks(vec![entry.body.into()]);
         let crc = body.crc();
         let index = self.propose_frame(now, Frame::seal(spec, last.chain, body, crc), entry.membership)?;
@@ -638,6 +661,7 @@ impl Replica {
         let index = header.index;
         let id = self.ctx.core.propose(now.tick, entry_meta(header.kind, frame.encoded_len(), membership))?;
         assert_eq!(id.index.0, index, "the core's log and the replica's differ");
+
         self.stash.clear();
         self.stash.push_back(frame);
         Ok(index)
@@ -654,21 +678,26 @@ impl Replica {
             }
             return true;
         }
+
         if !self.membership_change.is_asking()
             && let Some(members) = self.feature_levels.raised(&self.ctx, now.tick)
         {
             return self.propose_members(now, &members).is_ok();
         }
+
         if let Some((snapshot, entry)) = self.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables) {
             let Ok(index) = self.propose(now, entry) else { return false };
             self.snapshot_files.committed(&mut self.ctx, index, snapshot);
             return true;
         }
-        let trim = next_completion(&self.ctx, &self.reports, &self.tables);
-        let trim = trim.or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins));
-        let trim = trim.or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables));
-        let trim = trim.or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now));
-        trim.or_else(|| self.next_timeouts(now)).is_some_and(|entry| self.propose(now, entry).is_ok())
+
+        let entry = next_completion(&self.ctx, &self.reports, &self.tables)
+            .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
+            .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
+            .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now))
+            .or_else(|| self.next_timeouts(now));
+        let Some(entry) = entry else { return false };
+        self.propose(now, entry).is_ok()
     }
 
     /// Proposes a membership entry, which takes effect as soon as it is in the log.
@@ -686,16 +715,19 @@ impl Replica {
             ctx.core.applied(now.tick, Index(readable));
         }
         ctx.log.shrink(ctx.disk.durable);
+
         let at = ctx.log.readable();
         // Discard the session table's undo records only up to the last entry that is both committed
         // and durable on this node, even if the commit index is higher. A checkpoint must be able
         // to roll the session table back to that entry.
         self.sessions.commit(at.index);
+
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
         self.checkpoints.first_staged = self.tables.transactional_ids.visible().first_needed();
         self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
         self.journal.look(now.tick);
+
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
         if !self.installs.is_installing() {
             self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);
@@ -705,13 +737,13 @@ impl Replica {
             );
             self.checkpoints.maybe_release(ctx, &mut self.pins, needed, now.tick);
         }
+
         self.proposals.window.readable(at.index, now.tick);
         ctx.replies.readable(at.index, at.next_offset);
     }
 
     fn make_offers(&mut self, now: Now) {
-        let followers = (&mut self.pins, &mut self.lags);
-        self.installs.make_offers(&mut self.ctx, &self.checkpoints, followers, now.tick);
+        self.installs.make_offers(&mut self.ctx, &self.checkpoints, &mut self.pins, &mut self.lags, now.tick);
     }
 
     /// Handles the end of the disk job that installs a leader's checkpoint. Either the log now
@@ -721,6 +753,7 @@ impl Replica {
         let base = base_of(&checkpoint);
         let saved = saved.has(base.index.0);
         self.installs.note_room(&mut self.ctx, base.index.0, saved, now.tick);
+
         if saved {
             self.start_anew(now, &checkpoint, state, base);
         } else {
@@ -755,11 +788,13 @@ impl Replica {
         self.tables.replace(state.tables);
         self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(first_offset));
         self.sessions = state.sessions;
+
         self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
         self.snapshot_files.doubt();
         self.checkpoints.installed(checkpoint);
         self.checkpoints.note_size(checkpoint.state.len(), &self.tables);
         self.stash.clear();
+
         let ctx = &mut self.ctx;
         ctx.log = LogView::new(mark, ctx.config.ring_bytes);
         ctx.members.replace(state.members_index, state.members);
@@ -768,6 +803,7 @@ impl Replica {
         if !ctx.config.state_machine {
             ctx.applied = mark.index;
         }
+
         let members = ctx.members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
         ctx.core.installed(now.tick, base, members.collect());
         while let Some(output) = self.ctx.core.poll() {

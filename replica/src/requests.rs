@@ -52,6 +52,7 @@ impl Replica {
             };
             return self.ctx.answer(request, answer);
         }
+
         if header.count == 0 || header.session.is_some() != header.sequence.is_some() {
             return self.ctx.answer(request, Err(Rejection::Malformed));
         }
@@ -66,6 +67,7 @@ impl Replica {
         {
             return self.ctx.answer(request, Err(failure.into()));
         }
+
         self.proposals.push(client, Proposal::Append(request, group));
     }
 
@@ -161,6 +163,7 @@ impl Replica {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
         }
+
         let next = if self.membership_change.is_asking() {
             Err(Rejection::MembersChanging)
         } else {
@@ -198,6 +201,7 @@ impl Replica {
         if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(FENCE_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
         }
+
         let index = self.ctx.log.last().index + 1;
         self.sessions.set_fence(index, fence);
         match self.propose(now, ControlEntry::new(Kind::Session, encode_fence(fence))) {
@@ -230,6 +234,7 @@ impl Replica {
                 )
             }),
         };
+
         let rejection = rejection.map(|message| Rejection::refused(ErrorCode::Conflict, message));
         self.change_tokens(now, request, rejection, &TokenCommand::Add(name, token));
     }
@@ -263,6 +268,7 @@ impl Replica {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
         }
+
         let next_offset = self.ctx.log.last().next_offset;
         let first_offset = self.tables.trims.latest().first_offset;
         if before > next_offset {
@@ -287,27 +293,43 @@ impl Replica {
         if self.ctx.feature_level() < SHARES_LEVEL {
             by.owner = Owner::default();
         }
-        let refused = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !command.frees_space());
-        let refused = refused.or_else(|| self.ctx.below_level(command.level()));
-        let refused = refused.or_else(|| self.ctx.space.admit(command.demand()).err());
-        let refused = refused.or_else(|| self.ctx.space.ration(&by, command.demand(), now.tick).err());
-        match refused.map_or_else(|| command.enqueue(self.proposals.commands.of::<C>(), request, by), Err) {
+
+        match self.enqueue(now, request, by, command) {
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
             Ok(()) => self.settle(now),
         }
     }
 
-    /// Requests a list of up to `most` streams that hold more records than their retention policy
-    /// allows. The answer is a [`DueStreams`], based on this node's clock and tables.
+    /// Queues `command`, if leadership, feature level and disk space allow it.
+    fn enqueue<C: Command>(
+        &mut self,
+        now: Now,
+        request: RequestId,
+        by: Submitter,
+        command: C,
+    ) -> Result<(), Rejection> {
+        let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !command.frees_space());
+        if let Some(rejection) = refusal.or_else(|| self.ctx.below_level(command.level())) {
+            return Err(rejection);
+        }
+
+        self.ctx.space.admit(command.demand())?;
+        self.ctx.space.ration(&by, command.demand(), now.tick)?;
+        command.enqueue(self.proposals.commands.of::<C>(), request, by)
+    }
+
+    /// Requests a list of up to `max_streams` streams that hold more records than their retention
+    /// policy allows. The answer is a [`DueStreams`], based on this node's clock and tables.
     /// [`crate::streams::trim`] then plans the trims of those streams.
-    pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
+    pub fn due_streams(&mut self, now: Now, request: RequestId, max_streams: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
         let slowest = Slowest::new(&self.tables.streams, self.tables.stream_cursors.visible());
         let expired_before = self.expired_before();
-        let mut streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), &slowest, most);
+
+        let mut streams = self.tables.streams.due(time_ms.unwrap_or(0), log_first, &slowest, max_streams);
         if expired_before > log_first {
-            let room = most - streams.len();
+            let room = max_streams - streams.len();
             streams
                 .extend(self.tables.streams.all().filter(|row| has_expired(row, expired_before)).take(room).cloned());
         }
@@ -330,17 +352,21 @@ impl Replica {
         self.ctx.space.archive_bytes = report.local_bytes;
 
         let removals = holders::removals(&self.ctx, &self.tables, &report);
-        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report)
-            && removals.is_none_or(|removals| self.propose(now, removals).is_ok())
-        {
-            // If the proposal fails, the next leader will plan the same change to the archive
-            // again.
-            let _ = self.propose(now, entry);
+        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
+            let are_removals_logged = match removals {
+                Some(removals) => self.propose(now, removals).is_ok(),
+                None => true,
+            };
+            if are_removals_logged {
+                // If the proposal fails, the next leader will plan the same change to the archive
+                // again.
+                let _ = self.propose(now, entry);
+            }
         }
         self.settle(now);
     }
 
-    /// Proposes a command of the bucket's keeper, if this node still leads in `term`.
+    /// Proposes a command of the bucket's uploader, if this node still leads in `term`.
     pub fn bucket_kept(&mut self, now: Now, term: u64, command: BucketCommand) {
         if let Some(entry) = command.entry(&self.ctx, &self.tables, term) {
             let _ = self.propose(now, entry);
@@ -348,8 +374,9 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Keeps the entries after the index `after` for the bucket, unless the disk is full or they
-    /// have more than `checkpoints_max` checkpoints that could be deleted.
+    /// Keeps the entries after the index `after` until they are uploaded to the bucket. The hold
+    /// gives way if the disk is full, or if it would keep more than `checkpoints_max` checkpoints
+    /// from being deleted.
     pub fn hold_log(&mut self, now: Now, after: u64, checkpoints_max: usize) {
         self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
         self.settle(now);
@@ -392,6 +419,7 @@ impl Replica {
             let entry = ControlEntry::new(Kind::Snapshot, command);
             self.propose(now, entry).map_err(|error| self.ctx.not_proposed(&error))
         });
+
         match offered {
             Ok(_) => self.snapshot_files.offered(&mut self.reports, snapshot.id, name, request),
             Err(rejection) => {

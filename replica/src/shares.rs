@@ -44,7 +44,8 @@ impl Owner {
 pub struct Submitter {
     pub(crate) name: Arc<str>,
     pub(crate) owner: Owner,
-    /// Whether the caller's cursors may make a stream delete the records that were read.
+    /// Whether the caller may cause deletions by moving a cursor, in a stream that keeps its
+    /// records only until they are read.
     pub(crate) may_consume: bool,
 }
 
@@ -61,7 +62,7 @@ impl Submitter {
         Submitter { name, owner, may_consume: true }
     }
 
-    /// Marks a caller that may only read, and was granted no cursor by name.
+    /// Marks the caller as read-only: it may not write, and its access rights name no cursor.
     #[must_use]
     pub fn read_only(self) -> Submitter {
         Submitter { may_consume: false, ..self }
@@ -123,7 +124,8 @@ impl Capacity {
     /// The client would exceed its quota. The error has the code `conflict`, and the details
     /// `share` and `caller`.
     pub fn check(self, name: &str, used: usize, own: usize) -> Result<(), Failure> {
-        let (Capacity { limit, of }, share) = (self, self.limit / 16);
+        let Capacity { limit, of } = self;
+        let share = limit / 16;
         if !self.is_scarce(used) || own <= share {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use graven_raft::{Core, NodeId, Tick};
 use graven_wal::{Disk, LogReader};
 
-use crate::append::sessions::Placed;
+use crate::append::sessions::{Placed, SessionsFootprint};
 use crate::append::stage_times::Stages;
 use crate::archive::table::FileList;
 use crate::archive::{ArchiveTask, RecordReader};
@@ -147,7 +147,8 @@ impl Replica {
     /// stop. Returns the cluster's feature level and the highest level that this node supports.
     #[must_use]
     pub fn outgrown(&self) -> Option<(u32, u32)> {
-        let (in_force, known) = (self.feature_level(), self.feature_levels.known);
+        let in_force = self.feature_level();
+        let known = self.feature_levels.known;
         (in_force > known).then_some((in_force, known))
     }
 
@@ -176,7 +177,7 @@ impl Replica {
         ArchiveTask::of(&self.ctx, &self.tables, until)
     }
 
-    /// The work for the keeper of the bucket; `None` unless this node leads and may upload.
+    /// The next task for the bucket's uploader; `None` unless this node leads and may upload.
     #[must_use]
     pub fn bucket_task(&self) -> Option<BucketTask> {
         BucketTask::of(&self.ctx, &self.tables, &self.checkpoints.kept)
@@ -355,8 +356,7 @@ impl Replica {
     #[must_use]
     pub fn footprint(&self) -> Footprint {
         let ctx = &self.ctx;
-        let (ring_bytes, tail_bytes, marks) = ctx.log.footprint();
-        let (sessions, results, undo) = self.sessions.footprint();
+        let SessionsFootprint { sessions, results, undo } = self.sessions.footprint();
         let (jobs, held) = ctx.disk.len();
         Footprint {
             intake: self.proposals.len(),
@@ -367,9 +367,9 @@ impl Replica {
             transfers: self.transfers.len(),
             undrained: ctx.effects.len() + ctx.replies.ready.len(),
             stash: self.stash.len(),
-            ring_bytes,
-            tail_bytes,
-            marks,
+            ring_bytes: ctx.log.ring_bytes(),
+            tail_bytes: ctx.log.tail_bytes(),
+            marks: ctx.log.tail_len(),
             sessions,
             results,
             keys: self.sessions.keys().len(),

@@ -61,6 +61,7 @@ impl TestNode {
     pub(crate) fn open(disk: &SimDisk, now: Now) -> TestNode {
         let (wal, recovered) = Wal::open(disk.clone(), options()).expect("opens");
         let (restored, _) = restore::restore(disk, &recovered, &wal.reader()).expect("a whole log");
+
         let config = ReplicaConfig {
             raft: graven_raft::Config::new(NodeId(1), 1),
             ring_bytes: 1 << 20,
@@ -71,13 +72,14 @@ impl TestNode {
             retention: Retention::default(),
             level_wait: std::time::Duration::ZERO,
         };
+
         let reader = wal.reader();
         let frames = (restored.next_index()..=recovered.last_index)
             .map(|index| Ok::<_, Box<dyn std::error::Error>>(reader.frame(index)?));
         let mut replica = Replica::new(config, &restored, frames, now).expect("a whole log");
         replica.knows_level(replica.feature_level());
-        let (jobs, answers, written) = (VecDeque::new(), Vec::new(), Vec::new());
-        let mut node = TestNode { replica, wal, now, jobs, answers, written };
+
+        let mut node = TestNode { replica, wal, now, jobs: VecDeque::new(), answers: Vec::new(), written: Vec::new() };
         while !node.replica.leads() {
             let due = node.replica.next_deadline().expect("an election is due");
             node.now.tick = node.now.tick.max(due);
@@ -118,6 +120,7 @@ impl TestNode {
                     _ => {}
                 }
             }
+
             if self.jobs.is_empty() && replies.is_empty() {
                 return;
             }

@@ -16,18 +16,18 @@ use graven_raft::Tick;
 
 use crate::append::fair_queue::{Ahead, TURN_BYTES};
 
-/// After two different clients have appended, the limit on uncommitted bytes for a shared log
-/// applies for this long. The time is long enough to notice a client that appends once a second.
+/// How long [`SHARED_BYTES`] applies after two different clients have appended. This is long enough
+/// to notice a client that appends once a second.
 const SHARED_US: u64 = 2_000_000;
 /// Limit on the uncommitted bytes while several clients append. It equals the maximum size of an
 /// entry that batches several appends.
 const SHARED_BYTES: usize = 256 << 10;
 /// A client must pause after appending a large log entry, for as long as that entry took to commit.
 /// This constant caps the pause, which matters if the disk hung for seconds.
-const REST_MAX_US: u64 = 20_000;
+const PAUSE_MAX_US: u64 = 20_000;
 /// Maximum number of uncommitted log entries whose size and proposal time are tracked. There are
 /// rarely more than a few.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Limits the uncommitted bytes while several clients append, so that no client delays the others
 /// much.
@@ -35,20 +35,20 @@ const UNDER_WAY_MAX: usize = 64;
 pub(crate) struct AppendWindow {
     last_client: Option<u64>,
     /// Whether two consecutive appends came from different clients since the last call of
-    /// [`AppendWindow::look`].
-    another: bool,
+    /// [`AppendWindow::update`].
+    has_several_clients: bool,
     shared_until: Tick,
     /// Bytes that a long path to the quorum holds without queueing; 0 on a LAN.
     wire_bytes: usize,
     /// Log entries that are proposed, but not yet committed and durable on this node.
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<InFlight>,
     /// End of the pause that follows a large entry. Until then, clients that exceeded their
     /// round-robin byte quota may not append.
-    rest_until: Option<Tick>,
+    paused_until: Option<Tick>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct UnderWay {
+struct InFlight {
     index: u64,
     since: Tick,
     /// The client whose bytes in flight include this log entry. The entry may also contain appends
@@ -66,14 +66,15 @@ impl AppendWindow {
     }
 
     pub(crate) fn arrives(&mut self, client: u64) {
-        self.another |= self.last_client.replace(client).is_some_and(|last| last != client);
+        let previous = self.last_client.replace(client);
+        self.has_several_clients |= previous.is_some_and(|previous| previous != client);
     }
 
     /// Ends the pause of heavy clients if it has expired, and records whether several clients are
     /// appending. Call this method before [`AppendWindow::limit`].
-    pub(crate) fn look(&mut self, now: Tick) {
-        self.rest_until = self.rest_until.filter(|until| now < *until);
-        if std::mem::take(&mut self.another) {
+    pub(crate) fn update(&mut self, now: Tick) {
+        self.paused_until = self.paused_until.filter(|until| now < *until);
+        if std::mem::take(&mut self.has_several_clients) {
             self.shared_until = now.after(SHARED_US);
         }
     }
@@ -84,8 +85,8 @@ impl AppendWindow {
     }
 
     /// The time until which clients that sent more than their round-robin share must wait, if any.
-    pub(crate) fn rests_until(&self) -> Option<Tick> {
-        self.rest_until
+    pub(crate) fn paused_until(&self) -> Option<Tick> {
+        self.paused_until
     }
 
     /// The limit on uncommitted bytes that applies to the append `next`, if any.
@@ -93,7 +94,7 @@ impl AppendWindow {
     /// A client with less than [`TURN_BYTES`] in flight is exempt. Such a client delays nobody, and
     /// waiting for other clients' entries would double its latency.
     pub(crate) fn limit_for(&self, now: Tick, next: Option<Ahead>) -> Option<usize> {
-        let is_light = |next: Ahead| self.under_way_of(next.client) + next.bytes < TURN_BYTES;
+        let is_light = |next: Ahead| self.bytes_in_flight(next.client) + next.bytes < TURN_BYTES;
         self.limit(now).filter(|_| !next.is_some_and(is_light))
     }
 
@@ -102,20 +103,20 @@ impl AppendWindow {
     /// entry. Later appends must fit within the limit on uncommitted bytes.
     pub(crate) fn is_due(&self, now: Tick, next: Ahead, proposed: usize) -> bool {
         match proposed {
-            0 => self.rest_until.is_none() || !next.owes,
+            0 => self.paused_until.is_none() || !next.is_over_quota,
             _ => self.limit(now).is_none_or(|limit| proposed + next.bytes <= limit),
         }
     }
 
     /// Total size of the entries in flight that are charged to `client`.
-    fn under_way_of(&self, client: u64) -> usize {
-        self.under_way.iter().filter(|entry| entry.client == client).map(|entry| entry.bytes).sum()
+    fn bytes_in_flight(&self, client: u64) -> usize {
+        self.in_flight.iter().filter(|entry| entry.client == client).map(|entry| entry.bytes).sum()
     }
 
     /// Records that the entry at `index` is in flight, and charges its bytes to `client`.
-    pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), now: Tick) {
-        if self.under_way.len() < UNDER_WAY_MAX {
-            self.under_way.push_back(UnderWay { index, since: now, client, bytes });
+    pub(crate) fn proposed(&mut self, index: u64, client: u64, bytes: usize, now: Tick) {
+        if self.in_flight.len() < IN_FLIGHT_MAX {
+            self.in_flight.push_back(InFlight { index, since: now, client, bytes });
         }
     }
 
@@ -123,17 +124,17 @@ impl AppendWindow {
     /// those entries was large and several clients are appending, the clients that exceeded their
     /// byte quota must pause, so that the other clients can append.
     pub(crate) fn readable(&mut self, index: u64, now: Tick) {
-        while let Some(entry) = self.under_way.front().copied().filter(|entry| entry.index <= index) {
-            self.under_way.pop_front();
+        while let Some(entry) = self.in_flight.front().copied().filter(|entry| entry.index <= index) {
+            self.in_flight.pop_front();
             if entry.bytes > TURN_BYTES && now < self.shared_until && self.wire_bytes == 0 {
-                self.rest_until = Some(now.after(now.since(entry.since).min(REST_MAX_US)));
+                self.paused_until = Some(now.after(now.since(entry.since).min(PAUSE_MAX_US)));
             }
         }
     }
 
     pub(crate) fn forget(&mut self) {
-        self.under_way.clear();
-        self.rest_until = None;
+        self.in_flight.clear();
+        self.paused_until = None;
     }
 }
 
@@ -146,10 +147,10 @@ mod tests {
         let mut window = AppendWindow::default();
         window.arrives(1);
         window.arrives(1);
-        window.look(Tick(6));
+        window.update(Tick(6));
         assert_eq!(window.limit(Tick(7)), None);
         window.arrives(2);
-        window.look(Tick(8));
+        window.update(Tick(8));
         assert_eq!(window.limit(Tick(9)), Some(SHARED_BYTES));
         assert_eq!(window.limit(Tick(8 + SHARED_US)), None);
     }
@@ -160,14 +161,14 @@ mod tests {
         let mut after = |clients: [u64; 2], bytes, took_us| {
             let now = Tick(10 * SHARED_US + window.shared_until.0);
             clients.into_iter().for_each(|client| window.arrives(client));
-            window.look(now);
-            window.proposed(1, (clients[1], bytes), now);
+            window.update(now);
+            window.proposed(1, clients[1], bytes, now);
             window.readable(1, now.after(took_us));
-            window.rests_until().map(|until| until.since(now.after(took_us)))
+            window.paused_until().map(|until| until.since(now.after(took_us)))
         };
         assert_eq!(after([1, 2], 512 << 10, 3000), Some(3000));
         assert_eq!(after([1, 2], 512 << 10, 3_000_000), None, "nobody else appended for long");
-        assert_eq!(after([1, 2], 512 << 10, 1_000_000), Some(REST_MAX_US));
+        assert_eq!(after([1, 2], 512 << 10, 1_000_000), Some(PAUSE_MAX_US));
         assert_eq!(after([1, 2], 200, 3000), None, "small entries hold up nobody");
         assert_eq!(after([2, 2], 512 << 10, 3000), None, "a client alone goes on");
     }
@@ -175,28 +176,31 @@ mod tests {
     #[test]
     fn a_small_append_neither_waits_for_a_large_one_nor_takes_one_along() {
         let (mut window, now) = (AppendWindow::default(), Tick(7));
-        let next = |client, bytes| Ahead { client, bytes, owes: false };
+        let next = |client, bytes| Ahead { client, bytes, is_over_quota: false };
         let (greedy, small) = (next(1, 512 << 10), next(2, 200));
         assert!(
             window.is_due(now, greedy, 200) && window.limit_for(now, Some(greedy)).is_none(),
             "alone it has no bound"
         );
         [1, 2].into_iter().for_each(|client| window.arrives(client));
-        window.look(now);
+        window.update(now);
         assert!(window.is_due(now, greedy, 0) && !window.is_due(now, greedy, 200) && window.is_due(now, small, 200));
-        window.proposed(1, (1, 512 << 10), now);
+        window.proposed(1, 1, 512 << 10, now);
         assert_eq!(
             (window.limit_for(now, Some(greedy)), window.limit_for(now, Some(small))),
             (Some(SHARED_BYTES), None)
         );
         // The limit on uncommitted bytes also applies to a client with only small appends, once its
         // appends in flight add up to `TURN_BYTES`.
-        window.proposed(2, (2, TURN_BYTES), now);
+        window.proposed(2, 2, TURN_BYTES, now);
         assert_eq!(window.limit_for(now, Some(small)), Some(SHARED_BYTES));
         // After the large append is committed, only the client that sent it has to pause.
         window.readable(1, Tick(3007));
-        assert!(!window.is_due(Tick(3007), Ahead { owes: true, ..greedy }, 0) && window.is_due(Tick(3007), small, 0));
-        window.look(Tick(6007));
-        assert!(window.is_due(Tick(6007), Ahead { owes: true, ..greedy }, 0));
+        assert!(
+            !window.is_due(Tick(3007), Ahead { is_over_quota: true, ..greedy }, 0)
+                && window.is_due(Tick(3007), small, 0)
+        );
+        window.update(Tick(6007));
+        assert!(window.is_due(Tick(6007), Ahead { is_over_quota: true, ..greedy }, 0));
     }
 }

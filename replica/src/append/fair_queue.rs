@@ -20,93 +20,100 @@ const OVERHEAD_BYTES: i64 = 512;
 /// client's items in order.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
-    lanes: BTreeMap<u64, Lane<T>>,
+    flows: BTreeMap<u64, Flow<T>>,
     /// Clients with queued items; the first one is served next.
     order: VecDeque<u64>,
     len: usize,
     bytes: usize,
 }
 
+/// One client's queued items.
 #[derive(Debug)]
-struct Lane<T> {
+struct Flow<T> {
+    /// Each item with its size in bytes.
     queue: VecDeque<(T, usize)>,
     /// Bytes that the client may still send in its round-robin turn; negative if it sent more.
     credit: i64,
 }
 
+/// Describes the item that is served next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ahead {
     pub(crate) client: u64,
     pub(crate) bytes: usize,
     /// Whether the client has exceeded its round-robin share, and is next only because no other
     /// client is waiting.
-    pub(crate) owes: bool,
+    pub(crate) is_over_quota: bool,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> FairQueue<T> {
-        FairQueue { lanes: BTreeMap::new(), order: VecDeque::new(), len: 0, bytes: 0 }
+        FairQueue { flows: BTreeMap::new(), order: VecDeque::new(), len: 0, bytes: 0 }
     }
 }
 
 impl<T> FairQueue<T> {
-    pub(crate) fn push(&mut self, client: u64, thing: T, bytes: usize) {
-        let lane = self.lanes.entry(client).or_insert_with(|| {
+    pub(crate) fn push(&mut self, client: u64, item: T, bytes: usize) {
+        let flow = self.flows.entry(client).or_insert_with(|| {
             self.order.push_back(client);
-            Lane { queue: VecDeque::new(), credit: TURN }
+            Flow { queue: VecDeque::new(), credit: TURN }
         });
-        lane.queue.push_back((thing, bytes));
+        flow.queue.push_back((item, bytes));
+
         self.len += 1;
         self.bytes += bytes;
-        self.settle();
+        self.refill_credit();
     }
 
     pub(crate) fn front(&self) -> Option<&T> {
-        let lane = self.lanes.get(self.order.front()?)?;
-        lane.queue.front().map(|(thing, _)| thing)
+        let flow = self.flows.get(self.order.front()?)?;
+        flow.queue.front().map(|(item, _)| item)
     }
 
     pub(crate) fn ahead(&self) -> Option<Ahead> {
         let client = *self.order.front()?;
-        let lane = self.lanes.get(&client)?;
-        let (_, bytes) = lane.queue.front()?;
-        Some(Ahead { client, bytes: *bytes, owes: lane.credit <= 0 })
+        let flow = self.flows.get(&client)?;
+        let (_, bytes) = flow.queue.front()?;
+        Some(Ahead { client, bytes: *bytes, is_over_quota: flow.credit <= 0 })
     }
 
     pub(crate) fn pop(&mut self) -> Option<T> {
         let client = *self.order.front()?;
-        let lane = self.lanes.get_mut(&client)?;
-        let (thing, bytes) = lane.queue.pop_front()?;
+        let flow = self.flows.get_mut(&client)?;
+        let (item, bytes) = flow.queue.pop_front()?;
         self.len -= 1;
         self.bytes -= bytes;
-        if lane.credit <= 0 {
+
+        if flow.credit <= 0 {
             // No other client is waiting, so reset this client's byte quota. If another client
             // arrives, this client is then charged only for the current item.
-            lane.credit = TURN;
+            flow.credit = TURN;
         }
-        lane.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;
-        if lane.queue.is_empty() {
+        flow.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;
+
+        if flow.queue.is_empty() {
             // The client has nothing queued, so drop its state, even if it has overdrawn its byte
             // quota. That is fair: its next item starts at the back of the round-robin order.
-            self.lanes.remove(&client);
+            self.flows.remove(&client);
             self.order.pop_front();
-        } else if lane.credit <= 0 {
+        } else if flow.credit <= 0 {
             self.order.rotate_left(1);
         }
-        self.settle();
-        Some(thing)
+
+        self.refill_credit();
+        Some(item)
     }
 
     /// Gives each client in rotation the byte quota of one turn, until the client at the front of
     /// the queue has a positive quota. For a client that overdrew its quota by 16 MiB, this takes a
     /// thousand cheap iterations.
-    fn settle(&mut self) {
+    fn refill_credit(&mut self) {
         while self.order.len() > 1
-            && let Some(lane) = self.order.front().and_then(|client| self.lanes.get_mut(client))
-            && lane.credit <= 0
+            && let Some(flow) = self.order.front().and_then(|client| self.flows.get_mut(client))
+            && flow.credit <= 0
         {
-            lane.credit += TURN;
-            if lane.credit <= 0 {
+            flow.credit += TURN;
+            if flow.credit <= 0 {
                 self.order.rotate_left(1);
             }
         }
@@ -122,10 +129,11 @@ impl<T> FairQueue<T> {
 
     /// Removes all items, grouped by client.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<T> {
-        let lanes = std::mem::take(&mut self.lanes);
+        let flows = std::mem::take(&mut self.flows);
         self.order.clear();
-        (self.len, self.bytes) = (0, 0);
-        lanes.into_values().flat_map(|lane| lane.queue).map(|(thing, _)| thing)
+        self.len = 0;
+        self.bytes = 0;
+        flows.into_values().flat_map(|flow| flow.queue).map(|(item, _)| item)
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct GroupCommit {
     now: Tick,
     waiting: usize,
     /// Number of consecutive waits for more appends that timed out with few arrivals.
-    vain_waits: u32,
+    failed_waits: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,24 +49,28 @@ struct Arrivals {
 impl GroupCommit {
     /// Updates the timers of group commit. `waiting` is the number of queued appends.
     pub(crate) fn count(&mut self, now: Tick, waiting: usize) {
-        let came = waiting.saturating_sub(self.waiting);
-        (self.now, self.waiting) = (now, waiting);
+        let new_appends = waiting.saturating_sub(self.waiting);
+        self.now = now;
+        self.waiting = waiting;
+
         let Some(Wait { until, arrivals }) = &mut self.wait else { return };
         let Some(Arrivals { expected, arrived, since }) = arrivals else {
             self.wait = self.wait.filter(|wait| now < wait.until);
             return;
         };
+
         if now >= *until {
             // Count the wait for more appends as a failure only if it delayed an append that was
             // already queued.
-            if waiting > came {
-                self.vain_waits = if 2 * *arrived < *expected { self.vain_waits.saturating_add(1) } else { 0 };
+            if waiting > new_appends {
+                self.failed_waits = if 2 * *arrived < *expected { self.failed_waits.saturating_add(1) } else { 0 };
             }
             self.wait = None;
-        } else if *arrived + came >= *expected - *expected / 8 {
-            (self.wait, self.vain_waits) = (None, 0);
-        } else if came > 0 {
-            *arrived += came;
+        } else if *arrived + new_appends >= *expected - *expected / 8 {
+            self.wait = None;
+            self.failed_waits = 0;
+        } else if new_appends > 0 {
+            *arrived += new_appends;
             *until = now.after(ARRIVAL_WAIT_US).min(since.after(ARRIVALS_WAIT_MAX_US));
         }
     }
@@ -97,8 +101,11 @@ impl GroupCommit {
         if done == 0 || !self.in_flight.is_empty() {
             return;
         }
-        (self.now, self.waiting) = (now, waiting);
-        let is_worthwhile = expected > 0 && (self.vain_waits < VAIN_WAITS_MAX || index.is_multiple_of(PROBE_ENTRIES));
+
+        self.now = now;
+        self.waiting = waiting;
+        let is_worthwhile =
+            expected > 0 && (self.failed_waits < FAILED_WAITS_MAX || index.is_multiple_of(PROBE_ENTRIES));
         let arrivals = Some(Arrivals { expected, arrived: 0, since: now });
         self.wait = is_worthwhile.then(|| Wait { until: now.after(ARRIVAL_WAIT_US), arrivals });
     }
@@ -113,7 +120,7 @@ const ARRIVAL_WAIT_US: u64 = 1_000;
 /// Maximum total time for which queued appends wait for more appends. It keeps a slow trickle of
 /// appends from delaying a log entry for long.
 const ARRIVALS_WAIT_MAX_US: u64 = 5_000;
-const VAIN_WAITS_MAX: u32 = 2;
+const FAILED_WAITS_MAX: u32 = 2;
 const PROBE_ENTRIES: u64 = 64;
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ struct KeyedAppend {
 }
 
 impl KeyedAppend {
-    fn holds(&self, now_ms: u64) -> bool {
+    fn is_valid_at(&self, now_ms: u64) -> bool {
         now_ms < self.placed.timestamp_ms.saturating_add(KEY_MS)
     }
 }
@@ -74,12 +74,12 @@ impl KeyedAppend {
 impl IdempotencyKeys {
     /// Checks whether an append is a retry. `key` and `records` are digests of its idempotency key
     /// and its records; `now_ms` is the timestamp of the entry that would hold it.
-    pub(crate) fn judge(&self, key: u64, records: u64, now_ms: u64) -> KeyVerdict {
-        match self.find(key).filter(|append| append.holds(now_ms)) {
+    pub(crate) fn validate(&self, key: u64, records: u64, now_ms: u64) -> KeyVerdict {
+        match self.find(key).filter(|append| append.is_valid_at(now_ms)) {
             Some(append) if append.placed.sequence == records => KeyVerdict::Duplicate(append.placed),
             Some(_) => KeyVerdict::OtherRecords,
             // The table is full only if the `KEYS_MAX` newest keys are all still valid.
-            None if self.appends.len().checked_sub(KEYS_MAX).is_some_and(|at| self.appends[at].holds(now_ms)) => {
+            None if self.appends.len().checked_sub(KEYS_MAX).is_some_and(|at| self.appends[at].is_valid_at(now_ms)) => {
                 KeyVerdict::Full
             }
             None => KeyVerdict::New,
@@ -105,16 +105,19 @@ impl IdempotencyKeys {
     /// `now_ms` are the index and timestamp of the entry that records the outage.
     pub(crate) fn exclude(&mut self, index: u64, ms: u64, now_ms: u64) {
         let Some(newest) = self.appends.back() else { return };
+
         // Cap the extension so that no key's timestamp moves past `now_ms`. Otherwise later appends
         // would break the ascending order of the timestamps.
         let ms = ms.min(now_ms.saturating_sub(newest.placed.timestamp_ms));
-        self.appends.iter_mut().for_each(|append| append.placed.timestamp_ms += ms);
+        for append in &mut self.appends {
+            append.placed.timestamp_ms += ms;
+        }
         self.excluded.push_back((index, ms));
     }
 
     /// Number of idempotency keys that have not expired at `now_ms`.
     pub(crate) fn held(&self, now_ms: u64) -> usize {
-        self.appends.len() - self.appends.partition_point(|append| !append.holds(now_ms))
+        self.appends.len() - self.appends.partition_point(|append| !append.is_valid_at(now_ms))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -127,10 +130,11 @@ impl IdempotencyKeys {
         while self.excluded.front().is_some_and(|(at, _)| *at <= index) {
             self.excluded.pop_front();
         }
+
         let committed = self.appends.partition_point(|append| append.placed.index <= index);
         let Some(last) = committed.checked_sub(1).and_then(|at| self.appends.get(at)) else { return };
         let now_ms = last.placed.timestamp_ms;
-        while let Some(oldest) = self.appends.front().filter(|oldest| !oldest.holds(now_ms)) {
+        while let Some(oldest) = self.appends.front().filter(|oldest| !oldest.is_valid_at(now_ms)) {
             if self.numbers.get(&oldest.key) == Some(&self.first) {
                 self.numbers.remove(&oldest.key);
             }
@@ -144,8 +148,11 @@ impl IdempotencyKeys {
             && let Some((at, ms)) = self.excluded.pop_back()
         {
             let before = self.appends.partition_point(|append| append.placed.index < at);
-            self.appends.iter_mut().take(before).for_each(|append| append.placed.timestamp_ms -= ms);
+            for append in self.appends.iter_mut().take(before) {
+                append.placed.timestamp_ms -= ms;
+            }
         }
+
         let kept = self.appends.partition_point(|append| append.placed.index < index);
         if kept < self.appends.len() {
             self.appends.truncate(kept);
@@ -165,21 +172,26 @@ impl IdempotencyKeys {
         if self.appends.is_empty() {
             return None;
         }
+
         let mut out = Vec::with_capacity(24 * self.appends.len());
         put_varint(&mut out, self.appends.len() as u64);
+
         let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
         for KeyedAppend { key, placed } in &self.appends {
             out.extend(key.to_le_bytes());
             out.extend(placed.sequence.to_le_bytes());
+
             let Placed { index, first, count, term, timestamp_ms, .. } = *placed;
-            let grown = [
+            let deltas = [
                 index.wrapping_sub(before.index),
                 first.wrapping_sub(before.first),
                 count.into(),
                 term.wrapping_sub(before.term),
                 timestamp_ms.wrapping_sub(before.timestamp_ms),
             ];
-            grown.into_iter().for_each(|number| put_varint(&mut out, number));
+            for delta in deltas {
+                put_varint(&mut out, delta);
+            }
             before = *placed;
         }
         Some(out)
@@ -189,9 +201,11 @@ impl IdempotencyKeys {
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<IdempotencyKeys> {
         let mut keys = IdempotencyKeys::default();
         let count = from.varint_u64().filter(|count| (1..=KEYS_MAX as u64).contains(count))?;
+
         let mut before = Placed { sequence: 0, index: 0, first: 0, count: 0, term: 0, timestamp_ms: 0 };
         for _ in 0..count {
-            let (key, sequence) = (from.u64()?, from.u64()?);
+            let key = from.u64()?;
+            let sequence = from.u64()?;
             let index = before.index.checked_add(from.varint_u64()?)?;
             // The difference between two offsets may wrap around. An append to a stream stores an
             // offset within that stream, so consecutive offsets can decrease.
@@ -202,6 +216,7 @@ impl IdempotencyKeys {
             if key & KEY_BIT == 0 {
                 return None;
             }
+
             before = Placed { sequence, index, first, count, term, timestamp_ms };
             keys.append(key, before);
         }
@@ -222,15 +237,15 @@ mod tests {
     #[test]
     fn a_key_holds_for_its_time_and_for_its_records() {
         let mut keys = IdempotencyKeys::default();
-        assert_eq!(keys.judge(KEY, 5, 100), KeyVerdict::New);
+        assert_eq!(keys.validate(KEY, 5, 100), KeyVerdict::New);
         keys.append(KEY, placed(5, 1, 100));
-        assert_eq!(keys.judge(KEY, 5, 100 + KEY_MS - 1), KeyVerdict::Duplicate(placed(5, 1, 100)));
-        assert_eq!(keys.judge(KEY, 6, 100), KeyVerdict::OtherRecords);
-        assert_eq!(keys.judge(KEY, 5, 100 + KEY_MS), KeyVerdict::New);
+        assert_eq!(keys.validate(KEY, 5, 100 + KEY_MS - 1), KeyVerdict::Duplicate(placed(5, 1, 100)));
+        assert_eq!(keys.validate(KEY, 6, 100), KeyVerdict::OtherRecords);
+        assert_eq!(keys.validate(KEY, 5, 100 + KEY_MS), KeyVerdict::New);
         keys.append(KEY, placed(6, 2, 100 + KEY_MS));
         keys.commit(2);
         assert_eq!(keys.len(), 1, "the first one is forgotten");
-        assert_eq!(keys.judge(KEY, 6, 100 + KEY_MS), KeyVerdict::Duplicate(placed(6, 2, 100 + KEY_MS)));
+        assert_eq!(keys.validate(KEY, 6, 100 + KEY_MS), KeyVerdict::Duplicate(placed(6, 2, 100 + KEY_MS)));
     }
 
     #[test]
@@ -239,7 +254,8 @@ mod tests {
         (1..=9).for_each(|index| keys.append(KEY_BIT | index, placed(5, index, 100)));
         keys.commit(4);
         keys.truncate(7);
-        let known: Vec<u64> = (1..=9).filter(|index| keys.judge(KEY_BIT | index, 5, 100) != KeyVerdict::New).collect();
+        let known: Vec<u64> =
+            (1..=9).filter(|index| keys.validate(KEY_BIT | index, 5, 100) != KeyVerdict::New).collect();
         assert_eq!(known, [1, 2, 3, 4, 5, 6]);
     }
 
@@ -248,13 +264,13 @@ mod tests {
         let mut keys = IdempotencyKeys::default();
         (1..=KEYS_MAX as u64).for_each(|index| keys.append(KEY_BIT | index, placed(5, index, index)));
         let new = KEY_BIT | (1 << 40);
-        assert_eq!(keys.judge(new, 5, KEY_MS), KeyVerdict::Full);
+        assert_eq!(keys.validate(new, 5, KEY_MS), KeyVerdict::Full);
         assert_eq!(
-            keys.judge(KEY_BIT | 3, 5, KEY_MS),
+            keys.validate(KEY_BIT | 3, 5, KEY_MS),
             KeyVerdict::Duplicate(placed(5, 3, 3)),
             "known ones are answered"
         );
-        assert_eq!(keys.judge(new, 5, KEY_MS + 1), KeyVerdict::New);
+        assert_eq!(keys.validate(new, 5, KEY_MS + 1), KeyVerdict::New);
         keys.append(new, placed(5, 1 << 40, KEY_MS + 1));
         keys.commit(1 << 40);
         assert_eq!(keys.len(), KEYS_MAX, "a checkpoint can hold all of them");

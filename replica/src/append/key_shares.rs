@@ -28,8 +28,11 @@ impl KeyShares {
             && let Some((_, expired)) = self.accepted.pop_front()
         {
             let left = self.by_client.remove(&expired).unwrap_or(1) - 1;
-            self.by_client.extend((left > 0).then_some((expired, left)));
+            if left > 0 {
+                self.by_client.insert(expired, left);
+            }
         }
+
         let own = self.by_client.get(&client).copied().unwrap_or(0);
         CAPACITY.check("this client", held + 1, own + 1).map_err(|failure| {
             let share = failure.number("share").unwrap_or(0);

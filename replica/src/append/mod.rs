@@ -1,6 +1,7 @@
 //! The leader's append path: queueing, group commit, deduplication and replies.
 
 pub(crate) mod append_window;
+pub(crate) mod draft;
 pub(crate) mod fair_queue;
 pub(crate) mod group_commit;
 pub mod idempotency_keys;

@@ -31,6 +31,7 @@ pub(crate) struct PendingReplies {
     rounds: BTreeMap<u64, Vec<(u64, Ready)>>,
     /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
     reads: HashMap<u64, RequestId>,
+    /// Confirmed reads, each with the read index that must become readable on this node.
     reads_at: VecDeque<(u64, RequestId)>,
 }
 

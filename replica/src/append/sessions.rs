@@ -30,7 +30,8 @@ use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
-/// Maximum number of sessions before the table has shares by caller.
+/// Maximum number of sessions at feature levels that do not yet give each caller a share of the
+/// table.
 pub const SESSIONS_MAX: usize = 4096;
 /// Maximum number of sessions. A client uses only a few, so this is enough for thousands of
 /// concurrent processes.
@@ -108,6 +109,7 @@ pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     if body.is_empty() {
         return Ok(SessionEntry::Open(0, Eviction::Global));
     }
+
     for (version, rule) in [(TAG_VERSION, Eviction::Global), (SHARED_VERSION, Eviction::ByCaller)] {
         if let Some(tag) = body.strip_prefix(&version.to_le_bytes()) {
             return tag.try_into().map(|tag| SessionEntry::Open(u32::from_le_bytes(tag), rule)).map_err(|_| malformed);
@@ -116,6 +118,7 @@ pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     if body.starts_with(&SessionEntry::TOKENS_VERSION.to_le_bytes()) {
         return Ok(SessionEntry::Tokens);
     }
+
     let (head, fence) = body.split_at_checked(8).ok_or(malformed)?;
     match fence.try_into() {
         Ok(fence) if head == u64::from(FENCE_VERSION).to_le_bytes() => {
@@ -166,7 +169,7 @@ pub struct Sessions {
     idle: IdleSessions,
     /// Sessions ordered by the log index of their oldest evictable append result, to find the next
     /// result to evict.
-    offers: LowWatermark,
+    evictable: LowWatermark,
     results: usize,
     fence: u64,
     keys: IdempotencyKeys,
@@ -174,9 +177,17 @@ pub struct Sessions {
     undo: VecDeque<(u64, Undo)>,
 }
 
-/// When the heap [`Sessions::offers`] grows beyond this size, it is rebuilt without its stale
+/// When the heap [`Sessions::evictable`] grows beyond this size, it is rebuilt without its stale
 /// entries.
-const OFFERS_MAX: usize = 2 * SHARED_SESSIONS_MAX;
+const EVICTABLE_MAX: usize = 2 * SHARED_SESSIONS_MAX;
+
+/// The memory use of the session table, as counts.
+pub(crate) struct SessionsFootprint {
+    pub(crate) sessions: usize,
+    pub(crate) results: usize,
+    /// Number of log entries that have undo records.
+    pub(crate) undo: usize,
+}
 
 #[derive(Debug, Clone, Default)]
 struct Session {
@@ -189,7 +200,7 @@ impl Session {
     /// Log index of this session's oldest stored append result, which is its candidate for
     /// eviction. `None` if the session has at most [`RESULTS_KEPT`] results, because that many are
     /// never evicted.
-    fn offer(&self) -> Option<u64> {
+    fn oldest_evictable(&self) -> Option<u64> {
         self.results.front().filter(|_| self.results.len() > RESULTS_KEPT).map(|oldest| oldest.index)
     }
 }
@@ -208,8 +219,11 @@ impl Sessions {
     /// record would get, and `now_ms` the timestamp of its entry.
     #[must_use]
     pub fn judge_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
-        if let (Some(key), Some(records)) = (group.session.filter(|_| has_key(group)), group.sequence) {
-            match self.keys.judge(key, records, now_ms) {
+        if has_key(group)
+            && let Some(key) = group.session
+            && let Some(records) = group.sequence
+        {
+            match self.keys.validate(key, records, now_ms) {
                 KeyVerdict::New => {}
                 KeyVerdict::Duplicate(placed) => return Verdict::Duplicate(placed),
                 KeyVerdict::OtherRecords => return Verdict::KeyReused,
@@ -233,6 +247,7 @@ impl Sessions {
                 return Verdict::Gap { expected: session.last_sequence + 1 };
             }
         }
+
         if group.expected_offset.is_some_and(|expected| expected != next_offset) {
             return Verdict::Conflict { next_offset };
         }
@@ -253,6 +268,7 @@ impl Sessions {
         self.table.insert(id, Session { active_at: index, ..Session::default() });
         self.idle.insert(index, id);
         self.undo.push_back((index, Undo::Opened { id }));
+
         if self.table.len() > rule.limit() {
             let Some(id) = self.idle.pop(rule, |id| Some(self.table.get(&id)?.active_at)) else { return };
             let Some(session) = self.table.remove(&id) else { return };
@@ -267,7 +283,7 @@ impl Sessions {
     pub fn void(&mut self, index: u64) {
         self.undo.extend(self.table.drain().map(|(id, session)| (index, Undo::Evicted { id, session })));
         self.results = 0;
-        self.order();
+        self.rebuild_heaps();
     }
 
     /// The highest fencing token used so far; 0 if there is none.
@@ -291,13 +307,14 @@ impl Sessions {
     pub fn append(&mut self, group: &GroupHeader, placed: Placed) {
         let index = placed.index;
         if let Some(fence) = plain_fence(group).filter(|fence| *fence > self.fence) {
-            self.undo.push_back((index, Undo::Fence { before: self.fence }));
-            self.fence = fence;
+            self.set_fence(index, fence);
         }
+
         let Some(id) = group.session else { return };
         if has_key(group) {
             return self.keys.append(id, placed);
         }
+
         let Some(session) = self.table.get_mut(&id) else { return };
         if session.results.len() == RESULTS_PER_SESSION
             && let Some(placed) = session.results.pop_front()
@@ -305,24 +322,33 @@ impl Sessions {
             self.results -= 1;
             self.undo.push_back((index, Undo::Forgotten { id, placed }));
         }
+
         self.undo.push_back((index, Undo::Appended { id, active_at: session.active_at }));
-        (session.active_at, session.last_sequence) = (index, placed.sequence);
+        session.active_at = index;
+        session.last_sequence = placed.sequence;
         session.results.push_back(placed);
         self.results += 1;
         if session.results.len() == RESULTS_KEPT + 1
-            && let Some(oldest) = session.offer()
+            && let Some(oldest) = session.oldest_evictable()
         {
-            self.offers.note(oldest, id);
+            self.evictable.note(oldest, id);
         }
+
+        self.evict_results(index);
+    }
+
+    /// Evicts the oldest results beyond [`RESULTS_MAX`], as a change of the entry `index`.
+    fn evict_results(&mut self, index: u64) {
         while self.results > RESULTS_MAX {
-            let Some(id) = self.offers.first(|id| self.table.get(&id)?.offer()) else { return };
+            let Some(id) = self.evictable.first(|id| self.table.get(&id)?.oldest_evictable()) else { return };
             let forgotten = self.table.get_mut(&id).and_then(|session| session.results.pop_front());
             let Some(placed) = forgotten else { return };
             self.results -= 1;
             self.undo.push_back((index, Undo::Forgotten { id, placed }));
         }
-        if self.offers.len() > OFFERS_MAX {
-            self.order();
+
+        if self.evictable.len() > EVICTABLE_MAX {
+            self.rebuild_heaps();
         }
     }
 
@@ -337,16 +363,17 @@ impl Sessions {
     /// Undoes all entries from `index` on, which were truncated.
     pub fn truncate(&mut self, index: u64) {
         self.keys.truncate(index);
+
         let before = self.undo.len();
         while self.undo.back().is_some_and(|(at, _)| *at >= index)
             && let Some((_, step)) = self.undo.pop_back()
         {
-            self.take_back(step);
+            self.undo_step(step);
         }
         if self.undo.len() < before {
             // Rebuild the eviction heaps: they assume that indexes only grow, and the undo lowered
             // some.
-            self.order();
+            self.rebuild_heaps();
         }
     }
 
@@ -375,11 +402,9 @@ impl Sessions {
         self.table.len()
     }
 
-    /// Memory use, as three counts: sessions, stored append results, and log entries that have undo
-    /// records.
-    pub(crate) fn footprint(&self) -> (usize, usize, usize) {
+    pub(crate) fn footprint(&self) -> SessionsFootprint {
         let entries: BTreeSet<u64> = self.undo.iter().map(|(at, _)| *at).collect();
-        (self.table.len(), self.results, entries.len())
+        SessionsFootprint { sessions: self.table.len(), results: self.results, undo: entries.len() }
     }
 
     /// Whether there are no open sessions. Idempotency keys do not count.
@@ -388,19 +413,19 @@ impl Sessions {
         self.table.is_empty()
     }
 
-    /// Rebuilds the two eviction heaps, `idle` and `offers`, from the table.
-    fn order(&mut self) {
+    /// Rebuilds the two eviction heaps, `idle` and `evictable`, from the table.
+    fn rebuild_heaps(&mut self) {
         let sessions = || self.table.iter();
         self.idle = IdleSessions::default();
         for (id, session) in sessions() {
             self.idle.insert(session.active_at, *id);
         }
-        self.offers = sessions().filter_map(|(id, session)| Some((session.offer()?, *id))).collect();
+        self.evictable = sessions().filter_map(|(id, session)| Some((session.oldest_evictable()?, *id))).collect();
     }
 
-    /// Undoes one change to the session table. The caller must then call [`Sessions::order`] to
-    /// rebuild the eviction heaps.
-    fn take_back(&mut self, step: Undo) {
+    /// Undoes one change to the session table. The caller must then call
+    /// [`Sessions::rebuild_heaps`].
+    fn undo_step(&mut self, step: Undo) {
         match step {
             // The total count of stored results needs no update, because all appends of this
             // session were already undone.
@@ -504,7 +529,7 @@ mod tests {
         sessions.void(8);
         assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Expired);
         assert_eq!(sessions.judge(&group(7, 1), 0), Verdict::Expired);
-        assert_eq!(sessions.footprint().0, 0);
+        assert_eq!(sessions.footprint().sessions, 0);
         sessions.open(9);
         assert_eq!(sessions.judge(&GroupHeader { fence: Some(8), ..group(9, 1) }, 0), Verdict::Fenced { fence: 9 });
         let (mut kept, mut gone) = (Vec::new(), Vec::new());
@@ -570,7 +595,7 @@ mod tests {
                 open.push((index, 0));
             }
             (0..=RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
-            assert!(sessions.footprint().1 <= RESULTS_MAX);
+            assert!(sessions.footprint().results <= RESULTS_MAX);
             // The number of append results that each busy session must still have. The `- 1` leaves
             // room for the result of the idle session.
             let each = (RESULTS_MAX / open.len() - 1).min(RESULTS_PER_SESSION - 1) as u64;
@@ -614,7 +639,7 @@ mod tests {
             *sequence += 1;
             sessions.append(&group(*id, *sequence), placed(*sequence, index + more as u64));
         }
-        assert_eq!(sessions.footprint().1, RESULTS_MAX);
+        assert_eq!(sessions.footprint().results, RESULTS_MAX);
         sessions.truncate(index + 1);
         let (mut expected, mut found) = (Vec::new(), Vec::new());
         before.encode(&mut expected);

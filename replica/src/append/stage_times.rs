@@ -62,8 +62,9 @@ impl Stages {
 pub(crate) struct StageTimer {
     stages: Arc<Stages>,
     closed: VecDeque<Closed>,
-    /// The last committed index, and the time of its commit.
-    committed: (u64, Tick),
+    commit_index: u64,
+    committed_at: Tick,
+    /// The highest index that each follower has acknowledged.
     acked: Vec<(NodeId, u64)>,
 }
 
@@ -85,8 +86,9 @@ impl StageTimer {
     }
 
     pub(crate) fn committed(&mut self, index: u64, now: Tick) {
-        let before = std::mem::replace(&mut self.committed, (index, now)).0;
-        self.note(Stage::Commit, before, index, now);
+        self.note(Stage::Commit, self.commit_index, index, now);
+        self.commit_index = index;
+        self.committed_at = now;
     }
 
     pub(crate) fn received(&mut self, from: NodeId, message: &Message, now: Tick) {
@@ -94,6 +96,7 @@ impl StageTimer {
         if self.closed.is_empty() {
             return;
         }
+
         let before = match self.acked.iter_mut().find(|(node, _)| *node == from) {
             Some((_, acked)) => std::mem::replace(acked, matched.0.max(*acked)),
             None => {
@@ -144,7 +147,7 @@ impl StageTimer {
     }
 
     pub(crate) fn answered(&self, records: u64, now: Tick) {
-        self.stages.note(Stage::Answer, now.since(self.committed.1), records);
+        self.stages.note(Stage::Answer, now.since(self.committed_at), records);
     }
 }
 

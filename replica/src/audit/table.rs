@@ -83,7 +83,7 @@ impl Audit {
         match command {
             AuditCommand::Event(new) | AuditCommand::FairEvent(new) => self
                 .after(0)
-                .any(|it| it.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..it.clone() }),
+                .any(|event| event.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..event.clone() }),
             AuditCommand::Authority(der) => self.authorities.contains(der),
         }
     }
@@ -149,7 +149,9 @@ impl Table for Audit {
         let is_ordered = events.first().is_none_or(|first| first.index > 0)
             && events.is_sorted_by(|one, next| one.index < next.index);
         let mut audit = Audit { authorities, ..Audit::default() };
-        events.into_iter().for_each(|event| audit.push(event));
+        for event in events {
+            audit.push(event);
+        }
         is_ordered.then_some(audit)
     }
 }

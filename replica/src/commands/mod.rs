@@ -3,8 +3,8 @@
 //!
 //! Commands of one feature that arrive while the leader's last write is in flight share one entry.
 //! To add a feature, implement [`Command`] and `Queue` in its folder, and list the queue in
-//! `Queues::default`. Results are [`Answer::of`](crate::Answer::of) any type, errors
-//! [`Rejection::refused`](crate::Rejection::refused).
+//! `Queues::default`. Wrap results of any type with [`Answer::of`](crate::Answer::of), and build
+//! errors with [`Rejection::refused`](crate::Rejection::refused).
 
 pub(crate) mod queue;
 

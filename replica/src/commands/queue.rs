@@ -22,7 +22,7 @@ pub trait Command: Send + 'static {
     /// The lowest feature level at which all nodes can decode the log entry for this command.
     fn level(&self) -> u32;
 
-    /// What the command needs disk space for.
+    /// The command's demand for disk space, which decides whether it is admitted when space is low.
     fn demand(&self) -> Demand {
         Demand::COMMAND
     }
@@ -90,8 +90,8 @@ pub(crate) struct Draft {
     /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
     /// to log.
     pub(crate) body: Option<Vec<u8>>,
-    /// The commands that `body` implies for another table. They get the next entry, for which the
-    /// answers wait too.
+    /// The commands that `body` implies for another table. They are logged in the next entry, and
+    /// the answers wait for that entry's commit too.
     pub(crate) sequel: Option<Vec<u8>>,
     /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
     /// space of a full disk.

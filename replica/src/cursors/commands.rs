@@ -57,16 +57,20 @@ impl CursorQueue {
     /// Validates the queued cursor changes and builds a log entry from the valid ones. `latest` is
     /// the cursor table and `next_offset` the next record offset; both include uncommitted entries.
     fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> Draft {
-        let (mut draft, mut moves, mut count) = (Draft::default(), Vec::new(), latest.len());
+        let mut draft = Draft::default();
+        let mut moves = Vec::new();
+        let mut count = latest.len();
         let mut owners = Vec::new();
         // New offsets of the changed cursors; `None` for deleted ones.
         let mut touched: BTreeMap<String, Option<u64>> = BTreeMap::new();
+
         while moves.len() < MOVES_MAX
             && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             let before = touched.get(wanted.name()).copied().unwrap_or_else(|| latest.get(wanted.name()));
             let after = wanted.of(before);
             let answer = after.map_or(Answer::CursorDropped { offset: before }, |offset| Answer::CursorAt { offset });
+
             if wanted.offset().is_some_and(|offset| offset > next_offset) {
                 draft.judged.push((request, Err(Rejection::Beyond { next_offset })));
             } else if after == before {
@@ -89,6 +93,7 @@ impl CursorQueue {
                 moves.push(wanted);
             }
         }
+
         if !moves.is_empty() {
             encode_owners(&owners, draft.body.insert(encode_moves(&moves)));
         }

@@ -78,21 +78,21 @@ impl Move {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let what = match self {
+        let tag = match self {
             Move::Advance(..) => 1,
             Move::Set(..) => 2,
             Move::Drop(_) => 3,
         };
-        out.extend([what, self.name().len() as u8]);
+        out.extend([tag, self.name().len() as u8]);
         out.extend(self.offset().unwrap_or(0).to_le_bytes());
         out.extend(self.name().as_bytes());
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Move> {
-        let [what, len] = from.bytes(2)?.try_into().ok()?;
+        let [tag, len] = from.bytes(2)?.try_into().ok()?;
         let offset = from.u64()?;
         let name = name_of(from.bytes(len.into())?)?;
-        match what {
+        match tag {
             1 => Some(Move::Advance(name, offset)),
             2 => Some(Move::Set(name, offset)),
             3 if offset == 0 => Some(Move::Drop(name)),
@@ -107,13 +107,16 @@ fn name_of(bytes: &[u8]) -> Option<String> {
 
 pub(crate) fn encode_moves(moves: &[Move]) -> Vec<u8> {
     let mut out = [ENTRY_VERSION.to_le_bytes(), (moves.len() as u32).to_le_bytes()].concat();
-    moves.iter().for_each(|it| it.encode(&mut out));
+    for change in moves {
+        change.encode(&mut out);
+    }
     out
 }
 
 fn decode_moves(body: &[u8], next_offset: u64) -> Option<Moves> {
     let mut from = Fields::new(body);
-    let (version, count) = (from.u32()?, from.u32()? as usize);
+    let version = from.u32()?;
+    let count = from.u32()? as usize;
     if version != ENTRY_VERSION || !(1..=MOVES_MAX).contains(&count) {
         return None;
     }
@@ -149,7 +152,13 @@ pub(crate) struct Moves {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Cursors(BTreeMap<String, (u64, Owner)>);
+pub(crate) struct Cursors(BTreeMap<String, Cursor>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Cursor {
+    offset: u64,
+    owner: Owner,
+}
 
 impl Cursors {
     pub(crate) fn len(&self) -> usize {
@@ -157,18 +166,18 @@ impl Cursors {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<u64> {
-        self.0.get(name).map(|(offset, _)| *offset)
+        self.0.get(name).map(|cursor| cursor.offset)
     }
 
     pub(crate) fn owned_by(&self, owner: Owner) -> usize {
-        self.0.values().filter(|(_, of)| *of == owner).count()
+        self.0.values().filter(|cursor| cursor.owner == owner).count()
     }
 
     /// The cursors whose names sort after `name`, in ascending order; all cursors if `name` is
     /// empty.
     pub(crate) fn after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
         let range = (Bound::Excluded(name), Bound::Unbounded);
-        self.0.range::<str, _>(range).map(|(name, (offset, _))| (name.as_str(), *offset))
+        self.0.range::<str, _>(range).map(|(name, cursor)| (name.as_str(), cursor.offset))
     }
 }
 
@@ -193,16 +202,16 @@ impl Table for Cursors {
     }
 
     fn apply(&mut self, Moves { next_offset, moves, owners }: &Moves) {
-        for (at, it) in moves.iter().enumerate() {
-            let before = self.get(it.name());
+        for (at, change) in moves.iter().enumerate() {
+            let before = self.get(change.name());
             let has_room = before.is_some() || self.0.len() < CURSORS_MAX;
-            match it.of(before) {
-                Some(offset) if has_room && it.offset().is_some_and(|wanted| wanted <= *next_offset) => {
+            match change.of(before) {
+                Some(offset) if has_room && change.offset().is_some_and(|wanted| wanted <= *next_offset) => {
                     let owner = owners.get(at).copied().unwrap_or_default();
-                    self.0.entry(it.name().to_owned()).or_insert((offset, owner)).0 = offset;
+                    self.0.entry(change.name().to_owned()).or_insert(Cursor { offset, owner }).offset = offset;
                 }
                 Some(_) => {}
-                None => drop(self.0.remove(it.name())),
+                None => drop(self.0.remove(change.name())),
             }
         }
     }
@@ -211,13 +220,14 @@ impl Table for Cursors {
         if self.0.is_empty() {
             return None;
         }
+
         let mut out = (self.0.len() as u32).to_le_bytes().to_vec();
-        for (name, (offset, _)) in &self.0 {
+        for (name, Cursor { offset, .. }) in &self.0 {
             out.push(name.len() as u8);
             out.extend(offset.to_le_bytes());
             out.extend(name.as_bytes());
         }
-        encode_owners(&self.0.values().map(|(_, owner)| *owner).collect::<Vec<_>>(), &mut out);
+        encode_owners(&self.0.values().map(|cursor| cursor.owner).collect::<Vec<_>>(), &mut out);
         Some(out)
     }
 
@@ -231,10 +241,11 @@ impl Table for Cursors {
             if cursors.last_key_value().is_some_and(|(last, _)| *last >= name) {
                 return None;
             }
-            cursors.insert(name, (offset, Owner::default()));
+            cursors.insert(name, Cursor { offset, owner: Owner::default() });
         }
-        for ((_, of), owner) in cursors.values_mut().zip(decode_owners(from, count)?) {
-            *of = owner;
+
+        for (cursor, owner) in cursors.values_mut().zip(decode_owners(from, count)?) {
+            cursor.owner = owner;
         }
         Some(Cursors(cursors))
     }
@@ -268,7 +279,8 @@ mod tests {
     }
 
     fn table(cursors: &[(&str, u64)]) -> Cursors {
-        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), (*offset, Owner::default()))).collect())
+        let cursor = |offset| Cursor { offset, owner: Owner::default() };
+        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), cursor(*offset))).collect())
     }
 
     /// A cursor table with `entries` applied at indexes 1, 2 and so on, in a log that ends at

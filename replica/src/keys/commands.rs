@@ -83,6 +83,7 @@ impl Command for KeyBatch {
             let message = format!("a request changes 1 to {BATCH_MAX} keys, this one has {}", self.0.len());
             return Err(Rejection::refused(ErrorCode::Usage, message));
         }
+
         let mut named = HashSet::new();
         for KeyRequest { change, .. } in &self.0 {
             check(change)?;
@@ -91,6 +92,7 @@ impl Command for KeyBatch {
                 return Err(Failure::refused(ErrorCode::Usage, message).with("key", change.key.as_str()).into());
             }
         }
+
         if queue.bytes > WAITING_BYTES_MAX {
             return Err(busy("keys"));
         }
@@ -102,13 +104,13 @@ impl Command for KeyBatch {
 }
 
 impl KeyBatch {
-    /// The demand of this batch in an entry that already has `entry_bytes`.
+    /// This batch's demand for disk space, if it joins a log entry of `entry_bytes` bytes.
     fn demand_after(&self, entry_bytes: usize) -> Demand {
         let puts = || self.0.iter().map(|request| &request.change).filter(|change| change.value.is_some());
         if puts().next().is_none() {
             Demand::Owed
         } else if puts().all(|change| change.lease.is_some()) {
-            // Programs announce themselves with such keys before they begin to work.
+            // Programs register themselves with leased keys before they begin to work.
             Demand::Output(entry_bytes + self.len_bytes())
         } else {
             Demand::Data(entry_bytes + self.len_bytes())
@@ -141,7 +143,8 @@ impl Queue for KeyQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let (locks, mut entry) = (leader.tables.locks.latest(), Entry::after(leader.tables.keys.latest()));
+        let locks = leader.tables.locks.latest();
+        let mut entry = Entry::after(leader.tables.keys.latest());
         self.orphans = Orphans::Left;
         if leader.leases.has_orphans && leader.ctx.no_room().is_none() {
             self.orphans = entry.delete_orphans(locks);
@@ -164,7 +167,7 @@ impl KeyQueue {
             && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             self.bytes -= wanted.len_bytes();
-            match space.admit(wanted.demand_after(entry.bytes)).and_then(|()| entry.judge(locks, &by, wanted)) {
+            match space.admit(wanted.demand_after(entry.bytes)).and_then(|()| entry.add_batch(locks, &by, wanted)) {
                 Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
                 Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
@@ -187,20 +190,25 @@ struct Entry<'a> {
     total: usize,
     /// Bytes that this entry adds to each client's quota usage.
     written: Usage,
-    /// The new revision and size of each key that this log entry changes. A deleted key has
-    /// revision 0.
-    touched: BTreeMap<String, (u64, usize)>,
+    /// The new state of each key that this log entry changes.
+    touched: BTreeMap<String, KeyState>,
+}
+
+/// The revision and size of a key. Both are 0 if the key does not exist.
+#[derive(Clone, Copy, Default)]
+struct KeyState {
+    revision: u64,
+    bytes: usize,
 }
 
 impl Entry<'_> {
     fn after(latest: &Keys) -> Entry<'_> {
-        let (revision, total) = (latest.revision(), latest.bytes());
         Entry {
             latest,
             changes: Vec::new(),
             bytes: 0,
-            revision,
-            total,
+            revision: latest.revision(),
+            total: latest.bytes(),
             written: Usage::default(),
             touched: BTreeMap::new(),
         }
@@ -216,43 +224,46 @@ impl Entry<'_> {
         Orphans::Deleted
     }
 
-    /// The revision and size of `key`, including this entry's changes so far. `(0, 0)` if the key
-    /// does not exist.
-    fn found(&self, key: &str) -> (u64, usize) {
-        let untouched = || {
-            let found = self.latest.get(key);
-            found.map_or((0, 0), |found| (found.revision, KEY_COST_BYTES + key.len() + found.value.len()))
-        };
-        self.touched.get(key).copied().unwrap_or_else(untouched)
+    /// The state of `key`, including this entry's changes so far.
+    fn state_of(&self, key: &str) -> KeyState {
+        if let Some(state) = self.touched.get(key) {
+            return *state;
+        }
+        let Some(found) = self.latest.get(key) else { return KeyState::default() };
+        KeyState { revision: found.revision, bytes: KEY_COST_BYTES + key.len() + found.value.len() }
     }
 
     /// Adds a key change to the log entry and returns the change's revision. Returns 0 if the
     /// change deletes a key that does not exist.
     fn add(&mut self, change: KeyChange) -> u64 {
-        let (revision, before) = self.found(&change.key);
+        let KeyState { revision, bytes: before } = self.state_of(&change.key);
         if revision == 0 && change.value.is_none() {
             return 0;
         }
+
         let after = size_after(&change);
         self.revision += 1;
         self.total = self.total - before + after;
         self.bytes += change.len_bytes();
-        self.touched.insert(change.key.clone(), (if change.value.is_some() { self.revision } else { 0 }, after));
+        let revision = if change.value.is_some() { self.revision } else { 0 };
+        self.touched.insert(change.key.clone(), KeyState { revision, bytes: after });
         self.changes.push(change);
         self.revision
     }
 
     /// Validates all key changes of a batch, then adds them to the log entry. Returns the revision
     /// of the last change, or 0 if no key is changed.
-    fn judge(&mut self, locks: &Locks, by: &Submitter, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
-        let (mut before, mut after) = (0, 0);
+    fn add_batch(&mut self, locks: &Locks, by: &Submitter, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
+        let mut before = 0;
+        let mut after = 0;
         for KeyRequest { change, expected } in &requests {
             match change.lease.map(|lease| locks.lease(lease)) {
                 Some(None) => return Err(Rejection::LeaseEnded),
                 Some(Some(lease)) if *lease.owner != *by.name => return Err(foreign_lease(&lease.owner)),
                 _ => {}
             }
-            let (revision, bytes) = self.found(&change.key);
+
+            let KeyState { revision, bytes } = self.state_of(&change.key);
             if expected.is_some_and(|expected| expected != revision) {
                 return Err(if requests.len() == 1 {
                     Rejection::KeyConflict { revision }
@@ -260,19 +271,23 @@ impl Entry<'_> {
                     conflict(&change.key, revision).into()
                 });
             }
-            (before, after) = (before + bytes, after + size_after(change));
+            before += bytes;
+            after += size_after(change);
         }
+
         self.check_room(before, after)?;
         if after > before {
             let own = self.latest.usage.of(by.owner) + self.written.of(by.owner);
             CAPACITY.admit(by, self.total - before + after, own + after - before)?;
             self.written.add(by.owner, after - before);
         }
-        Ok(requests
-            .into_iter()
-            .map(|request| self.add(KeyChange { owner: by.owner, ..request.change }))
-            .max()
-            .unwrap_or(0))
+
+        let mut last_revision = 0;
+        for request in requests {
+            let revision = self.add(KeyChange { owner: by.owner, ..request.change });
+            last_revision = last_revision.max(revision);
+        }
+        Ok(last_revision)
     }
 
     /// Fails if the key table would exceed its size limit. `before` and `after` are the old and new
@@ -297,7 +312,7 @@ pub(crate) fn judge_alone(
     requests: Vec<KeyRequest>,
 ) -> Result<(u64, Option<Vec<u8>>), Rejection> {
     let mut entry = Entry::after(tables.keys.latest());
-    let revision = entry.judge(tables.locks.latest(), by, KeyBatch(requests))?;
+    let revision = entry.add_batch(tables.locks.latest(), by, KeyBatch(requests))?;
     Ok((revision, (revision > 0).then(|| encode_changes(&entry.changes))))
 }
 

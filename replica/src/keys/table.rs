@@ -115,19 +115,21 @@ pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
     let mut out = ENTRY_VERSION.to_le_bytes().to_vec();
     out.extend((changes.len() as u32).to_le_bytes());
     for KeyChange { key, value, lease, owner } in changes {
-        let what = match (value, lease) {
+        let tag = match (value, lease) {
             (None, _) => 2,
             (Some(_), None) => 1,
             (Some(_), Some(_)) => 3,
         };
         if owner.is_some() {
-            out.push(what | HAS_OWNER);
+            out.push(tag | HAS_OWNER);
             owner.encode(&mut out);
         } else {
-            out.push(what);
+            out.push(tag);
         }
         put_key(key, value.as_deref().unwrap_or_default(), &mut out);
-        if let (Some(_), Some(lease)) = (value, lease) {
+        if value.is_some()
+            && let Some(lease) = lease
+        {
             out.extend(lease.to_le_bytes());
         }
     }
@@ -156,13 +158,14 @@ fn read_key(from: &mut Fields<'_>) -> Option<(String, Bytes)> {
 
 fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
     let mut from = Fields::new(body);
-    let (_version, count) = (from.u32()?, from.u32()?);
+    let _version = from.u32()?;
+    let count = from.u32()?;
     let mut changes = Vec::new();
     for _ in 0..count {
-        let [what] = *from.bytes(1)?.first_chunk::<1>()?;
-        let owner = if what & HAS_OWNER == 0 { Owner::default() } else { Owner::decode(&mut from)? };
+        let [tag] = *from.bytes(1)?.first_chunk::<1>()?;
+        let owner = if tag & HAS_OWNER == 0 { Owner::default() } else { Owner::decode(&mut from)? };
         let (key, value) = read_key(&mut from)?;
-        changes.push(match what & !HAS_OWNER {
+        changes.push(match tag & !HAS_OWNER {
             1 => KeyChange { key, value: Some(value), lease: None, owner },
             2 if value.is_empty() => KeyChange { key, value: None, lease: None, owner },
             3 => KeyChange { key, value: Some(value), lease: Some(from.u64()?), owner },
@@ -209,8 +212,8 @@ impl Keys {
     /// gives all keys with the prefix.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = (&'a str, &'a KeyValue)> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let behind = self.by_name.range::<str, _>((start, Bound::Unbounded));
-        behind.map(|(key, value)| (key.as_str(), value)).take_while(move |(key, _)| key.starts_with(prefix))
+        let later = self.by_name.range::<str, _>((start, Bound::Unbounded));
+        later.map(|(key, value)| (key.as_str(), value)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// The changes after revision `after`, with their revisions.
@@ -230,19 +233,23 @@ impl Keys {
     pub(crate) fn orphans(&self, has_ended: impl Fn(u64) -> bool) -> impl Iterator<Item = &str> {
         // The last lease looked up, and whether it has ended. Keys are sorted by lease, so each
         // lease is looked up once. No lease has the id 0.
-        let mut known = (0, false);
+        let mut last_lease = 0;
+        let mut is_ended = false;
         let orphans = self.leased.iter().filter(move |(lease, _)| {
-            if known.0 != *lease {
-                known = (*lease, has_ended(*lease));
+            if last_lease != *lease {
+                last_lease = *lease;
+                is_ended = has_ended(*lease);
             }
-            known.1
+            is_ended
         });
         orphans.map(|(_, key)| key.as_str())
     }
 
     fn change(&mut self, change: &KeyChange) {
         self.revision += 1;
-        let (revision, lease, owner) = (self.revision, change.lease, change.owner);
+        let revision = self.revision;
+        let KeyChange { lease, owner, .. } = *change;
+
         let before = match &change.value {
             Some(value) => {
                 self.bytes += change.len_bytes();
@@ -251,6 +258,7 @@ impl Keys {
             }
             None => self.by_name.remove(&change.key),
         };
+
         if let Some(before) = before {
             let bytes = KEY_COST_BYTES + change.key.len() + before.value.len();
             self.bytes -= bytes;
@@ -259,9 +267,12 @@ impl Keys {
                 self.leased.remove(&(lease, change.key.clone()));
             }
         }
-        if let (Some(_), Some(lease)) = (&change.value, lease) {
+        if change.value.is_some()
+            && let Some(lease) = lease
+        {
             self.leased.insert((lease, change.key.clone()));
         }
+
         self.changes_bytes += change.len_bytes();
         self.changes.push_back((revision, change.clone()));
         while self.changes.len() > CHANGES_MAX || self.changes_bytes > CHANGES_BYTES_MAX {
@@ -314,6 +325,7 @@ impl Table for Keys {
         if self.revision == 0 {
             return None;
         }
+
         let mut out = Vec::with_capacity(self.bytes + 16);
         out.extend(self.revision.to_le_bytes());
         out.extend((self.by_name.len() as u32).to_le_bytes());
@@ -321,6 +333,7 @@ impl Table for Keys {
             out.extend(revision.to_le_bytes());
             put_key(key, value, &mut out);
         }
+
         // The list of leased keys is omitted if empty, because members without support for leases
         // could not read it.
         let has_owners = self.usage != Usage::default();
@@ -332,6 +345,7 @@ impl Table for Keys {
             out.extend((key.len() as u16).to_le_bytes());
             out.extend(key.as_bytes());
         }
+
         for found in self.by_name.values().filter(|_| has_owners) {
             found.owner.encode(&mut out);
         }
@@ -350,6 +364,7 @@ impl Table for Keys {
             keys.bytes += KEY_COST_BYTES + key.len() + value.len();
             keys.by_name.insert(key, KeyValue { value, revision, lease: None, owner: Owner::default() });
         }
+
         if !from.rest().is_empty() {
             keys.read_leased(from)?;
         }

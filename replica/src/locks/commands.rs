@@ -26,10 +26,16 @@ const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sess
 #[derive(Debug, Default)]
 pub struct LockQueue {
     waiting: Waiting<(Submitter, LockCommand)>,
-    /// Client requests that wait for a lock to be granted, keyed by the lease id and the number of
-    /// the lock claim.
-    claims: BTreeMap<(u64, u64), RequestId>,
+    /// Client requests that wait for a lock to be granted.
+    claims: BTreeMap<ClaimId, RequestId>,
     drafted: LockDraft,
+}
+
+/// Identifies a lock claim: its lease, and its number within that lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimId {
+    lease: u64,
+    number: u64,
 }
 
 #[derive(Debug, Default)]
@@ -40,9 +46,8 @@ struct LockDraft {
     requests: Vec<Option<RequestId>>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
     judged: Vec<Ready>,
-    /// Lock requests that are retries of a claim that is already in the log. Each is stored with
-    /// its lease id and claim number.
-    known: Vec<(RequestId, (u64, u64))>,
+    /// Lock requests that are retries of a claim that is already in the log.
+    known: Vec<(RequestId, ClaimId)>,
     /// Size of the lock table once `commands` are applied.
     bytes: usize,
     /// Bytes that `commands` add to each client's quota usage.
@@ -72,8 +77,10 @@ impl Queue for LockQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let (locks, now) = (leader.tables.locks.latest(), leader.now.tick);
+        let locks = leader.tables.locks.latest();
+        let now = leader.now.tick;
         leader.leases.maybe_begin(leader.ctx, locks, now);
+
         let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
         if leader.ctx.no_room().is_none() {
             draft.commands.extend(leader.leases.due(now).into_iter().map(|lease| LockCommand::End { lease }));
@@ -82,11 +89,12 @@ impl Queue for LockQueue {
         while draft.commands.len() < COMMANDS_MAX
             && let Some((request, (by, command))) = self.waiting.pop()
         {
-            draft.judge(locks, request, &by, command);
+            draft.validate(locks, request, &by, command);
         }
+
         let body = (!draft.commands.is_empty()).then(|| encode_commands(&draft.commands));
-        let (deferred, judged) =
-            (draft.requests.iter().flatten().copied().collect(), std::mem::take(&mut draft.judged));
+        let deferred = draft.requests.iter().flatten().copied().collect();
+        let judged = std::mem::take(&mut draft.judged);
         self.drafted = draft;
         Draft { body, deferred, judged, ..Draft::default() }
     }
@@ -109,7 +117,7 @@ impl Queue for LockQueue {
 impl LockDraft {
     /// Validates a lock command against the lock table, including uncommitted changes. Adds the
     /// command to the next log entry only if the command changes the table.
-    fn judge(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
+    fn validate(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
         let (id, ended) = match &command {
             LockCommand::Open { .. } => return self.add(locks, request, by, command),
             LockCommand::End { lease } => (*lease, Ok(Answer::LeaseEnded)),
@@ -120,10 +128,11 @@ impl LockDraft {
         if *lease.owner != *by.name {
             return self.judged.push((request, Err(foreign_lease(&lease.owner))));
         }
+
         match &command {
             LockCommand::Claim(LockClaim { number, .. }) if *number <= lease.last_claim => {
                 match locks.claim(id, *number) {
-                    Some(_) => self.known.push((request, (id, *number))),
+                    Some(_) => self.known.push((request, ClaimId { lease: id, number: *number })),
                     None => self.judged.push((request, Err(Rejection::ClaimGivenUp))),
                 }
             }
@@ -146,12 +155,14 @@ impl LockDraft {
             let full = Failure::refused(ErrorCode::Conflict, message).with("limit", LOCKS_BYTES_MAX as u64);
             return self.judged.push((request, Err(full.into())));
         }
+
         let own = locks.usage.of(by.owner) + self.added.of(by.owner) + bytes;
         if bytes > 0
             && let Err(failure) = CAPACITY.admit(by, self.bytes + bytes, own)
         {
             return self.judged.push((request, Err(failure.into())));
         }
+
         self.added.add(by.owner, bytes);
         self.bytes += bytes;
         self.commands.push(command);
@@ -175,7 +186,9 @@ impl LockQueue {
             LockEvent::Opened { lease } => Some(*lease),
             _ => None,
         });
-        let (mut answers, mut gone) = (Vec::new(), Vec::new());
+
+        let mut answers = Vec::new();
+        let mut gone = Vec::new();
         for (command, request) in commands.iter().zip(requests) {
             let answer = match command {
                 LockCommand::Open { ttl_ms, .. } => {
@@ -201,22 +214,24 @@ impl LockQueue {
             };
             answers.extend(request.map(|request| (request, answer)));
         }
+
         for event in locks.events() {
             match event {
                 LockEvent::Opened { .. } => {}
                 // The same entry may have granted the lock and then ended the lease, so check that
                 // the claim still exists.
                 LockEvent::Granted { lease, number, fence } if locks.claim(*lease, *number).is_some() => {
-                    let request = self.claims.remove(&(*lease, *number));
+                    let request = self.claims.remove(&ClaimId { lease: *lease, number: *number });
                     answers.extend(request.map(|request| (request, Answer::LockClaimed { fence: Some(*fence) })));
                 }
                 LockEvent::Granted { .. } => {}
                 LockEvent::Left { lease, number } => {
-                    let request = self.claims.remove(&(*lease, *number));
+                    let request = self.claims.remove(&ClaimId { lease: *lease, number: *number });
                     gone.extend(request.map(|request| (request, Err(why_gone(locks, *lease)))));
                 }
             }
         }
+
         for (request, answer) in answers {
             leader.ctx.replies.on_commit(index, request, answer);
         }
@@ -225,8 +240,8 @@ impl LockQueue {
 
     /// Handles a retried lock request. Answers immediately if the claim already holds the lock or
     /// no longer exists. Otherwise keeps the request until the lock is granted.
-    fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: (u64, u64)) {
-        match leader.tables.locks.latest().claim(claim.0, claim.1) {
+    fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: ClaimId) {
+        match leader.tables.locks.latest().claim(claim.lease, claim.number) {
             Some(ClaimState::Holds { fence }) => {
                 leader.ctx.hold_one(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
             }

@@ -23,7 +23,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 pub(crate) struct LeaseTimers {
     /// Whether the lease timers are running. They run once this node is the leader and has
     /// committed an entry of its term.
-    counts: bool,
+    are_running: bool,
     ends: BTreeMap<u64, Tick>,
     /// The contents of `ends` as (expiry time, lease id), so that the next lease to expire is
     /// first.
@@ -46,10 +46,11 @@ struct Renewal {
 impl LeaseTimers {
     /// Starts the timers of all leases once a new leader has committed an entry of its term.
     pub(crate) fn maybe_begin(&mut self, ctx: &Context, locks: &Locks, now: Tick) {
-        if self.counts || !ctx.leads() || !ctx.knows_its_term() {
+        if self.are_running || !ctx.leads() || !ctx.knows_its_term() {
             return;
         }
-        (self.counts, self.has_orphans) = (true, true);
+        self.are_running = true;
+        self.has_orphans = true;
         for (id, lease) in locks.leases() {
             self.renew(id, lease.ttl_ms, now);
         }
@@ -62,7 +63,7 @@ impl LeaseTimers {
     }
 
     pub(crate) fn renew(&mut self, lease: u64, ttl_ms: u32, now: Tick) {
-        if !self.counts {
+        if !self.are_running {
             return;
         }
         let end = Tick(now.0 + u64::from(ttl_ms) * 1000);

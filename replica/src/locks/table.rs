@@ -111,17 +111,16 @@ impl LockCommand {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<LockCommand> {
-        let [what] = *from.bytes(1)?.first_chunk::<1>()?;
-        Some(match what {
-            1 => {
-                let ttl_ms = from.u32()?;
-                LockCommand::Open { owner: read_text(from)?, ttl_ms }
-            }
+        let [tag] = *from.bytes(1)?.first_chunk::<1>()?;
+        Some(match tag {
+            1 => LockCommand::Open { ttl_ms: from.u32()?, owner: read_text(from)? },
             2 => LockCommand::End { lease: from.u64()? },
-            3 => {
-                let (lease, number) = (from.u64()?, from.u64()?);
-                LockCommand::Claim(LockClaim { lease, number, lock: read_name(from)?, value: read_text(from)? })
-            }
+            3 => LockCommand::Claim(LockClaim {
+                lease: from.u64()?,
+                number: from.u64()?,
+                lock: read_name(from)?,
+                value: read_text(from)?,
+            }),
             4 => LockCommand::Release { lease: from.u64()?, number: from.u64()? },
             _ => return None,
         })
@@ -176,13 +175,16 @@ pub(crate) fn changes_locks(body: &[u8]) -> bool {
 
 pub(crate) fn encode_commands(commands: &[LockCommand]) -> Vec<u8> {
     let mut out = [ENTRY_VERSION.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
-    commands.iter().for_each(|command| command.encode(&mut out));
+    for command in commands {
+        command.encode(&mut out);
+    }
     out
 }
 
 fn decode_commands(body: &[u8]) -> Option<Vec<LockCommand>> {
     let mut from = Fields::new(body);
-    let (_version, count) = (from.u32()?, from.u32()?);
+    let _version = from.u32()?;
+    let count = from.u32()?;
     let mut commands = Vec::new();
     for _ in 0..count {
         commands.push(LockCommand::decode(&mut from)?);
@@ -310,8 +312,8 @@ impl Locks {
     /// empty `after` gives all of them.
     pub fn holders(&self, kind: LockKind, after: &str) -> impl Iterator<Item = LockHolder> + '_ {
         let after = LockName { kind, name: after.to_owned() };
-        let behind = self.locks.range((Bound::Excluded(after), Bound::Unbounded));
-        behind.take_while(move |(name, _)| name.kind == kind).filter_map(|(name, lock)| self.holder_of(name, lock))
+        let later = self.locks.range((Bound::Excluded(after), Bound::Unbounded));
+        later.take_while(move |(name, _)| name.kind == kind).filter_map(|(name, lock)| self.holder_of(name, lock))
     }
 
     fn holder_of(&self, name: &LockName, lock: &Lock) -> Option<LockHolder> {
@@ -386,6 +388,7 @@ impl Locks {
         lease.claims.insert(*number, (name.clone(), place));
         self.counter = place;
         self.bytes += bytes;
+
         let none = || Lock { fence: 0, since_ms: 0, queue: BTreeMap::new() };
         let lock = self.locks.entry(name.clone()).or_insert_with(none);
         lock.queue.insert(place, Claim { lease: *id, number: *number, value: value.clone() });
@@ -404,6 +407,7 @@ impl Locks {
         if !held {
             return;
         }
+
         self.fences.remove(&lock.fence);
         if lock.queue.is_empty() {
             self.locks.remove(name);
@@ -419,7 +423,8 @@ impl Locks {
     fn grant(&mut self, at_ms: u64, name: &LockName) {
         let fence = self.next_number();
         let Some(lock) = self.locks.get_mut(name) else { return };
-        (lock.fence, lock.since_ms) = (fence, at_ms);
+        lock.fence = fence;
+        lock.since_ms = at_ms;
         self.fences.insert(fence);
         if let Some((_, Claim { lease, number, .. })) = lock.queue.first_key_value() {
             self.events.push(LockEvent::Granted { lease: *lease, number: *number, fence });
@@ -438,7 +443,8 @@ impl Table for Locks {
     }
 
     fn command(frame: &Frame) -> Option<LockEntry> {
-        let (body, at_ms) = (frame.body().concat(), frame.header().timestamp_ms);
+        let body = frame.body().concat();
+        let at_ms = frame.header().timestamp_ms;
         if frame.header().kind == Kind::Membership {
             // If the feature level is below `LOCKS_LEVEL`, leave the lock table untouched. Raising
             // the table's counter would add a section to checkpoints that members with older
@@ -456,7 +462,9 @@ impl Table for Locks {
         match entry {
             LockEntry::Commands { at_ms, commands } => {
                 self.events.clear();
-                commands.iter().for_each(|command| self.run(*at_ms, command));
+                for command in commands {
+                    self.run(*at_ms, command);
+                }
             }
             LockEntry::Void(number) => {
                 *self = Locks { counter: self.counter.max(*number) + 1, ..Locks::default() };
@@ -469,6 +477,7 @@ impl Table for Locks {
         if self.counter == 0 {
             return None;
         }
+
         let mut out = self.counter.to_le_bytes().to_vec();
         out.extend((self.leases.len() as u32).to_le_bytes());
         for (id, lease) in &self.leases {
@@ -477,6 +486,7 @@ impl Table for Locks {
             out.extend(lease.last_claim.to_le_bytes());
             put_text(&lease.owner, &mut out);
         }
+
         out.extend((self.locks.len() as u32).to_le_bytes());
         for (name, lock) in &self.locks {
             put_name(name, &mut out);
@@ -500,12 +510,17 @@ impl Table for Locks {
             if locks.leases.last_key_value().is_some_and(|(last, _)| *last >= id) {
                 return None;
             }
-            let (ttl_ms, last_claim) = (from.u32()?, from.u64()?);
-            let lease = Lease { owner: read_text(from)?, ttl_ms, last_claim, claims: BTreeMap::new() };
+            let lease = Lease {
+                ttl_ms: from.u32()?,
+                last_claim: from.u64()?,
+                owner: read_text(from)?,
+                claims: BTreeMap::new(),
+            };
             locks.bytes += LEASE_BYTES + lease.owner.len();
             locks.usage.add(Owner::of(&lease.owner), LEASE_BYTES + lease.owner.len());
             locks.leases.insert(id, lease);
         }
+
         for _ in 0..from.u32()? {
             let name = read_name(from)?;
             if locks.locks.last_key_value().is_some_and(|(last, _)| *last >= name) {
@@ -526,17 +541,20 @@ impl Locks {
         if !self.fences.insert(fence) {
             return None;
         }
+
         let mut lock = Lock { fence, since_ms: from.u64()?, queue: BTreeMap::new() };
         for _ in 0..from.u32().filter(|count| *count > 0)? {
             let place = from.u64().filter(|place| *place <= self.counter)?;
             if lock.queue.last_key_value().is_some_and(|(last, _)| *last >= place) {
                 return None;
             }
+
             let claim = Claim { lease: from.u64()?, number: from.u64()?, value: read_text(from)? };
             let lease = self.leases.get_mut(&claim.lease).filter(|lease| claim.number <= lease.last_claim)?;
             if lease.claims.insert(claim.number, (name.clone(), place)).is_some() {
                 return None;
             }
+
             let bytes = CLAIM_BYTES + name.name.len() + claim.value.len();
             self.usage.add(Owner::of(&lease.owner), bytes);
             self.bytes += bytes;

@@ -168,6 +168,7 @@ impl Members {
             }
             return Err(ChangeRefused::IdUsed { id: new.id, newest: self.newest_id() });
         }
+
         if let Some(other) = self.by_name(&new.name) {
             return Err(ChangeRefused::NameTaken { name: new.name.clone(), id: other.id });
         }
@@ -175,6 +176,7 @@ impl Members {
         if new.id <= self.newest_id() {
             return Err(ChangeRefused::IdUsed { id: new.id, newest: self.newest_id() });
         }
+
         self.nodes.push(Member {
             id: new.id,
             name: new.name.clone(),
@@ -192,11 +194,13 @@ impl Members {
     /// which they share an address.
     fn move_to(&mut self, name: &str, peer_address: &str, client_address: &str) -> Result<(), ChangeRefused> {
         let Some(moved) = self.by_name(name).cloned() else { return Err(self.unknown(name)) };
-        let mut others = self.nodes.iter_mut().filter(|it| it.id != moved.id && it.role != MemberRole::Removed);
+        let mut others =
+            self.nodes.iter_mut().filter(|member| member.id != moved.id && member.role != MemberRole::Removed);
         if let Some(other) = others.find(|other| other.peer_address == peer_address) {
             other.peer_address = moved.peer_address;
             other.client_address = moved.client_address;
         }
+
         self.check_addresses([peer_address, client_address], Some(name))?;
         for member in self.nodes.iter_mut().filter(|member| member.name == name && member.role != MemberRole::Removed) {
             member.peer_address = peer_address.to_owned();
@@ -237,6 +241,7 @@ impl Members {
             let is_done = self.by_name(new).is_some_and(Member::votes);
             return if is_done { Ok(()) } else { Err(self.unknown(old)) };
         };
+
         let Some(coming) = self.by_name(new) else { return Err(self.unknown(new)) };
         let reason = match (leaving.role, coming.role) {
             _ if old == new => "it is the same member; `graven member update` gives a member another address",
@@ -273,7 +278,8 @@ impl Members {
     }
 
     fn check_size(&self) -> Result<(), ChangeRefused> {
-        let (voters, members) = (self.membership().voters.len(), self.present().count());
+        let voters = self.membership().voters.len();
+        let members = self.present().count();
         let too_many = |what, count, limit| Err(ChangeRefused::TooMany { what, count, limit });
         if voters > VOTERS_MAX {
             too_many("voters", voters, VOTERS_MAX)

@@ -22,8 +22,9 @@ use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
-/// Maximum replication lag, in bytes, at which a learner may be promoted to voter, besides the
-/// bytes on a long path. A healthy follower normally has this many bytes in flight anyway.
+/// Maximum replication lag, in bytes, at which a learner may be promoted to voter. A healthy
+/// follower normally has this many bytes in flight anyway. On a long network path, the bytes in
+/// transit are allowed on top.
 pub(crate) const PROMOTE_LAG_BYTES: u64 = 1 << 20;
 /// Interval between samples of the log's growth: a tenth of the shortest sensible election timeout.
 const SAMPLE_EVERY_US: u64 = 10_000;
@@ -133,10 +134,11 @@ impl MembershipChange {
             ctx.answer(request, Err(Rejection::MembersChanging));
             return None;
         }
+
         // Delays an answer for which no log entry is written. Such an answer relies on this
         // leader's view of the members, so it must wait until a quorum has confirmed the leader.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
-        match self.judge(ctx, archive, now, change) {
+        match self.validate(ctx, archive, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
             Ok(Some(_)) => self.ask_voters(ctx, now, request, change),
             Ok(None) => hold(ctx, Ok(Answer::MembersChanged)),
@@ -147,7 +149,7 @@ impl MembershipChange {
     }
 
     /// Validates `change` and returns the members to propose; `None` if the change is already made.
-    fn judge(
+    fn validate(
         &self,
         ctx: &Context,
         archive: Holders<'_>,
@@ -158,11 +160,13 @@ impl MembershipChange {
         if members.is_joint() || !ctx.core.may_change_membership() {
             return Err(Rejection::MembersChanging);
         }
+
         let refused = |why: ChangeRefused| Rejection::Change(Box::new(why));
         let next = members.changed(change).map_err(refused)?;
         if next == *members {
             return Ok(None);
         }
+
         self.check_caught_up(ctx, now, &next).map_err(refused)?;
         archive.check_voters(ctx, &next).map_err(refused)?;
         Ok(Some(next))
@@ -173,6 +177,7 @@ impl MembershipChange {
         let until = now.tick.after(timeouts_us.max().unwrap_or(ctx.config.raft.election_us));
         let round = ctx.core.heartbeat_round();
         self.asking = Some(Asking { request, change: change.clone(), round, until });
+
         // Start a linearizable read (ReadIndex) only because it triggers an immediate round of
         // heartbeats. If the read is refused, the next regular heartbeat serves the same purpose.
         let id = ctx.next_round();
@@ -188,7 +193,7 @@ impl MembershipChange {
         now: Now,
     ) -> Option<(RequestId, Members)> {
         let asking = self.asking.take()?;
-        let rejection = match self.judge(ctx, archive, now, &asking.change) {
+        let rejection = match self.validate(ctx, archive, now, &asking.change) {
             Ok(Some(next)) => match check_alive(ctx, asking.round, &next) {
                 Ok(()) => return Some((asking.request, next)),
                 Err(_) if now.tick < asking.until => {
@@ -216,11 +221,13 @@ impl MembershipChange {
             let timeout_us = ctx.core.peer_timeout_us(NodeId(joining.id));
             let max_bytes = PROMOTE_LAG_BYTES + ctx.core.path_bytes(NodeId(joining.id));
             let alive = follower.is_some_and(|follower| now.tick.since(follower.heard) < timeout_us);
+
             // When the links are saturated, the voters themselves are far from the end of the log.
             // A learner then only has to be near the commit index.
             let quorum_lag = self.growth.lag(now.tick, ctx.committed, last).unwrap_or(Lag { bytes: 0, us: 0 });
             let near = lag
                 .is_some_and(|lag| lag.bytes <= quorum_lag.bytes + max_bytes && lag.us <= quorum_lag.us + timeout_us);
+
             if !(alive && near) {
                 let name = joining.name.clone();
                 return Err(match follower.and_then(|follower| entries_lacking(&follower, last)) {
@@ -253,7 +260,7 @@ impl MembershipChange {
         }
     }
 
-    /// Samples the log's growth while there are learners, to judge later whether a learner has
+    /// Samples the log's growth while there are learners, to decide later whether a learner has
     /// caught up.
     pub(crate) fn note_growth(&mut self, ctx: &Context, now: Tick) {
         if ctx.leads() && !ctx.core.membership().learners.is_empty() {
@@ -269,7 +276,8 @@ fn check_alive(ctx: &Context, asked_in: u64, next: &Members) -> Result<(), Chang
     let voters = next.membership().voters;
     let is_alive =
         |node: &NodeId| *node == ctx.id() || follower(ctx, node.0).is_some_and(|follower| follower.round > asked_in);
-    let (alive, needed) = (voters.iter().filter(|node| is_alive(node)).count(), voters.len() / 2 + 1);
+    let alive = voters.iter().filter(|node| is_alive(node)).count();
+    let needed = voters.len() / 2 + 1;
     if alive < needed {
         return Err(ChangeRefused::NoQuorum { alive, voters: voters.len(), needed });
     }

@@ -83,6 +83,7 @@ impl FeatureLevels {
         if !names.is_empty() {
             return Err(Rejection::Change(Box::new(ChangeRefused::NotUpgraded { names, level })));
         }
+
         if level == ctx.feature_level() {
             return Ok(None);
         }

@@ -196,6 +196,7 @@ impl Members {
         }
         let (mut members, used): (Members, usize) = bincode::serde::decode_from_slice(bytes, layout())
             .map_err(|error| MembersError::Malformed(error.to_string()))?;
+
         let rest = bytes.get(used..).unwrap_or_default();
         let words: Vec<u32> =
             rest.chunks_exact(4).filter_map(|word| word.try_into().ok().map(u32::from_le_bytes)).collect();

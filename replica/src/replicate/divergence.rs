@@ -73,7 +73,7 @@ impl Difference {
     /// Decides from the voters' answers whether this node's log is the correct one. Returns
     /// `Some(Ok)` if a majority has the same entry as this node, `Some(Err)` if no such majority is
     /// possible, and `None` while more answers are needed.
-    fn judge(&self, own: NodeId, voters: &Membership, said: &[Said]) -> Option<Result<(), Standing>> {
+    fn decide(&self, own: NodeId, voters: &Membership, said: &[Said]) -> Option<Result<(), Standing>> {
         match quorum::verdict(voters, |node| self.agrees(own, said, node)) {
             Some(Verdict::Won) => Some(Ok(())),
             Some(Verdict::Pending) => None,
@@ -91,6 +91,7 @@ impl DivergenceCheck {
     pub(crate) fn begin(&mut self, ctx: &mut Context, now: Tick, index: u64, leader: NodeId) {
         ctx.diverged = true;
         ctx.core.abstain(now, true);
+
         // This node is itself the leader, so there is no other log to compare with.
         if leader == ctx.id() {
             return ctx.alarm(Alarm::Diverged { index, peer: leader, standing: Standing::Untold });
@@ -104,9 +105,9 @@ impl DivergenceCheck {
     /// or do not have the entry.
     pub(crate) fn compared(&mut self, ctx: &mut Context, now: Now, said: &[Said]) {
         let Some(difference) = self.open else { return };
-        let (index, leader) = (difference.index, difference.leader);
+        let Difference { index, leader, .. } = difference;
         let late = || (now.tick.since(difference.since) >= ASK_US).then_some(Err(Standing::Untold));
-        let alarm = match difference.judge(ctx.id(), ctx.core.membership(), said).or_else(late) {
+        let alarm = match difference.decide(ctx.id(), ctx.core.membership(), said).or_else(late) {
             None => return ctx.effects.push_back(Effect::Compare(Compare { index, leader, again: true })),
             Some(Err(standing)) => Alarm::Diverged { index, peer: leader, standing },
             Some(Ok(())) => {
@@ -136,32 +137,32 @@ mod tests {
 
     /// The verdict that node 1 reaches when its log differs from that of the leader, node 2. The
     /// cluster has `voters` voters, and `said` lists the voters that have answered.
-    fn judged(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
+    fn verdict(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
         let doubt = Difference { index: 9, leader: NodeId(2), since: Tick(0) };
         let voters = Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };
         let said: Vec<Said> = said.iter().map(|(node, agrees)| Said { node: NodeId(*node), agrees: *agrees }).collect();
-        doubt.judge(NodeId(1), &voters, &said)
+        doubt.decide(NodeId(1), &voters, &said)
     }
 
     #[test]
     fn who_stands_with_a_majority_goes_on_and_who_does_not_stops() {
-        assert_eq!(judged(3, &[]), None, "the third one decides");
-        assert_eq!(judged(3, &[(3, MINE)]), Some(Ok(())));
-        assert_eq!(judged(3, &[(3, OTHER)]), Some(Err(Standing::Odd)));
-        assert_eq!(judged(5, &[(3, MINE), (4, OTHER)]), None);
-        assert_eq!(judged(5, &[(3, MINE), (4, OTHER), (5, MINE)]), Some(Ok(())));
-        assert_eq!(judged(5, &[(3, MINE), (4, OTHER), (5, OTHER)]), Some(Err(Standing::Odd)));
+        assert_eq!(verdict(3, &[]), None, "the third one decides");
+        assert_eq!(verdict(3, &[(3, MINE)]), Some(Ok(())));
+        assert_eq!(verdict(3, &[(3, OTHER)]), Some(Err(Standing::Odd)));
+        assert_eq!(verdict(5, &[(3, MINE), (4, OTHER)]), None);
+        assert_eq!(verdict(5, &[(3, MINE), (4, OTHER), (5, MINE)]), Some(Ok(())));
+        assert_eq!(verdict(5, &[(3, MINE), (4, OTHER), (5, OTHER)]), Some(Err(Standing::Odd)));
     }
 
     #[test]
     fn where_no_majority_differs_from_it_a_node_is_not_called_the_odd_one() {
-        assert_eq!(judged(2, &[]), Some(Err(Standing::Untold)));
-        assert_eq!(judged(4, &[(3, MINE), (4, OTHER)]), Some(Err(Standing::Untold)));
+        assert_eq!(verdict(2, &[]), Some(Err(Standing::Untold)));
+        assert_eq!(verdict(4, &[(3, MINE), (4, OTHER)]), Some(Err(Standing::Untold)));
     }
 
     #[test]
     fn neither_a_learner_nor_what_the_leader_says_of_itself_counts() {
-        assert_eq!(judged(3, &[(4, MINE), (5, MINE)]), None);
-        assert_eq!(judged(3, &[(2, MINE)]), None);
+        assert_eq!(verdict(3, &[(4, MINE), (5, MINE)]), None);
+        assert_eq!(verdict(3, &[(2, MINE)]), None);
     }
 }

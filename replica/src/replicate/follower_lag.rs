@@ -64,7 +64,8 @@ impl Watched {
         let since = match self.since {
             Some(since) if entries > self.low && entries >= self.peak - self.peak / 4 => since,
             _ => {
-                (self.low, self.peak) = (entries, entries);
+                self.low = entries;
+                self.peak = entries;
                 now
             }
         };
@@ -93,10 +94,11 @@ impl FollowerLags {
         if !ctx.leads() || self.looked.is_some_and(|at| now.since(at) < LOOK_US) {
             return;
         }
+
         self.looked = Some(now);
         let last = ctx.log.last().index;
         let seen: BTreeMap<NodeId, Option<u64>> =
-            ctx.core.progress().map(|it| (it.node, entries_lacking(&it, last))).collect();
+            ctx.core.progress().map(|follower| (follower.node, entries_lacking(&follower, last))).collect();
         self.followers.retain(|node, _| seen.contains_key(node));
         for (node, entries) in seen.into_iter().filter(|(node, _)| *node != ctx.id()) {
             if let Some(entries) = entries {

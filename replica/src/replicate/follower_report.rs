@@ -1,4 +1,5 @@
-//! Status reports from followers to the leader: their clocks, snapshots, archive files and room.
+//! Status reports from followers to the leader: their clocks, snapshots, archive files and free
+//! disk space.
 //!
 //! Consensus does not depend on reports. The leader uses them only to choose what to propose: how
 //! far to trim the log, and which timestamps are plausible. Reports are periodic, so a lost one
@@ -23,15 +24,17 @@ const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
 /// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;
-/// Ends the ids in a report, none of which is 0. The follower's last index and its spare bytes come
-/// next. They have no fields of their own, because the message's format is released.
+/// A marker in a report's list of ids; no id is 0. The follower's last index and its spare bytes of
+/// disk space come after the marker. These two numbers have no fields of their own, because the
+/// message's format is released and cannot change.
 const ROOM_FOLLOWS: u64 = 0;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Heard {
     pub(crate) at: Now,
     pub(crate) report: Report,
-    /// The follower's limit in the [account](crate::space::account) of disk space.
+    /// The follower's limit in the [account](crate::space::account) of disk space; `None` if the
+    /// follower has not reported its free space.
     pub(crate) limit: Option<i64>,
 }
 
@@ -112,6 +115,7 @@ impl FollowerReports {
         if self.deadline(ctx).is_none_or(|due| due > now.tick) {
             return;
         }
+
         let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
         report.held.extend(&self.archive);
         report.held.sort_unstable();

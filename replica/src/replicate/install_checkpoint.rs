@@ -90,7 +90,9 @@ impl Installs {
     /// Records that this follower has caught up after fetching a checkpoint, once its commit index
     /// `commit` has reached the leader's commit index `leaders`.
     pub(crate) fn follows(&mut self, commit: Index, leaders: Index) {
-        self.catching_up.take_if(|_| commit >= leaders);
+        if commit >= leaders {
+            self.catching_up = None;
+        }
     }
 
     /// Schedules a checkpoint offer to a follower that needs deleted entries. An offer that is
@@ -104,7 +106,8 @@ impl Installs {
         &mut self,
         ctx: &mut Context,
         checkpoints: &Checkpoints,
-        (pins, lags): (&mut LogPins, &mut FollowerLags),
+        pins: &mut LogPins,
+        lags: &mut FollowerLags,
         now: Tick,
     ) {
         let base = ctx.core.base().index.0;
@@ -113,21 +116,27 @@ impl Installs {
         // because the follower may become leader and need those entries. The oldest checkpoint
         // meets this condition, unless an earlier checkpoint was lost to damage.
         let kept = kept.filter(|kept| checkpoints.first_staged.is_none_or(|first| kept.index < first));
+
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
-            // Whether the follower still needs a checkpoint. If this leader has no durable
-            // checkpoint yet, the follower has to wait until one is saved.
-            let waits = kept.is_none_or(|Kept { index, term, .. }| {
-                ctx.core.offer_install(now, to, LogId { term: Term(term), index: Index(index) })
-            });
-            if waits {
-                if kept.is_some_and(|kept| pins.offered(to, kept.index, now)) {
-                    lags.offered(to);
-                }
+            let Some(Kept { index, term, .. }) = kept else {
+                // This leader has no durable checkpoint yet, so the follower has to wait until one
+                // is saved.
                 self.offers.insert(to, now.after(OFFER_EVERY_US));
-            } else {
+                continue;
+            };
+
+            let is_needed = ctx.core.offer_install(now, to, LogId { term: Term(term), index: Index(index) });
+            if !is_needed {
                 self.offers.remove(&to);
+                continue;
             }
+
+            let is_new_offer = pins.offered(to, index, now);
+            if is_new_offer {
+                lags.offered(to);
+            }
+            self.offers.insert(to, now.after(OFFER_EVERY_US));
         }
     }
 
@@ -138,6 +147,7 @@ impl Installs {
         if self.is_installing() || self.fetching.is_some() || lacks_room {
             return;
         }
+
         let fetch = Fetch { token: ctx.next_token(), from, base };
         self.fetching = Some(fetch);
         if let Some(alarm) = self.begins(fetch) {
@@ -153,6 +163,7 @@ impl Installs {
             |checkpoint: &Checkpoint| checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
         let usable =
             checkpoint.filter(fits).and_then(|checkpoint| Some((State::decode(&checkpoint.state).ok()?, checkpoint)));
+
         // The checkpoint may no longer be needed, because another leader may have sent this node
         // its missing entries during the download.
         let wanted = ctx.core.role() == Role::Follower && fetch.base.index > ctx.core.commit();

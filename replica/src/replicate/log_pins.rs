@@ -64,14 +64,21 @@ impl Pin {
 
     /// Decides whether the leader should stop keeping trimmed entries for this follower, and why.
     /// The leader wants to delete the log up to index `until`. `kept` lists the stored checkpoints,
-    /// and the follower may delay the deletion of at most `most` of them.
-    fn judge(&self, follower: &Follower, now: Tick, (kept, most): (&[Kept], usize), until: u64) -> Option<Over> {
+    /// and the follower may delay the deletion of at most `max_held` of them.
+    fn reason_to_end(
+        &self,
+        follower: &Follower,
+        now: Tick,
+        kept: &[Kept],
+        max_held: usize,
+        until: u64,
+    ) -> Option<Over> {
         let position = self.position(follower);
         let newest = kept.last().map_or(until, |kept| kept.index);
         let held = kept.iter().filter(|kept| kept.index > position && kept.index <= until).count();
         if position >= newest || now.since(follower.heard) > PIN_SILENT_US {
             Some(Over::Quietly)
-        } else if held > most {
+        } else if held > max_held {
             Some(Over::Loudly("the log grew by more than is kept for a transfer"))
         } else if held > 0 && now.since(self.since) > PIN_US_MAX {
             Some(Over::Loudly("it took longer than the log is kept for a transfer"))
@@ -104,21 +111,23 @@ impl LogPins {
 
     /// The highest index, at most `until`, up to which the leader may delete its log without
     /// harming followers that are catching up. `kept` lists the stored checkpoints, and a follower
-    /// may delay the deletion of at most `most` of them. The leader stops keeping entries for a
+    /// may delay the deletion of at most `max_held` of them. The leader stops keeping entries for a
     /// follower that exceeds a limit.
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,
-        (kept, most): (&[Kept], usize),
+        (kept, max_held): (&[Kept], usize),
         now: Tick,
         until: u64,
     ) -> u64 {
-        let (mut lowest, mut over) = (until, Vec::new());
+        let mut lowest = until;
+        let mut over = Vec::new();
+
         for (node, pin) in &self.0 {
             let follower = ctx.core.progress().find(|follower| follower.node == *node);
             let ended = match &follower {
                 Some(_) if ctx.is_starved() => Some(Over::Loudly("the disk is full")),
-                Some(follower) => pin.judge(follower, now, (kept, most), until),
+                Some(follower) => pin.reason_to_end(follower, now, kept, max_held, until),
                 None => Some(Over::Quietly),
             };
             match (ended, follower) {
@@ -126,6 +135,7 @@ impl LogPins {
                 (ended, _) => over.push((*node, pin.index, ended)),
             }
         }
+
         for (node, index, ended) in over {
             self.0.remove(&node);
             if let Some(Over::Loudly(why)) = ended {
@@ -161,18 +171,18 @@ mod tests {
     }
 
     const PIN: Pin = Pin { index: 10, since: Tick(0) };
-    const MOST: usize = 16;
+    const HELD_MAX: usize = 16;
 
     #[test]
     fn what_follows_the_offered_checkpoint_is_kept_and_then_what_follows_the_last_entry_it_has() {
         let fetching = follower(ProgressState::Snapshot, 7, Tick(0));
         let fed = follower(ProgressState::Replicate, 27, Tick(0));
         assert_eq!((PIN.position(&fetching), PIN.position(&fed)), (10, 27));
-        assert_eq!(PIN.judge(&fetching, Tick(1), (&kept(4), MOST), 30), None);
-        assert_eq!(PIN.judge(&fed, Tick(1), (&kept(4), MOST), 30), None);
+        assert_eq!(PIN.reason_to_end(&fetching, Tick(1), &kept(4), HELD_MAX, 30), None);
+        assert_eq!(PIN.reason_to_end(&fed, Tick(1), &kept(4), HELD_MAX, 30), None);
         let there = follower(ProgressState::Replicate, 40, Tick(0));
         assert_eq!(
-            PIN.judge(&there, Tick(1), (&kept(4), MOST), 30),
+            PIN.reason_to_end(&there, Tick(1), &kept(4), HELD_MAX, 30),
             Some(Over::Quietly),
             "it has what no release can take"
         );
@@ -182,16 +192,19 @@ mod tests {
     fn bytes_time_and_silence_end_it() {
         let at = Tick(PIN_US_MAX + 1);
         let fetching = |heard| follower(ProgressState::Snapshot, 7, heard);
-        let most = MOST as u64 + 1;
-        assert_eq!(PIN.judge(&fetching(Tick(0)), Tick(1), (&kept(most), MOST), most * 10), None);
-        let more = most + 1;
+        let max_held = HELD_MAX as u64 + 1;
+        assert_eq!(PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(max_held), HELD_MAX, max_held * 10), None);
+        let more = max_held + 1;
         assert!(matches!(
-            PIN.judge(&fetching(Tick(0)), Tick(1), (&kept(more), MOST), more * 10),
+            PIN.reason_to_end(&fetching(Tick(0)), Tick(1), &kept(more), HELD_MAX, more * 10),
             Some(Over::Loudly(_))
         ));
-        assert!(matches!(PIN.judge(&fetching(at), at, (&kept(4), MOST), 30), Some(Over::Loudly(_))));
-        assert_eq!(PIN.judge(&fetching(at), at, (&kept(4), MOST), 10), None, "nothing waits for it");
-        assert_eq!(PIN.judge(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), (&kept(4), MOST), 30), Some(Over::Quietly));
+        assert!(matches!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, 30), Some(Over::Loudly(_))));
+        assert_eq!(PIN.reason_to_end(&fetching(at), at, &kept(4), HELD_MAX, 10), None, "nothing waits for it");
+        assert_eq!(
+            PIN.reason_to_end(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), &kept(4), HELD_MAX, 30),
+            Some(Over::Quietly)
+        );
     }
 
     #[test]

@@ -29,10 +29,12 @@ impl EntrySender {
         if append.first > append.last {
             return send_frames(ctx, now, &append, Vec::new());
         }
+
         let frames = ctx.log.frames(append.first, append.last, append.max_bytes);
         if !frames.is_empty() {
             return send_frames(ctx, now, &append, frames);
         }
+
         let last = append.last.min(ctx.log.ring_first() - 1);
         let load = Load { token: ctx.next_token(), first: append.first, last, max_bytes: append.max_bytes };
         self.0.insert(load.token, append);

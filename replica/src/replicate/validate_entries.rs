@@ -18,6 +18,7 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
     if before.is_some_and(|mark| head.prev_chain != 0 && mark.chain.0 != head.prev_chain) {
         return Err(Refused::Diverged(head.prev.index.0));
     }
+
     let mut index = head.prev.index.0;
     for frame in frames {
         let header = frame.header();
@@ -25,6 +26,7 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
         if header.index != index || header.term > head.term.0 {
             return Err(Refused::Malformed("indexes or terms are out of order"));
         }
+
         if let Some(before) = &before {
             let follows = header.chain_after(before.chain) == header.chain && header.base_offset == before.next_offset;
             if !follows && before.index == head.prev.index.0 {
@@ -34,6 +36,7 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
                 return Err(Refused::Malformed("frames are not contiguous"));
             }
         }
+
         let mark = Mark::of(frame);
         // `chain` is a running hash of the whole log. By Raft's Log Matching property, entries with
         // the same index and term must have the same hash.
@@ -42,6 +45,7 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
         {
             return Err(Refused::Diverged(index));
         }
+
         before = Some(mark);
         entries.push(entry_of(frame).map_err(|_| Refused::Malformed("an entry's body cannot be decoded"))?);
     }

@@ -87,6 +87,7 @@ impl SnapshotFiles {
         if !is_name(name) {
             return Err(Rejection::Malformed);
         }
+
         let next_offset = ctx.log.readable().next_offset;
         if offset > next_offset {
             return Err(Rejection::Beyond { next_offset });
@@ -98,6 +99,7 @@ impl SnapshotFiles {
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });
         }
+
         let latest = tables.snapshots.latest();
         let current = latest.get(name).and_then(|named| named.current);
         if let Some(current) = current.filter(|current| offset < current.offset) {
@@ -175,6 +177,7 @@ impl SnapshotFiles {
         }
         self.seen = Some(catalogue.version());
         self.unsure &= !sure;
+
         let latest = catalogue.latest().ids();
         if !self.unsure {
             // A snapshot's file stays until the entry that deletes the snapshot is committed.
@@ -187,11 +190,13 @@ impl SnapshotFiles {
                 self.report_held(reports);
             }
         }
+
         self.again.retain(|id, _| latest.contains(id));
         self.refuse_replaced(ctx, tables);
         if self.fetching.is_some() {
             return;
         }
+
         let wanted = catalogue.visible().iter().flat_map(|(name, named)| {
             let both = named.current.into_iter().chain(named.offered);
             both.map(move |snapshot| (name, snapshot))
@@ -212,8 +217,9 @@ impl SnapshotFiles {
         let latest = tables.snapshots.latest();
         self.uploads.retain(|id, (name, request)| {
             let named = latest.get(name);
-            let lives =
-                named.is_some_and(|named| [named.current, named.offered].iter().flatten().any(|it| it.id == *id));
+            let lives = named.is_some_and(|named| {
+                [named.current, named.offered].iter().flatten().any(|snapshot| snapshot.id == *id)
+            });
             if !lives {
                 ctx.replies.ready.push((*request, Err(Rejection::SnapshotReplaced)));
             }
@@ -286,12 +292,14 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
     if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
         return None;
     }
+
     let saved = |node: NodeId| {
         if node == ctx.id() {
             return reports.own().snapshot;
         }
         reports.heard().get(&node).map_or(0, |heard| heard.report.snapshot)
     };
+
     let mut before = quorum::reached(ctx.core.membership(), saved)?;
     before = before.min(ctx.log.readable().next_offset);
     if let Some((_, needed)) = needed_by_snapshot(tables) {

@@ -18,6 +18,8 @@ use crate::tables::table::{Replicated, Table};
 
 const ENTRY_VERSION: u32 = 1;
 const HEAD_BYTES: usize = 48;
+/// The values that are encoded for an absent snapshot, and for unused fields.
+const NO_SNAPSHOT: SnapshotMeta = SnapshotMeta { id: 0, offset: 0, bytes: 0, digest: 0, timestamp_ms: 0 };
 /// Maximum number of snapshot names. The limit is low because each name may need two large files on
 /// every node: the current snapshot and its replacement.
 pub const NAMES_MAX: usize = 64;
@@ -76,16 +78,16 @@ impl SnapshotCommand {
     /// Encodes the command as the body of a log entry. The snapshot's timestamp is left out,
     /// because the decoder takes the timestamp from the entry's header.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (what, name, id, offset, bytes, digest): (u32, _, _, _, _, _) = match self {
-            SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, .. }) => {
-                (1, name, *id, *offset, *bytes, *digest)
-            }
-            SnapshotCommand::Commit(name, id) => (2, name, *id, 0, 0, 0),
-            SnapshotCommand::Drop(name) => (3, name, 0, 0, 0, 0),
+        let (tag, name, meta) = match self {
+            SnapshotCommand::Offer(name, meta) => (1_u32, name, *meta),
+            SnapshotCommand::Commit(name, id) => (2, name, SnapshotMeta { id: *id, ..NO_SNAPSHOT }),
+            SnapshotCommand::Drop(name) => (3, name, NO_SNAPSHOT),
         };
+        let SnapshotMeta { id, offset, bytes, digest, .. } = meta;
+
         let mut body = Vec::with_capacity(HEAD_BYTES + name.len());
         body.extend(ENTRY_VERSION.to_le_bytes());
-        body.extend(what.to_le_bytes());
+        body.extend(tag.to_le_bytes());
         for number in [id, offset, bytes] {
             body.extend(number.to_le_bytes());
         }
@@ -99,10 +101,14 @@ impl SnapshotCommand {
         if from.u32()? != ENTRY_VERSION {
             return None;
         }
-        let (what, id, offset, bytes) = (from.u32()?, from.u64()?, from.u64()?, from.u64()?);
+        let tag = from.u32()?;
+        let id = from.u64()?;
+        let offset = from.u64()?;
+        let bytes = from.u64()?;
         let digest = from.u128()?;
         let name = String::from_utf8(from.rest().to_vec()).ok().filter(|name| is_name(name))?;
-        match what {
+
+        match tag {
             1 if id > 0 => Some(SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, timestamp_ms })),
             2 if id > 0 => Some(SnapshotCommand::Commit(name, id)),
             3 => Some(SnapshotCommand::Drop(name)),
@@ -138,10 +144,11 @@ impl SnapshotCatalogue {
     /// be trimmed.
     #[must_use]
     pub fn lowest(&self) -> Option<(&str, u64)> {
-        let needs = |(name, named): (_, &NamedSnapshot)| {
-            named.snapshots().map(|it| it.offset).min().map(|offset| (name, offset))
-        };
-        self.iter().filter_map(needs).min_by_key(|(_, offset)| *offset)
+        let offsets = self.iter().filter_map(|(name, named)| {
+            let offset = named.snapshots().map(|snapshot| snapshot.offset).min()?;
+            Some((name, offset))
+        });
+        offsets.min_by_key(|(_, offset)| *offset)
     }
 
     /// Ids of all snapshots, both current ones and replacements that are still being replicated.
@@ -187,13 +194,13 @@ impl Table for SnapshotCatalogue {
         if self.0.is_empty() {
             return None;
         }
+
         let mut out = (self.0.len() as u32).to_le_bytes().to_vec();
         for (name, named) in &self.0 {
             out.extend((name.len() as u32).to_le_bytes());
             out.extend(name.as_bytes());
             for snapshot in [named.current, named.offered] {
-                let none = SnapshotMeta { id: 0, offset: 0, bytes: 0, digest: 0, timestamp_ms: 0 };
-                let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = snapshot.unwrap_or(none);
+                let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = snapshot.unwrap_or(NO_SNAPSHOT);
                 for number in [id, offset, bytes] {
                     out.extend(number.to_le_bytes());
                 }
@@ -212,10 +219,16 @@ impl Table for SnapshotCatalogue {
             let name = String::from_utf8(from.bytes(len)?.to_vec()).ok().filter(|name| is_name(name))?;
             let mut snapshots = [None; 2];
             for snapshot in &mut snapshots {
-                let (id, offset, bytes) = (from.u64()?, from.u64()?, from.u64()?);
-                let (digest, timestamp_ms) = (from.u128()?, from.u64()?);
-                *snapshot = (id > 0).then_some(SnapshotMeta { id, offset, bytes, digest, timestamp_ms });
+                let meta = SnapshotMeta {
+                    id: from.u64()?,
+                    offset: from.u64()?,
+                    bytes: from.u64()?,
+                    digest: from.u128()?,
+                    timestamp_ms: from.u64()?,
+                };
+                *snapshot = (meta.id > 0).then_some(meta);
             }
+
             let [current, offered] = snapshots;
             if names.last_key_value().is_some_and(|(last, _)| *last >= name) || names.len() == NAMES_MAX {
                 return None;

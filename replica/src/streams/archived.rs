@@ -9,7 +9,7 @@ use std::sync::Arc;
 use graven_frame::{Body, Group};
 
 use super::directory::Entries;
-use super::part::{Append, Before, Found, Part, Reach, Records, up_to};
+use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
 use super::table::Limit;
 use crate::archive::RecordReadError;
 use crate::archive::packed::{PackedFile, Piece, Row};
@@ -30,11 +30,11 @@ pub(super) struct OpenRow {
     block: Arc<Vec<Piece>>,
     /// The index range of the unread appends in `block`.
     unread: Range<usize>,
-    /// The stream offset after the index row's last record, and the log position of its last
-    /// append.
+    /// The stream offset after the index row's last record.
     end: u64,
+    /// The log position of the index row's last append.
     last: u64,
-    cut: (u64, u32),
+    limit: Limit,
     /// The archive file that contains the index row, for reporting damage.
     file: FileId,
 }
@@ -42,22 +42,28 @@ pub(super) struct OpenRow {
 impl RowPart {
     /// Builds the `Part` for an index row. Omits records beyond `limit` (where a fork branched off)
     /// and before the log's first offset. Returns `None` unless the result includes the append at
-    /// the log position `place`. Reads the row's block only if records must be omitted, and not if
-    /// the index shows that the row fails the monotonic predicate `is_wanted`. So a search for
-    /// recent records needs no bucket.
+    /// the log position `place`.
+    ///
+    /// The row's block is read only if records must be omitted. It is never read if the index shows
+    /// that the row fails the monotonic predicate `is_wanted`. So a search for recent records does
+    /// not access the bucket.
     pub(super) fn part(
         entries: &Entries<'_>,
-        (row, file): (Row, Arc<PackedFile>),
+        row: Row,
+        file: Arc<PackedFile>,
         limit: Limit,
         place: u64,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
-        let (end, first_offset) = (row.offsets.end.min(limit.next_offset()), entries.first_offset);
+        let end = row.offsets.end.min(limit.next_offset());
+        let first_offset = entries.first_offset;
         if row.offsets.start >= end || row.log_end <= first_offset {
             return Ok(None);
         }
+
         let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
-        let (mut begins, mut reach) = (row.offsets.start, Reach { end, log_end, last_ms, highest_ms });
+        let mut begins = row.offsets.start;
+        let mut reach = Reach { end, log_end, last_ms, highest_ms };
 
         // A stream's highest timestamp restarts when all its records are trimmed. So the row's last
         // append gives no bound for the earlier appends that a fork inherits.
@@ -71,13 +77,18 @@ impl RowPart {
             let (block, positions) = own.pieces(entries)?;
             let pieces = &block[positions];
             if let Some(piece) = pieces.last().filter(|_| end < own.row.offsets.end) {
-                (last, reach) = (piece.place(), reach_of(piece, end));
+                last = piece.place();
+                reach = reach_of(piece, end);
             }
             if let Some(piece) = pieces.iter().rfind(|piece| piece.log_offset < first_offset) {
-                (begins, previous, jump) = (piece.end().min(piece.number + (first_offset - piece.log_offset)), 0, 0);
+                begins = piece.end().min(piece.number + (first_offset - piece.log_offset));
+                previous = 0;
+                jump = 0;
             }
         }
-        let (offsets, records) = (own.row.offsets.start..end, Records::Row(Arc::new(own)));
+
+        let offsets = own.row.offsets.start..end;
+        let records = Records::Row(Arc::new(own));
         Ok((place <= last && begins < end).then_some(Part {
             records,
             offsets,
@@ -96,6 +107,7 @@ impl RowPart {
         if self.row.records == 0 {
             return Ok((Arc::default(), 0..0));
         }
+
         let damaged = || entries.reader.damaged(self.file.id, self.row.first - 1);
         let block = self.file.block(entries.reader.cache(), &self.row.block).ok_or_else(damaged)?;
         let Range { start, end } = self.row.within(&block);
@@ -132,14 +144,16 @@ impl RowPart {
         &self,
         entries: &Entries<'_>,
         part: &Part,
-        (from, log_offset): (u64, u64),
+        from: Start,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Found, RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
-        let (pieces, least) = (&block[positions], from.max(part.begins));
+        let pieces = &block[positions];
+        let least = from.offset.max(part.begins);
         let is_found = |piece: &Piece| piece.end() > least && is_wanted(&reach_of(piece, part.offsets.end));
         let at = pieces.iter().position(is_found).unwrap_or(pieces.len());
         let gap_begins = pieces[..at].last().map_or(part.offsets.start, Piece::end).max(least);
+
         let Some(piece) = pieces.get(at) else {
             return Ok(Found {
                 next: gap_begins,
@@ -148,7 +162,8 @@ impl RowPart {
                 before: Before::Append(part.last),
             });
         };
-        let within = log_offset.checked_sub(piece.place()).map(|later| piece.number + later + 1);
+
+        let within = from.log_offset.checked_sub(piece.place()).map(|later| piece.number + later + 1);
         let next = within.unwrap_or(0).max(gap_begins);
         let before = match next.checked_sub(piece.number + 1) {
             Some(nth) => Before::Record(piece.log_offset + nth),
@@ -162,7 +177,7 @@ impl RowPart {
         self.file.read_ahead(entries.reader.cache(), &self.row);
         let (block, Range { start, end }) = self.pieces(entries)?;
         let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
-        Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, cut: self.limit.end, file: self.file.id })
+        Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, limit: self.limit, file: self.file.id })
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
@@ -171,23 +186,31 @@ impl RowPart {
         &self,
         entries: &Entries<'_>,
         part: &Part,
-        (place, floor): (u64, u64),
+        place: u64,
+        floor: u64,
     ) -> Result<(Vec<Run>, u64), RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
-        let (pieces, floor) =
-            (&block[positions], if part.begins > part.offsets.start { floor.max(part.begins) } else { floor });
+        let pieces = &block[positions];
+        let floor = if part.begins > part.offsets.start { floor.max(part.begins) } else { floor };
+
         let (earlier, rest) = pieces.split_at(pieces.partition_point(|piece| piece.place() < place));
         let runs = rest.first().filter(|piece| piece.place() == place).into_iter().flat_map(|piece| {
             let runs = piece.runs().map(|run| run.start.max(floor)..run.end.min(part.offsets.end));
-            runs.map(|run| (run.clone(), reach_of(piece, run.end).log_end))
+            runs.map(|offsets| Run { log_end: reach_of(piece, offsets.end).log_end, offsets })
         });
-        let (end, before) = earlier.last().map_or((part.offsets.start, part.previous), |it| (it.end(), it.place()));
+        let (end, before) =
+            earlier.last().map_or((part.offsets.start, part.previous), |piece| (piece.end(), piece.place()));
         Ok((runs.collect(), if end > floor { before } else { 0 }))
     }
 }
 
-/// A run of consecutive records: their stream offsets, and the log offset after the last.
-pub(super) type Run = (Range<u64>, u64);
+/// A run of consecutive records.
+pub(super) struct Run {
+    /// The stream offsets of the records.
+    pub(super) offsets: Range<u64>,
+    /// The log offset after the last record.
+    pub(super) log_end: u64,
+}
 
 /// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
 fn reach_of(piece: &Piece, end: u64) -> Reach {
@@ -209,24 +232,34 @@ impl OpenRow {
     pub(super) fn take(
         &mut self,
         entries: &Entries<'_>,
-        (next, stream_end): (u64, u64),
+        next: u64,
+        stream_end: u64,
         out: &mut Vec<Append>,
     ) -> Result<(u64, u64), RecordReadError> {
-        let (unread, mut passed) = (&self.block[self.unread.clone()], 0);
+        let unread = &self.block[self.unread.clone()];
         let index = unread.first().map(|piece| piece.index);
+
+        let mut passed = 0;
         for piece in unread.iter().take_while(|piece| Some(piece.index) == index && piece.number < stream_end) {
             for (offset, bytes) in piece.groups() {
                 let group =
                     Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file, piece.log_offset))?;
-                let (log_offset, Piece { timestamp_ms, term, index, .. }) =
-                    (piece.log_offset + (offset - piece.number), piece);
-                let (timestamp_ms, term, index, group) = (*timestamp_ms, *term, *index, up_to(group, offset, self.cut));
-                out.extend(
-                    Some(Append { log_offset, offset, timestamp_ms, term, index, group }).filter(|it| it.end() > next),
-                );
+                let append = Append {
+                    log_offset: piece.log_offset + (offset - piece.number),
+                    offset,
+                    timestamp_ms: piece.timestamp_ms,
+                    term: piece.term,
+                    index: piece.index,
+                    group: up_to(group, offset, self.limit),
+                };
+                if append.end() > next {
+                    out.push(append);
+                }
             }
-            (self.unread.start, passed) = (self.unread.start + 1, piece.place());
+            self.unread.start += 1;
+            passed = piece.place();
         }
+
         let reached = self.block[self.unread.clone()].first().map_or(self.end, |piece| piece.number).min(stream_end);
         Ok((reached.max(next), if reached == self.end { self.last } else { passed }))
     }

@@ -1,14 +1,13 @@
-//! Requests to create, change, trim and drop [streams](super::table), and expiry of idle
-//! ones.
+//! Requests to create, change, trim and drop [streams](super::table), and expiry of idle streams.
 //!
-//! Appends to streams are handled like any other append: see `crate::append::proposals`.
+//! Appends to streams are handled like any other append: see `crate::append::draft`.
 
 use std::collections::HashSet;
 
 use graven_protocol::archive::PACKED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
-    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
+    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamSource, is_stream_name,
 };
 use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
@@ -72,7 +71,7 @@ impl Command for StreamCommand {
 
     fn demand(&self) -> Demand {
         match self {
-            // A queue may need a stream for its dead letters.
+            // A work queue may need a stream for its dead letters.
             StreamCommand::Create(_) => Demand::Output(COMMAND_BYTES_MAX),
             StreamCommand::Drop(_) => Demand::Owed,
             _ => Demand::COMMAND,
@@ -152,13 +151,62 @@ impl StreamQueue {
         self.waiting.push(request, (by, command), "streams")
     }
 
+    /// Adds the requests about single streams to `commands`.
+    fn draft_streams(
+        &mut self,
+        ctx: &mut Context,
+        tables: &Tables,
+        validator: &mut Validator<'_>,
+        draft: &mut Draft,
+        commands: &mut Vec<StreamCommand>,
+    ) {
+        // On a full disk, stream commands are logged in `Trim` entries. Refuse them until the
+        // feature level shows that all nodes understand such entries.
+        let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
+
+        for _ in 0..COMMANDS_MAX {
+            let Some((request, (by, command))) = self.waiting.pop() else { break };
+            let verdict = if ctx.config.state_machine {
+                // With an embedded state machine, the log is trimmed after each snapshot, which
+                // would delete the streams' records. So streams are refused.
+                Err(embedded())
+            } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
+                Err(Rejection::DiskFull)
+            } else if closes_staged(tables, &command) {
+                Err(keeps_open())
+            } else {
+                validator.validate(&by, &command)
+            };
+            if let Some(answer) = verdict.transpose() {
+                draft.judged.push((request, answer));
+                continue;
+            }
+
+            if draft.uses_reserve
+                && let Err(failure) = spend_reserve(ctx, &tables.streams, &by, &command)
+            {
+                draft.judged.push((request, Err(failure.into())));
+                continue;
+            }
+
+            match &command {
+                StreamCommand::Create(new) => {
+                    self.creating.push((request, new.name.clone()));
+                    draft.deferred.push(request);
+                }
+                _ => draft.replies.push((request, Answer::StreamChanged)),
+            }
+            validator.accept(command, commands);
+        }
+    }
+
     /// Adds the requests about topics to `commands`. These must be the last commands of the log
     /// entry, because the other commands are validated against the partitions that existed before
     /// the entry.
     fn draft_topics(
         &mut self,
         ctx: &mut Context,
-        judge: &mut Judge<'_>,
+        validator: &mut Validator<'_>,
         draft: &mut Draft,
         commands: &mut Vec<StreamCommand>,
     ) {
@@ -169,7 +217,7 @@ impl StreamQueue {
                 let spent = match &command {
                     TopicCommand::Change(ChangeTopic { id, changes, .. }) if command.frees_space() => {
                         let set = StreamCommand::Set { id: *id, changes: *changes };
-                        spend_reserve(ctx, judge.streams, &by, &set).map_err(Rejection::from)
+                        spend_reserve(ctx, validator.streams, &by, &set).map_err(Rejection::from)
                     }
                     _ => Err(Rejection::DiskFull),
                 };
@@ -178,12 +226,14 @@ impl StreamQueue {
                     continue;
                 }
             }
+
             let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
-            if let Some(answer) = created.as_ref().and_then(|name| judge.existing(name).transpose()) {
+            if let Some(answer) = created.as_ref().and_then(|name| validator.existing(name).transpose()) {
                 draft.judged.push((request, answer));
                 continue;
             }
-            match (judge.topic(&by, command, commands), created) {
+
+            match (validator.topic(&by, command, commands), created) {
                 (Err(rejection), _) => draft.judged.push((request, Err(rejection))),
                 (Ok(()), None) => draft.replies.push((request, Answer::StreamChanged)),
                 (Ok(()), Some(name)) => {
@@ -209,11 +259,14 @@ impl StreamQueue {
         if draft.uses_reserve {
             ctx.reserve.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
+
         for PlannedTrim { id, mark, needs_sample, .. } in trims {
             commands.push(StreamCommand::Advance { id, mark });
-            let sample = || StreamCommand::Read { id, offset: slowest.of(id) };
-            commands.extend(needs_sample.then(sample));
+            if needs_sample {
+                commands.push(StreamCommand::Read { id, offset: slowest.of(id) });
+            }
         }
+
         if commands.is_empty() {
             draft.judged.push((request, Ok(Answer::StreamChanged)));
         } else {
@@ -242,6 +295,7 @@ impl Queue for StreamQueue {
         let streams = &tables.streams;
         let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && counts_idle_time;
         let ended = if may_end { streams.ended(time_ms) } else { Vec::new() };
+
         let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
         if !draft.uses_reserve {
             ctx.reserve.refill();
@@ -249,54 +303,25 @@ impl Queue for StreamQueue {
         if ended.is_empty() && self.len() == 0 {
             return draft;
         }
+
         let mut commands = Vec::new();
         self.draft_planned(leader, &mut draft, &mut commands);
 
         let ctx = &mut *leader.ctx;
         let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
-        let mut judge = Judge { cursors, ..Judge::new(streams) };
-        ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, time_ms), &mut commands));
-        self.last_id = streams.last_id();
-        // On a full disk, stream commands are logged in `Trim` entries. Refuse them until the
-        // feature level shows that all nodes understand such entries.
-        let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
-        for _ in 0..COMMANDS_MAX {
-            let Some((request, (by, command))) = self.waiting.pop() else { break };
-            let judged = if ctx.config.state_machine {
-                // With an embedded state machine, the log is trimmed after each snapshot, which
-                // would delete the streams' records. So streams are refused.
-                Err(embedded())
-            } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
-                Err(Rejection::DiskFull)
-            } else if closes_staged(tables, &command) {
-                Err(keeps_open())
-            } else {
-                judge.judge(&by, &command)
-            };
-            if let Some(answer) = judged.transpose() {
-                draft.judged.push((request, answer));
-                continue;
-            }
-            if draft.uses_reserve
-                && let Err(failure) = spend_reserve(ctx, streams, &by, &command)
-            {
-                draft.judged.push((request, Err(failure.into())));
-                continue;
-            }
-            match &command {
-                StreamCommand::Create(new) => {
-                    self.creating.push((request, new.name.clone()));
-                    draft.deferred.push(request);
-                }
-                _ => draft.replies.push((request, Answer::StreamChanged)),
-            }
-            judge.accept(command, &mut commands);
+        let mut validator = Validator { cursors, ..Validator::new(streams) };
+        for id in ended {
+            validator.accept(topics::expire(streams, id, time_ms), &mut commands);
         }
+        self.last_id = streams.last_id();
+
+        self.draft_streams(ctx, tables, &mut validator, &mut draft, &mut commands);
         if ctx.config.state_machine {
             draft.judged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
         } else {
-            self.draft_topics(ctx, &mut judge, &mut draft, &mut commands);
+            self.draft_topics(ctx, &mut validator, &mut draft, &mut commands);
         }
+
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
         draft
     }
@@ -304,7 +329,9 @@ impl Queue for StreamQueue {
     fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
         let creating = std::mem::take(&mut self.creating);
         let Some(index) = index else { return };
-        let (mut told, mut refused) = (HashSet::new(), Vec::new());
+
+        let mut told = HashSet::new();
+        let mut refused = Vec::new();
         for (request, name) in creating {
             match leader.tables.streams.latest_named(&name) {
                 Some(found) if found.info.is_dropped => refused.push((request, Err(kept()))),
@@ -323,7 +350,7 @@ impl Queue for StreamQueue {
     }
 }
 
-/// Charges a command to the budget of a full disk.
+/// Charges a command to the space that a full disk has in reserve.
 fn spend_reserve(ctx: &mut Context, streams: &Streams, by: &Submitter, command: &StreamCommand) -> Result<(), Failure> {
     let purpose = match command {
         _ if by.owner.is_some() => Purpose::Others,
@@ -343,14 +370,15 @@ fn spend_reserve(ctx: &mut Context, streams: &Streams, by: &Submitter, command: 
 /// records.
 fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
     let ids = tables.transactional_ids.latest();
-    let has_batches = |it: &StreamCommand| matches!(it, StreamCommand::Close { id, .. } if ids.has_batches_for(*id));
+    let has_batches =
+        |command: &StreamCommand| matches!(command, StreamCommand::Close { id, .. } if ids.has_batches_for(*id));
     matches!(command, StreamCommand::Close { .. })
         && (has_batches(command) || topics::for_partitions(&tables.streams, command).iter().any(has_batches))
 }
 
 /// Validates the stream commands of one log entry against the stream table as it was before that
 /// entry.
-struct Judge<'a> {
+struct Validator<'a> {
     streams: &'a Streams,
     /// The cursor table, needed to check whether a stream may be compacted. `None` unless the
     /// feature level allows compaction.
@@ -366,10 +394,19 @@ struct Judge<'a> {
     growth_by_owner: Usage,
 }
 
-impl Judge<'_> {
-    fn new(streams: &Streams) -> Judge<'_> {
-        let (gone, closed, changed, count_by_owner, growth_by_owner) = Default::default();
-        Judge { streams, cursors: None, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+impl Validator<'_> {
+    fn new(streams: &Streams) -> Validator<'_> {
+        Validator {
+            streams,
+            cursors: None,
+            gone: HashSet::new(),
+            closed: HashSet::new(),
+            changed: HashSet::new(),
+            count: 0,
+            growth: 0,
+            count_by_owner: Usage::default(),
+            growth_by_owner: Usage::default(),
+        }
     }
 
     /// Adds a valid command to the entry. A command for a topic is repeated for each of its
@@ -424,14 +461,18 @@ impl Judge<'_> {
             }
         };
         if let Some(cursors) = self.cursors {
-            commands.extend(compaction::commands_after(&commands, (self.streams, cursors), asked)?);
+            commands.extend(compaction::commands_after(&commands, self.streams, cursors, asked)?);
         }
-        let (mut names, mut count, mut bytes) = (Vec::new(), 0, 0);
+
+        let mut names = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         for command in &commands {
             match command {
                 StreamCommand::Create(new) => {
                     names.push(new.name.clone());
-                    (count, bytes) = (count + 1, bytes + COMMAND_BYTES_MAX);
+                    count += 1;
+                    bytes += COMMAND_BYTES_MAX;
                 }
                 StreamCommand::Topic(name, topic) => {
                     names.push(name.clone());
@@ -442,6 +483,7 @@ impl Judge<'_> {
                 _ => {}
             }
         }
+
         // Refuse the request if an earlier command in the same log entry changes one of these
         // streams, because validation does not see that change. The client retries.
         if names.iter().any(|name| self.changed.contains(name)) {
@@ -450,6 +492,7 @@ impl Judge<'_> {
         if bytes > 0 {
             self.grow(by, count, bytes)?;
         }
+
         self.changed.extend(names);
         entry.extend(commands);
         Ok(())
@@ -463,10 +506,12 @@ impl Judge<'_> {
     /// Reserves room in the stream table for `count` more streams and `bytes` more bytes. Fails if
     /// the table is full or the client is over its quota.
     fn grow(&mut self, by: &Submitter, count: usize, bytes: usize) -> Result<(), Rejection> {
-        let (summary, all) = (&self.streams.summary, self.streams.latest_len() + self.count + count);
+        let summary = &self.streams.summary;
+        let all = self.streams.latest_len() + self.count + count;
         if all > STREAMS_MAX || !self.streams.has_room(self.growth + bytes) {
             return Err(streams_full());
         }
+
         if count > 0 {
             STREAM_COUNT.admit(
                 by,
@@ -476,7 +521,9 @@ impl Judge<'_> {
         }
         let own = summary.bytes_by_owner.of(by.owner) + self.growth_by_owner.of(by.owner) + bytes;
         STREAM_BYTES.admit(by, summary.bytes + self.growth + bytes, own)?;
-        (self.count, self.growth) = (self.count + count, self.growth + bytes);
+
+        self.count += count;
+        self.growth += bytes;
         self.count_by_owner.add(by.owner, count);
         self.growth_by_owner.add(by.owner, bytes);
         Ok(())
@@ -484,7 +531,7 @@ impl Judge<'_> {
 
     /// Validates a stream command. Returns `None` if the command must be logged. If the command
     /// would change nothing, returns the answer for the client.
-    fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
+    fn validate(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
         match command {
             StreamCommand::Create(NewStream { name, source, .. }) => {
                 if let Some(answer) = self.existing(name)? {
@@ -494,19 +541,7 @@ impl Judge<'_> {
                     self.find(target)?;
                 }
                 if let Some(source) = source {
-                    let parent = self.find(source.id)?;
-                    if source.offset < parent.first_offset() {
-                        return Err(trimmed(parent));
-                    }
-                    if parent.may_have_gaps() {
-                        return Err(Rejection::refused(ErrorCode::Conflict, "a compacted stream cannot be forked"));
-                    }
-                    if !parent.has(source) {
-                        return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
-                    }
-                    if parent.sources().len() >= SOURCES_MAX {
-                        return Err(streams_full());
-                    }
+                    self.validate_fork(source)?;
                 }
                 self.grow(by, 1, COMMAND_BYTES_MAX)?;
             }
@@ -517,6 +552,7 @@ impl Judge<'_> {
                 if found.info.is_closed && producer.is_none() {
                     return Ok(Some(Answer::StreamChanged));
                 }
+
                 let head = StreamHead { producer: producer.clone(), closes: true, ..StreamHead::default() };
                 found.judge(&head).map_err(Rejection::Stream)?;
                 // Refuse a second close of this stream in the same log entry, because validation
@@ -554,6 +590,23 @@ impl Judge<'_> {
             }
         }
         Ok(None)
+    }
+
+    fn validate_fork(&self, source: &StreamSource) -> Result<(), Rejection> {
+        let parent = self.find(source.id)?;
+        if source.offset < parent.first_offset() {
+            return Err(trimmed(parent));
+        }
+        if parent.may_have_gaps() {
+            return Err(Rejection::refused(ErrorCode::Conflict, "a compacted stream cannot be forked"));
+        }
+        if !parent.has(source) {
+            return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
+        }
+        if parent.sources().len() >= SOURCES_MAX {
+            return Err(streams_full());
+        }
+        Ok(())
     }
 }
 
@@ -622,10 +675,10 @@ mod tests {
         let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
         let (crc, mut streams) = (body.crc(), Streams::default());
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
-        let judge = |by: &Submitter| Judge::new(&streams).judge(by, &create(STREAMS_MAX));
-        let refused = format!("{:?}", judge(&greedy));
+        let validate = |by: &Submitter| Validator::new(&streams).validate(by, &create(STREAMS_MAX));
+        let refused = format!("{:?}", validate(&greedy));
         assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
-        assert_eq!((judge(&modest), judge(&"admin".into())), (Ok(None), Ok(None)));
+        assert_eq!((validate(&modest), validate(&"admin".into())), (Ok(None), Ok(None)));
     }
 
     #[test]
@@ -641,9 +694,9 @@ mod tests {
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
         let id = streams.latest_named("topic").expect("created").info.id;
         let is_accepted = |value| {
-            let mut judge = Judge { growth: STREAM_BYTES.limit, ..Judge::new(&streams) };
+            let mut validator = Validator { growth: STREAM_BYTES.limit, ..Validator::new(&streams) };
             let change = ChangeTopic { id, settings: Some(settings(value)), ..ChangeTopic::default() };
-            judge.topic(&by, TopicCommand::Change(change), &mut Vec::new()).is_ok()
+            validator.topic(&by, TopicCommand::Change(change), &mut Vec::new()).is_ok()
         };
         assert_eq!(["100", "1000"].map(is_accepted), [true, false]);
     }

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crc32fast::Hasher;
-use graven_frame::{Frame, Group, Header};
+use graven_frame::{Frame, Group, GroupHeader, Header};
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_wal::ReadError;
 
@@ -70,11 +70,16 @@ impl Directory {
     /// Verifies `frame` and lists its appends; `None` if it is damaged.
     fn of(frame: &Frame) -> Option<Directory> {
         let header = *frame.header();
-        let (mut appends, mut whole, mut place, mut at) = (Vec::new(), Hasher::new(), header.base_offset + 1, 0);
+        let mut appends = Vec::new();
+        let mut body_crc = Hasher::new();
+        let mut place = header.base_offset + 1;
+        let mut at = 0;
+
         for group in frame.groups() {
             let group = group.ok()?;
-            let (len, count, crc) = (group.header().len, group.header().count, group.crc());
-            whole.combine(&Hasher::new_with_initial_len(crc, len.into()));
+            let GroupHeader { len, count, .. } = *group.header();
+            let crc = group.crc();
+            body_crc.combine(&Hasher::new_with_initial_len(crc, len.into()));
             if let Some(stream) = stream_of(group.header().fence)
                 && let meta = group.first_record().borrowed_meta()
                 && let Some(StreamHeadRef { number, previous, jump, .. }) = StreamHeadRef::decode(&meta)
@@ -85,12 +90,13 @@ impl Directory {
             place += u64::from(count);
             at += len;
         }
+
         if header.has_commands() {
             let section = frame.section();
-            whole.combine(&Hasher::new_with_initial_len(section.crc(), section.len() as u64));
+            body_crc.combine(&Hasher::new_with_initial_len(section.crc(), section.len() as u64));
         }
         appends.sort_unstable_by_key(|append| (append.stream, append.place));
-        (whole.finalize() == header.body_crc).then(|| Directory { header, appends: appends.into(), archived: None })
+        (body_crc.finalize() == header.body_crc).then(|| Directory { header, appends: appends.into(), archived: None })
     }
 
     /// The index range in `appends` that belongs to the stream `id`.
@@ -138,6 +144,7 @@ impl Directories {
         }
         cached.added.push_back(directory.header.base_offset);
         cached.bytes += directory.bytes();
+
         while cached.bytes > CACHE_BYTES
             && let Some(oldest) = cached.added.pop_front()
         {
@@ -205,13 +212,14 @@ impl<'a> Entries<'a> {
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let skips_segments = may_have_gaps && place <= self.reader.front();
-        let directory = match if skips_segments { None } else { self.in_segments(place - 1)? } {
+        let in_segments = if skips_segments { None } else { self.in_segments(place - 1)? };
+        let directory = match in_segments {
             Some(found) => found,
             None => match self.reader.find(place, &mut limits.iter().map(|limit| limit.id))? {
                 InArchive::Frame(frame) => Some(self.archived(frame)?),
                 InArchive::Row(row, file) => {
                     let Some(limit) = limits.iter().find(|limit| limit.id == row.stream) else { return Ok(None) };
-                    return RowPart::part(self, (row, file), *limit, place, is_wanted);
+                    return RowPart::part(self, row, file, *limit, place, is_wanted);
                 }
                 InArchive::Nothing => None,
             },
@@ -224,6 +232,7 @@ impl<'a> Entries<'a> {
         if let Some(last) = self.directory.as_ref().filter(|last| last.has(offset)) {
             return Ok(Some(Some(Arc::clone(last))));
         }
+
         if offset >= self.segments_begin {
             if let Some(cached) = self.reader.directories().find(offset) {
                 return Ok(Some(Some(cached)));
@@ -261,6 +270,7 @@ impl<'a> Entries<'a> {
         if self.directory.as_ref().is_none_or(|last| !Arc::ptr_eq(last, directory)) {
             self.directory = Some(Arc::clone(directory));
         }
+
         let index = directory.header.index;
         if directory.archived.is_none() && self.frame.as_ref().is_none_or(|frame| frame.header().index != index) {
             match self.reader.log().frame(index) {

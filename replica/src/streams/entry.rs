@@ -108,7 +108,7 @@ pub enum StreamCommand {
     /// Turn the compaction of the named stream on or off. Only the leader proposes this command,
     /// together with a `Topic` command.
     Compact(String, bool),
-    /// Records what compaction is about to remove from the stream with this id.
+    /// Record the extent of an imminent compaction of the stream with this id.
     Removed(u64, Removals),
 }
 
@@ -128,7 +128,10 @@ impl Topic {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.partitions.to_le_bytes());
         out.extend((self.settings.len() as u32).to_le_bytes());
-        self.settings.iter().flat_map(|(name, value)| [name, value]).for_each(|text| put_text(text, out));
+        for (name, value) in &self.settings {
+            put_text(name, out);
+            put_text(value, out);
+        }
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Topic> {
@@ -140,7 +143,7 @@ impl Topic {
 
 impl StreamCommand {
     fn encode(&self, out: &mut Vec<u8>) {
-        let (what, id) = match self {
+        let (tag, id) = match self {
             StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner }) => {
                 let is_plain = !owner.is_some() && *retention == StreamRetention::default();
                 out.extend([if is_plain { 1 } else { 6 }, u8::from(*is_closed)]);
@@ -178,7 +181,8 @@ impl StreamCommand {
             StreamCommand::Read { id, .. } => (10, id),
             StreamCommand::Schedule { id, .. } => (12, id),
         };
-        out.push(what);
+
+        out.push(tag);
         out.extend(id.to_le_bytes());
         match self {
             StreamCommand::Close { producer, .. } => put_producer(producer.as_ref(), out),
@@ -193,14 +197,15 @@ impl StreamCommand {
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<StreamCommand> {
-        let [what] = *from.bytes(1)?.first_chunk::<1>()?;
-        Some(match what {
+        let [tag] = *from.bytes(1)?.first_chunk::<1>()?;
+        Some(match tag {
             1 | 6 => {
-                let (is_closed, source) = (read_flag(from)?, read_source(from)?);
+                let is_closed = read_flag(from)?;
+                let source = read_source(from)?;
                 let attributes = read_attributes(from)?;
                 let name = read_name(from)?;
                 let (owner, retention) =
-                    if what == 6 { (Owner::decode(from)?, read_retention(from)?) } else { Default::default() };
+                    if tag == 6 { (Owner::decode(from)?, read_retention(from)?) } else { Default::default() };
                 StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner })
             }
             2 => StreamCommand::Close { id: from.u64()?, producer: read_producer(from)? },
@@ -226,7 +231,9 @@ pub(crate) fn changes_streams(body: &[u8]) -> bool {
 
 pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
     let mut out = [ENTRY_VERSION.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
-    commands.iter().for_each(|command| command.encode(&mut out));
+    for command in commands {
+        command.encode(&mut out);
+    }
     out
 }
 
@@ -247,7 +254,8 @@ pub(crate) fn excluded_ms(body: &[u8]) -> Option<u64> {
 
 fn decode_commands(body: &[u8]) -> Option<Vec<StreamCommand>> {
     let mut from = Fields::new(body);
-    let (_version, count) = (from.u32()?, from.u32()?);
+    let _version = from.u32()?;
+    let count = from.u32()?;
     let mut commands = Vec::new();
     for _ in 0..count {
         commands.push(StreamCommand::decode(&mut from)?);
@@ -281,7 +289,8 @@ fn put_changes(&StreamChanges { keep, keep_bytes, ttl_seconds }: &StreamChanges,
 
 fn read_changes(from: &mut Fields<'_>) -> Option<StreamChanges> {
     let &[flags @ 0..8] = from.bytes(1)? else { return None };
-    let (StreamRetention { keep, keep_bytes }, ttl) = (read_retention(from)?, from.u32()?);
+    let StreamRetention { keep, keep_bytes } = read_retention(from)?;
+    let ttl = from.u32()?;
     Some(StreamChanges {
         keep: (flags & 1 > 0).then_some(keep),
         keep_bytes: (flags & 2 > 0).then_some(keep_bytes),
@@ -300,7 +309,9 @@ fn read_flag(from: &mut Fields<'_>) -> Option<bool> {
 fn put_source(source: Option<&StreamSource>, out: &mut Vec<u8>) {
     out.push(u8::from(source.is_some()));
     if let Some(StreamSource { id, offset, bytes, place }) = source {
-        [id, offset, place].into_iter().for_each(|number| out.extend(number.to_le_bytes()));
+        for number in [id, offset, place] {
+            out.extend(number.to_le_bytes());
+        }
         out.extend(bytes.to_le_bytes());
     }
 }
@@ -309,8 +320,7 @@ fn read_source(from: &mut Fields<'_>) -> Option<Option<StreamSource>> {
     if !read_flag(from)? {
         return Some(None);
     }
-    let (id, offset, place) = (from.u64()?, from.u64()?, from.u64()?);
-    Some(Some(StreamSource { id, offset, bytes: from.u32()?, place }))
+    Some(Some(StreamSource { id: from.u64()?, offset: from.u64()?, place: from.u64()?, bytes: from.u32()? }))
 }
 
 fn put_producer(producer: Option<&Producer>, out: &mut Vec<u8>) {
@@ -326,8 +336,7 @@ fn read_producer(from: &mut Fields<'_>) -> Option<Option<Producer>> {
     if !read_flag(from)? {
         return Some(None);
     }
-    let (epoch, sequence) = (from.u64()?, from.u64()?);
-    Some(Some(Producer { id: read_text(from)?, epoch, sequence }))
+    Some(Some(Producer { epoch: from.u64()?, sequence: from.u64()?, id: read_text(from)? }))
 }
 
 pub(super) fn put_text(text: &str, out: &mut Vec<u8>) {

@@ -38,8 +38,13 @@ impl Mark {
 
     /// Builds a `Mark` from five calls of `number`, in the order of [`Mark::numbers`].
     pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
-        let (offset, bytes_before) = (number()?, number()?);
-        Some(Mark { offset, bytes_before, place: number()?, timestamp_ms: number()?, record_bytes: number()? })
+        Some(Mark {
+            offset: number()?,
+            bytes_before: number()?,
+            place: number()?,
+            timestamp_ms: number()?,
+            record_bytes: number()?,
+        })
     }
 }
 
@@ -50,9 +55,15 @@ pub(super) struct Front {
     /// The position, time and size of the record at `first_offset`. After a client's trim the mark
     /// is outdated, until the leader has read the new first record.
     pub(super) mark: Mark,
-    /// For [`Keep::AfterRead`]: samples of the slowest cursor's offset, each with its time.
-    /// Ascending, and at most [`SAMPLES_MAX`].
-    samples: Vec<(u64, u64)>,
+    /// For [`Keep::AfterRead`]: at most [`SAMPLES_MAX`] samples, ascending.
+    samples: Vec<Sample>,
+}
+
+/// The offset of a stream's slowest cursor at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Sample {
+    offset: u64,
+    time_ms: u64,
 }
 
 /// How far a stream may be trimmed, given the positions of its cursors.
@@ -84,21 +95,23 @@ impl Front {
             Keep::AfterRead(age) => millis(age),
             _ => return Reading::default(),
         };
-        let aged = self.samples.iter().rfind(|(_, at)| at.saturating_add(age) <= time_ms);
-        let (last, last_ms) = self.samples.last().copied().unwrap_or((self.first_offset, 0));
-        let is_next_due = self.samples.len() < SAMPLES_MAX && last_ms.saturating_add(age / SAMPLES_PER_AGE) <= time_ms;
-        let has_gone_back = slowest < last && !self.samples.is_empty();
+
+        let aged = self.samples.iter().rfind(|sample| sample.time_ms.saturating_add(age) <= time_ms);
+        let last = self.samples.last().copied().unwrap_or(Sample { offset: self.first_offset, time_ms: 0 });
+        let is_next_due =
+            self.samples.len() < SAMPLES_MAX && last.time_ms.saturating_add(age / SAMPLES_PER_AGE) <= time_ms;
+        let has_gone_back = slowest < last.offset && !self.samples.is_empty();
         Reading {
-            floor: aged.map_or(0, |(offset, _)| slowest.min(*offset)),
-            needs_sample: has_gone_back || (slowest > last && is_next_due),
+            floor: aged.map_or(0, |sample| slowest.min(sample.offset)),
+            needs_sample: has_gone_back || (slowest > last.offset && is_next_due),
         }
     }
 
     pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
-        self.samples.retain(|(offset, _)| *offset < slowest);
+        self.samples.retain(|sample| sample.offset < slowest);
         let is_sampled = matches!(self.retention.keep, Keep::AfterRead(_));
         if is_sampled && slowest > self.first_offset && self.samples.len() < SAMPLES_MAX {
-            self.samples.push((slowest, now_ms));
+            self.samples.push(Sample { offset: slowest, time_ms: now_ms });
         }
     }
 
@@ -106,20 +119,20 @@ impl Front {
     /// [`Keep::AfterRead`] period. The records before that offset may then be trimmed.
     pub(super) fn replay_end_ms(&self) -> Option<u64> {
         let Keep::AfterRead(age) = self.retention.keep else { return None };
-        Some(self.samples.first()?.1.saturating_add(millis(age)))
+        Some(self.samples.first()?.time_ms.saturating_add(millis(age)))
     }
 
     /// Subtracts an outage of `ms` milliseconds from the age of each stored sample of the slowest
     /// cursor's offset.
     pub(super) fn exclude_time(&mut self, ms: u64, now_ms: u64) {
-        for (_, at) in &mut self.samples {
-            *at = at.saturating_add(ms).min(now_ms.max(*at));
+        for sample in &mut self.samples {
+            sample.time_ms = sample.time_ms.saturating_add(ms).min(now_ms.max(sample.time_ms));
         }
     }
 
     pub(super) fn trim(&mut self, offset: u64, info: &StreamInfo) {
         self.first_offset = offset;
-        self.samples.retain(|(read, _)| *read > offset);
+        self.samples.retain(|sample| sample.offset > offset);
         if offset == info.next_offset {
             self.mark = Mark { offset, bytes_before: info.bytes, ..Mark::default() };
         }
@@ -145,6 +158,7 @@ impl Front {
         if is_too_large || mark.timestamp_ms == 0 || mark.offset < *first_offset {
             return Some(0);
         }
+
         let age = age_ms(retention)?;
         Some(mark.timestamp_ms.saturating_add(age).saturating_add((age / SLACK_PARTS).clamp(1, SLACK_MS_MAX)))
     }
@@ -152,19 +166,28 @@ impl Front {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_retention(&self.retention, out);
         put_varint(out, self.first_offset);
-        self.mark.numbers().into_iter().for_each(|number| put_varint(out, number));
+        for number in self.mark.numbers() {
+            put_varint(out, number);
+        }
         if let Keep::AfterRead(_) = self.retention.keep {
             put_varint(out, self.samples.len() as u64);
-            self.samples.iter().flat_map(|(offset, at)| [*offset, *at]).for_each(|number| put_varint(out, number));
+            for sample in &self.samples {
+                put_varint(out, sample.offset);
+                put_varint(out, sample.time_ms);
+            }
         }
     }
 
     pub(super) fn decode(from: &mut Fields<'_>, next_offset: u64) -> Option<Front> {
-        let (retention, first_offset) = (read_retention(from)?, from.varint_u64()?);
+        let retention = read_retention(from)?;
+        let first_offset = from.varint_u64()?;
         let mark = Mark::read(|| from.varint_u64())?;
+
         let is_sampled = matches!(retention.keep, Keep::AfterRead(_));
         let count = if is_sampled { from.varint_u64().filter(|count| *count <= SAMPLES_MAX as u64)? } else { 0 };
-        let samples = (0..count).map(|_| Some((from.varint_u64()?, from.varint_u64()?))).collect::<Option<_>>()?;
+        let samples = (0..count)
+            .map(|_| Some(Sample { offset: from.varint_u64()?, time_ms: from.varint_u64()? }))
+            .collect::<Option<_>>()?;
         (mark.offset..=next_offset).contains(&first_offset).then_some(Front { retention, first_offset, mark, samples })
     }
 }

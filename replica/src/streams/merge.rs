@@ -71,9 +71,10 @@ impl Merge {
         (cursor, stream): (&mut StreamCursor, &Stream),
         out: &mut Vec<Append>,
     ) -> Result<Merged, RecordReadError> {
-        if let Some((from, to)) = cursor.skip_trimmed(entries, stream)? {
-            return Ok(Merged::Trimmed { from, to });
+        if let Some(trimmed) = cursor.skip_trimmed(entries, stream)? {
+            return Ok(Merged::Trimmed { from: trimmed.start, to: trimmed.end });
         }
+
         match cursor.peek(entries, stream)? {
             Peeked::Part(_) if cursor.found > place => self.add(number, cursor, stream),
             Peeked::Part(part) => {

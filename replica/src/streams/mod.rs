@@ -5,7 +5,6 @@ pub mod commands;
 pub mod directory;
 pub(crate) mod entry;
 pub(crate) mod front;
-
 pub mod merge;
 pub mod part;
 pub mod reader;

@@ -47,7 +47,7 @@ pub(super) struct EntryPart {
     appends: Range<usize>,
     /// For appends that a fork inherits: the position where the fork branched off, which may be
     /// inside the last append. See [`Limit::end`].
-    cut: (u64, u32),
+    limit: Limit,
     /// The stream offset after the last record.
     end: u64,
 }
@@ -63,6 +63,14 @@ pub(super) struct Reach {
     /// [`Listed::highest_ms`].
     pub(super) last_ms: u64,
     pub(super) highest_ms: i64,
+}
+
+/// The lower limits of a search in a stream. The record found is at or after both offsets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Start {
+    /// An offset within the stream.
+    pub(super) offset: u64,
+    pub(super) log_offset: u64,
 }
 
 /// The result of a search in a stream.
@@ -91,53 +99,59 @@ impl Part {
     pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
         let (all, limit) = limits.iter().find_map(|limit| {
             let all = directory.of_stream(limit.id);
-            directory.appends[all.clone()].binary_search_by_key(&place, |it| it.place).is_ok().then_some((all, limit))
+            let found = directory.appends[all.clone()].binary_search_by_key(&place, |append| append.place);
+            found.is_ok().then_some((all, limit))
         })?;
+
         let end = limit.next_offset();
         let listed = &directory.appends[all.clone()];
         let trimmed = listed.partition_point(|append| append.log_offsets().end <= first_offset);
         let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
-        let (&Listed { place: first, number, previous, .. }, last) = (kept.first()?, kept.last()?);
-        let (offsets, last) = (number..end.min(last.number + u64::from(last.count)), last.place);
+        let Listed { place: first, number, previous, .. } = *kept.first()?;
+        let Listed { place: last, number: last_number, count: last_count, highest_ms, .. } = *kept.last()?;
+        let offsets = number..end.min(last_number + u64::from(last_count));
+
         // The append at `place` itself may be trimmed. Accept that, because forks created by older
         // releases reach the entry's later appends only through that append.
         if place > last {
             return None;
         }
+
         // Use the longest link of all appends. The first append alone rarely has a long one, so a
         // search would visit nearly every entry of a stream with concurrent writers.
         let jump = kept.iter().map(|append| append.jump).filter(|jump| (1..first).contains(jump)).min().unwrap_or(0);
         // Clear the back links if earlier appends are trimmed; following the links could lead back
         // to this same entry.
         let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
+
         let begins = number + first_offset.saturating_sub(first - 1);
         // A trim of the log may end inside an append, and remove all records that the fork inherits
         // from that append.
         if begins >= offsets.end {
             return None;
         }
+
         let appends = all.start + trimmed..all.start + trimmed + kept.len();
-        let Listed { number: last_number, highest_ms, .. } = *kept.last()?;
-        let (end, last_ms) = (offsets.end, directory.header.timestamp_ms);
-        let reach = Reach { end, log_end: last - 1 + (end - last_number), last_ms, highest_ms };
-        let records = Records::Entry(EntryPart { directory, appends, cut: limit.end, end });
+        let log_end = last - 1 + (offsets.end - last_number);
+        let reach = Reach { end: offsets.end, log_end, last_ms: directory.header.timestamp_ms, highest_ms };
+        let records = Records::Entry(EntryPart { directory, appends, limit: *limit, end: offsets.end });
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
 
     /// Finds the first record in this part that is at or after `from` and whose append satisfies
-    /// `is_wanted`. `from` is a stream offset and a log offset. The part must contain such a
-    /// record.
+    /// `is_wanted`. The part must contain such a record.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
-        from: (u64, u64),
+        from: Start,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Found, RecordReadError> {
         let entry = match &self.records {
             Records::Entry(entry) => entry,
             Records::Row(row) => return row.find(entries, self, from, is_wanted),
         };
-        let next = entry.offset_at(from.1).max(self.begins).max(from.0);
+
+        let next = entry.offset_at(from.log_offset).max(self.begins).max(from.offset);
         let is_inside = next > self.offsets.start;
         let before =
             if is_inside { Before::Record(entry.log_offset_of(next - 1)) } else { Before::Append(self.previous) };
@@ -154,11 +168,14 @@ impl Part {
     ) -> Result<(Vec<Run>, u64), RecordReadError> {
         let entry = match &self.records {
             Records::Entry(entry) => entry,
-            Records::Row(row) => return row.append_at(entries, self, (place, floor)),
+            Records::Row(row) => return row.append_at(entries, self, place, floor),
         };
-        let (begins, end) = (entry.offset_at(place - 1), entry.end_of(place));
+
+        let begins = entry.offset_at(place - 1);
+        let end = entry.end_of(place);
         let from = begins.max(self.begins).max(floor);
-        let runs = Vec::from_iter((from < end).then(|| (from..end, entry.log_offset_of(end - 1) + 1)));
+        let runs =
+            Vec::from_iter((from < end).then(|| Run { offsets: from..end, log_end: entry.log_offset_of(end - 1) + 1 }));
         if from > begins || begins <= floor {
             return Ok((runs, 0));
         }
@@ -216,7 +233,7 @@ impl EntryPart {
         entries: &mut Entries<'_>,
         place: u64,
     ) -> Result<Option<(u64, Group)>, RecordReadError> {
-        let Ok(at) = self.listed().binary_search_by_key(&place, |it| it.place) else { return Ok(None) };
+        let Ok(at) = self.listed().binary_search_by_key(&place, |append| append.place) else { return Ok(None) };
         let listed = &self.listed()[at];
         entries.load(&self.directory)?.map(|frame| Ok((listed.number, group_of(frame, listed)?))).transpose()
     }
@@ -226,19 +243,21 @@ impl EntryPart {
         let Some(frame) = entries.load(&self.directory)? else { return Ok(false) };
         let Header { term, index, timestamp_ms, .. } = *frame.header();
         for listed in self.listed() {
-            let group = up_to(group_of(frame, listed)?, listed.number, self.cut);
+            let group = up_to(group_of(frame, listed)?, listed.number, self.limit);
             out.push(Append { log_offset: listed.place - 1, offset: listed.number, timestamp_ms, term, index, group });
         }
         Ok(true)
     }
 }
 
-/// Truncates an append where a fork branched off: after `bytes` bytes of the record at `offset`.
-/// `number` is the stream offset of the append's first record, which must be before the cut.
-pub(super) fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
+/// Truncates an append at `limit`, where a fork branched off. `number` is the stream offset of the
+/// append's first record, which must be before the cut.
+pub(super) fn up_to(group: Group, number: u64, limit: Limit) -> Group {
+    let (offset, bytes) = limit.end;
     if number + u64::from(group.header().count) <= offset {
         return group;
     }
+
     let mut builder = GroupBuilder::new();
     for (at, record) in (number..offset + u64::from(bytes > 0)).zip(group.records()) {
         let payload = record.payload();
@@ -291,12 +310,15 @@ impl Append {
     /// Builds a frame from `groups`, with this append's entry header and `base_offset` as its first
     /// offset.
     pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
-        let (mut count, mut chunks, mut crc) = (0, Vec::new(), Hasher::new());
+        let mut count = 0;
+        let mut chunks = Vec::new();
+        let mut crc = Hasher::new();
         for group in groups {
             count += group.header().count;
             crc.combine(&Hasher::new_with_initial_len(group.crc(), group.body().len() as u64));
             chunks.extend_from_slice(group.body().chunks());
         }
+
         let Append { term, index, timestamp_ms, .. } = *self;
         let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
         Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc.finalize())

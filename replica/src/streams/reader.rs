@@ -3,12 +3,12 @@
 //! The log has no index by stream. Instead, each append to a stream stores the log positions of the
 //! previous append and of an earlier one, like a skip list. A cursor follows these links back from
 //! the newest append to the first unread append. It remembers the positions that it passes, because
-//! it will read those appends next. In the archive, one index row covers many
-//! appends.
+//! it will read those appends next. In the archive, one index row covers many appends.
 //!
 //! A *place* is the log offset of an append's first record plus one; 0 means none.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use graven_frame::Frame;
 use graven_protocol::streams::StreamStart;
@@ -16,7 +16,7 @@ use graven_wal::Age;
 
 use super::archived::OpenRow;
 use super::directory::Entries;
-use super::part::{Append, Found, Part, Reach, Records, frame_of};
+use super::part::{Append, Found, Part, Reach, Records, Start, frame_of};
 use super::table::{Limit, Stream};
 use crate::archive::{RecordReadError, RecordReader};
 
@@ -83,8 +83,16 @@ impl StreamCursor {
     pub(super) fn new(stream: &Stream, next: u64) -> StreamCursor {
         let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
         let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
-        let (ahead, recent, may_have_gaps) = (Vec::new(), VecDeque::new(), stream.may_have_gaps());
-        StreamCursor { limits, next, passed: 0, ahead, found: 0, recent, open_row: None, may_have_gaps }
+        StreamCursor {
+            limits,
+            next,
+            passed: 0,
+            ahead: Vec::new(),
+            found: 0,
+            recent: VecDeque::new(),
+            open_row: None,
+            may_have_gaps: stream.may_have_gaps(),
+        }
     }
 
     /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
@@ -129,9 +137,11 @@ impl StreamCursor {
             StreamStart::Last(count) => (end.saturating_sub(count), 0),
             StreamStart::Time(ms) => (0, ms),
         };
-        let (next, from) = (from, from.max(floor));
-        let mut cursor = StreamCursor::new(stream, next);
-        let found = cursor.seek(entries, stream, (from, 0, 0), &|reach| reach.last_ms >= since)?;
+
+        let mut cursor = StreamCursor::new(stream, from);
+        let from = from.max(floor);
+        let found =
+            cursor.seek(entries, stream, Start { offset: from, log_offset: 0 }, 0, &|reach| reach.last_ms >= since)?;
         let begins = found.map_or(end.max(from), |found| found.next);
         if !matches!(start, StreamStart::Offset(_)) {
             cursor.next = begins;
@@ -139,17 +149,16 @@ impl StreamCursor {
         Ok((cursor, begins))
     }
 
-    /// Opens a cursor at the first record that is at or after both the stream offset `from` and the
-    /// log offset `log_offset`, and returns that record's location. The search skips entries that
-    /// end before the log offset `entry_begins`.
+    /// Opens a cursor at the first record at or after `from`, and returns that record's location.
+    /// The search skips entries that end before the log offset `entry_begins`.
     pub(super) fn open_at(
         entries: &mut Entries<'_>,
         stream: &Stream,
-        from: u64,
-        (log_offset, entry_begins): (u64, u64),
+        from: Start,
+        entry_begins: u64,
     ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
-        let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from));
-        let found = cursor.seek(entries, stream, (from, log_offset, entry_begins), &|_| true)?;
+        let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from.offset));
+        let found = cursor.seek(entries, stream, from, entry_begins, &|_| true)?;
         cursor.next = found.map_or(cursor.next, |found| found.next);
         Ok((cursor, found))
     }
@@ -162,7 +171,8 @@ impl StreamCursor {
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
         let mut cursor = StreamCursor::new(stream, stream.info.next_offset);
-        let found = cursor.seek(entries, stream, (stream.first_offset(), 0, 0), is_wanted)?;
+        let from = Start { offset: stream.first_offset(), log_offset: 0 };
+        let found = cursor.seek(entries, stream, from, 0, is_wanted)?;
         cursor.next = found.map_or(cursor.next, |found| found.next);
         Ok((cursor, found))
     }
@@ -179,7 +189,9 @@ impl StreamCursor {
         log_offset: u64,
     ) -> Result<u64, RecordReadError> {
         let entries = &mut Entries::new(reader, first_offset);
-        Ok(StreamCursor::open_at(entries, stream, stream.first_offset(), (log_offset.max(first_offset), 0))?.0.next)
+        let from = Start { offset: stream.first_offset(), log_offset: log_offset.max(first_offset) };
+        let (cursor, _) = StreamCursor::open_at(entries, stream, from, 0)?;
+        Ok(cursor.next)
     }
 
     /// The stream offset of the first record that no trim has removed. Reads a block of the archive
@@ -188,11 +200,13 @@ impl StreamCursor {
     /// # Errors
     /// The log cannot be read.
     pub fn first_offset(entries: &mut Entries<'_>, stream: &Stream) -> Result<u64, RecordReadError> {
-        let (from, end) = (stream.first_offset(), stream.info.next_offset);
+        let from = stream.first_offset();
         if entries.first_offset == 0 {
             return Ok(from);
         }
-        let part = StreamCursor::new(stream, from).seek_part(entries, stream, (from, 0), &|reach| reach.end > from)?;
+
+        let end = stream.info.next_offset;
+        let part = StreamCursor::new(stream, from).seek_part(entries, stream, from, 0, &|reach| reach.end > from)?;
         Ok(part.map_or(end, |part| part.begins.min(end)).max(from))
     }
 
@@ -224,23 +238,25 @@ impl StreamCursor {
 
     /// Follows the links between appends backwards, to the earliest append that satisfies the
     /// monotonic predicate `is_wanted`. Pushes each visited log position onto the stack `ahead`,
-    /// the earliest on top. Ignores records before the stream offset `from` or before `log_offset`,
-    /// and appends at log positions up to `after`.
+    /// the earliest on top. Ignores records before `from`, and appends at log positions up to
+    /// `after`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        (from, log_offset, after): (u64, u64, u64),
+        from: Start,
+        after: u64,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Found>, RecordReadError> {
-        let is_wanted = |reach: &Reach| reach.end > from && reach.log_end > log_offset && is_wanted(reach);
-        let Some(at) = self.seek_part(entries, stream, (from, after), &is_wanted)? else { return Ok(None) };
-        let found = at.find(entries, (from, log_offset), &is_wanted)?;
+        let is_wanted = |reach: &Reach| reach.end > from.offset && reach.log_end > from.log_offset && is_wanted(reach);
+        let Some(at) = self.seek_part(entries, stream, from.offset, after, &is_wanted)? else { return Ok(None) };
+        let found = at.find(entries, from, &is_wanted)?;
         // An index row of the archive may cover appends that are newer than this snapshot of the
         // stream.
         if found.next >= stream.info.next_offset {
             return Ok(None);
         }
+
         self.passed = at.previous;
         self.ahead.push(found.place);
         Ok(Some(found))
@@ -252,16 +268,19 @@ impl StreamCursor {
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        (from, after): (u64, u64),
+        from: u64,
+        after: u64,
         is_wanted: &dyn Fn(&Reach) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
             if place > after { cursor.wanted_part(entries, place, is_wanted) } else { Ok(None) }
         };
+
         self.passed = stream.newest();
         if from >= stream.info.next_offset {
             return Ok(None);
         }
+
         let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
         while at.offsets.start > from {
             let further = match wanted_at(self, at.jump) {
@@ -275,7 +294,8 @@ impl StreamCursor {
                 further => further,
             };
             let Some(earlier) = earlier else { break };
-            self.ahead.push(std::mem::replace(&mut at, earlier).first);
+            self.ahead.push(at.first);
+            at = earlier;
         }
         Ok(Some(at))
     }
@@ -293,7 +313,7 @@ impl StreamCursor {
     ) -> Result<StreamStep, RecordReadError> {
         let entries = &mut Entries::new(reader, first_offset);
         match self.skip_trimmed(entries, stream)? {
-            Some((from, to)) => Ok(StreamStep::Trimmed { from, to }),
+            Some(trimmed) => Ok(StreamStep::Trimmed { from: trimmed.start, to: trimmed.end }),
             None => self.read_on(entries, stream, max_bytes),
         }
     }
@@ -303,13 +323,13 @@ impl StreamCursor {
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-    ) -> Result<Option<(u64, u64)>, RecordReadError> {
+    ) -> Result<Option<Range<u64>>, RecordReadError> {
         let from = self.next;
         if from >= stream.first_offset() {
             return Ok(None);
         }
         (*self, _) = StreamCursor::open_in(entries, stream, StreamStart::Beginning)?;
-        Ok(Some((from, self.next)))
+        Ok(Some(from..self.next))
     }
 
     /// Like [`StreamCursor::read`], but also returns records that the stream has trimmed, as long
@@ -320,8 +340,12 @@ impl StreamCursor {
         stream: &Stream,
         max_bytes: usize,
     ) -> Result<StreamStep, RecordReadError> {
-        let (mut frames, mut appends, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let (from, mut count) = (self.next, 0);
+        let from = self.next;
+        let mut frames = Vec::new();
+        let mut appends = Vec::new();
+        let mut bytes = 0;
+        let mut count = 0;
+
         while bytes < max_bytes {
             match self.peek(entries, stream)? {
                 Peeked::Part(part) => {
@@ -339,6 +363,7 @@ impl StreamCursor {
                 Peeked::Trimmed(_) | Peeked::End => break,
             }
         }
+
         Ok(if from + count < self.next {
             StreamStep::Compacted { frames, to: self.next }
         } else {
@@ -354,19 +379,23 @@ impl StreamCursor {
         entries: &mut Entries<'_>,
         stream: &Stream,
     ) -> Result<Option<u64>, RecordReadError> {
-        let (mut appends, mut bytes) = (Vec::new(), 0);
+        let mut appends = Vec::new();
+        let mut bytes = 0;
         loop {
             let from = self.next;
             match self.next_part(entries, stream)? {
                 Peeked::Part(Some(Part { records: Records::Row(row), offsets, last, .. }))
                     if offsets.start == from && offsets.end <= stream.info.next_offset =>
                 {
-                    (bytes, self.passed, self.next) = (bytes + row.record_bytes(), last, offsets.end);
+                    bytes += row.record_bytes();
+                    self.passed = last;
+                    self.next = offsets.end;
                 }
                 Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
                 Peeked::Trimmed(_) => return Ok(None),
                 Peeked::End => return Ok(Some(bytes)),
             }
+
             for append in appends.drain(..) {
                 bytes +=
                     append.records_from(from).map(|(meta, payload)| (meta.len() + payload.len()) as u64).sum::<u64>();
@@ -392,12 +421,14 @@ impl StreamCursor {
 
     /// Finds the `Part` that contains the next record, without reading any record.
     fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
-        (self.found, self.may_have_gaps) = (0, stream.may_have_gaps());
+        self.found = 0;
+        self.may_have_gaps = stream.may_have_gaps();
         if self.next >= stream.info.next_offset {
             self.open_row = None;
             self.recent.clear();
             return Ok(Peeked::End);
         }
+
         // Keep reading the archive's open index row. If a trim of the log has removed the row's
         // next append, look the row up again.
         match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
@@ -407,6 +438,7 @@ impl StreamCursor {
             }
             None => self.open_row = None,
         }
+
         loop {
             while self.ahead.last().is_some_and(|place| *place <= self.passed) {
                 self.ahead.pop();
@@ -414,6 +446,7 @@ impl StreamCursor {
             if self.ahead.is_empty() && stream.newest() > self.passed {
                 self.ahead.push(stream.newest());
             }
+
             let Some(place) = self.ahead.last().copied() else {
                 self.recent.clear();
                 return Ok(Peeked::Trimmed(stream.info.next_offset));
@@ -424,6 +457,7 @@ impl StreamCursor {
                 self.passed = place;
                 continue;
             };
+
             if let Some(earlier) = self.before(entries, &part)? {
                 self.ahead.push(earlier);
             } else if part.begins > self.next {
@@ -457,15 +491,19 @@ impl StreamCursor {
         match part.map(|part| (part, &part.records)) {
             Some((part, Records::Row(row))) => self.open_row = Some(row.open(entries, part, self.next)?),
             Some((part, Records::Entry(entry))) if entry.read(entries, out)? => {
-                (self.passed, self.next) = (part.last, part.offsets.end);
+                self.passed = part.last;
+                self.next = part.offsets.end;
             }
             _ => {}
         }
+
         if let Some(open) = &mut self.open_row {
-            let (next, passed) = open.take(entries, (self.next, stream.info.next_offset), out)?;
-            (self.next, self.passed) = (next, passed.max(self.passed));
+            let (next, passed) = open.take(entries, self.next, stream.info.next_offset, out)?;
+            self.next = next;
+            self.passed = passed.max(self.passed);
             self.open_row.take_if(|open| open.next_place().is_none());
         }
+
         if self.passed >= stream.newest() {
             // A waiting reader must not keep archive files open.
             self.recent.clear();
@@ -502,6 +540,7 @@ impl StreamCursor {
         if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
             return Ok(is_wanted(&part.reach).then(|| part.clone()));
         }
+
         let part = entries.part(place, &self.limits, self.may_have_gaps, is_wanted)?;
         if matches!(&part, Some(Part { records: Records::Entry(entry), .. }) if entry.is_archived()) {
             self.recent.extend(part.clone());

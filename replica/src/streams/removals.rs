@@ -1,7 +1,7 @@
-//! What compaction has removed from a stream, as far as its readers need to know.
+//! The extent of a stream's compaction, for its readers.
 //!
-//! The leader logs this just before it announces the rewritten file. So a node that reads from the
-//! new file already knows what is missing.
+//! The leader logs the [`Removals`] just before it announces the rewritten archive file. So a node
+//! that reads from the new file already knows which records are missing.
 
 use graven_protocol::archive::Compacted;
 
@@ -11,12 +11,12 @@ use crate::codec::{Fields, put_varint};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Removals {
-    /// In offsets of the stream.
+    /// The compacted range, in stream offsets.
     pub in_stream: Compacted,
-    /// In offsets of the log.
+    /// The compacted range, in log offsets.
     pub in_log: Compacted,
-    /// The [`FileList::as_of`](crate::archive::table::FileList::as_of) from which the archive lacks
-    /// the tombstones that were removed last.
+    /// The first version ([`FileList::as_of`](crate::archive::table::FileList::as_of)) of the
+    /// archive that lacks the most recently removed tombstones.
     pub tombstones_as_of: u64,
 }
 

@@ -62,7 +62,16 @@ struct Compaction {
     removals: Option<Removals>,
 }
 
+/// The last epoch and sequence number of each producer, by its id.
 type Producers = BTreeMap<String, (u64, u64)>;
+
+/// The size of one append to a stream. Bytes count payloads and metadata, but no headers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AppendSize {
+    pub(super) count: u32,
+    pub(super) bytes: usize,
+    pub(super) first_record_bytes: usize,
+}
 
 /// A stream. Its memory use is kept small, because there may be very many.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +80,7 @@ pub struct Stream {
     pub(super) name: Arc<str>,
     /// The stream's public metadata, which clients can query.
     pub info: StreamInfo,
+    /// Number of appends, including trimmed ones.
     groups: u64,
     /// Skip-list state: the serial number and log position of each append that a future append may
     /// link to, oldest first. If the newest append has the number n, the list holds n and each
@@ -133,8 +143,17 @@ impl Stream {
             source: None,
             is_dropped: false,
         };
-        let (name, places, owner) = (name.into(), Vec::new(), Owner::default());
-        Stream { name, info, groups: 0, places, highest_ms: None, owner, forks: 0, rare: None, front: None }
+        Stream {
+            name: name.into(),
+            info,
+            groups: 0,
+            places: Vec::new(),
+            highest_ms: None,
+            owner: Owner::default(),
+            forks: 0,
+            rare: None,
+            front: None,
+        }
     }
 
     /// The stream's name, as a shared string.
@@ -211,7 +230,7 @@ impl Stream {
     }
 
     /// The log position at which compaction was first enabled. Later appends to this stream are
-    /// archived in the compacted lane, a separate sequence of files.
+    /// archived in a separate class of files, which only compacted streams use.
     pub(crate) fn compacted_since(&self) -> u64 {
         self.rare().compaction.map_or(0, |compaction| compaction.since)
     }
@@ -222,7 +241,7 @@ impl Stream {
         self.forks > 0 || self.info.source.is_some()
     }
 
-    /// What compaction has removed, if anything.
+    /// How far compaction has removed records; `None` if it has removed none.
     #[must_use]
     pub fn removals(&self) -> Option<Removals> {
         self.rare().compaction?.removals
@@ -326,11 +345,14 @@ impl Stream {
     }
 
     pub(super) fn change(&mut self, changes: &StreamChanges, now_ms: u64) {
-        let StreamRetention { keep, keep_bytes } = self.retention();
-        let (keep, keep_bytes) = (changes.keep.unwrap_or(keep), changes.keep_bytes.unwrap_or(keep_bytes));
-        self.set_retention(StreamRetention { keep, keep_bytes });
+        let old = self.retention();
+        self.set_retention(StreamRetention {
+            keep: changes.keep.unwrap_or(old.keep),
+            keep_bytes: changes.keep_bytes.unwrap_or(old.keep_bytes),
+        });
         if let Some(ttl_seconds) = changes.ttl_seconds {
-            (self.info.attributes.ttl_seconds, self.info.attributes.expires_ms) = (ttl_seconds, None);
+            self.info.attributes.ttl_seconds = ttl_seconds;
+            self.info.attributes.expires_ms = None;
             self.info.used_ms = now_ms;
         }
     }
@@ -359,9 +381,12 @@ impl Stream {
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
         self.highest_ms = parent.highest_ms;
+
         // Put the source's last inherited append into the skip list as append number 0, so that the
         // fork's appends link back into the source.
-        self.places.extend((source.place > 0).then_some((0, source.place)));
+        if source.place > 0 {
+            self.places.push((0, source.place));
+        }
         self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
     }
 
@@ -402,16 +427,8 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// Returns the stream's new state after an append that starts at the log offset `at`. `sizes`
-    /// has the append's number of records, their total bytes, and the bytes of the first record.
-    pub(super) fn appended(
-        &self,
-        head: &StreamHeadRef<'_>,
-        sizes: (u32, usize, usize),
-        at: u64,
-        now_ms: u64,
-    ) -> Stream {
-        let (count, bytes, first_bytes) = sizes;
+    /// Returns the stream's new state after an append that starts at the log offset `at`.
+    pub(super) fn appended(&self, head: &StreamHeadRef<'_>, size: AppendSize, at: u64, now_ms: u64) -> Stream {
         let groups = self.groups + 1;
         let linkable = self.places.partition_point(|(number, _)| *number <= groups & (groups - 1));
         let mut row = Stream {
@@ -423,12 +440,19 @@ impl Stream {
             front: self.front.clone(),
             ..*self
         };
+
         if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
-            front.mark = Mark { place: at + 1, timestamp_ms: now_ms, record_bytes: first_bytes as u64, ..front.mark };
+            front.mark = Mark {
+                place: at + 1,
+                timestamp_ms: now_ms,
+                record_bytes: size.first_record_bytes as u64,
+                ..front.mark
+            };
         }
-        row.info.next_offset += u64::from(count);
-        row.info.bytes += bytes as u64;
+        row.info.next_offset += u64::from(size.count);
+        row.info.bytes += size.bytes as u64;
         row.info.used_ms = now_ms;
+
         row.take(head.named_producer(), head.closes);
         if !head.order.is_empty() {
             head.order.clone_into(&mut row.rare.get_or_insert_default().order);
@@ -456,6 +480,7 @@ impl Stream {
                 rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
             }
         }
+
         if closes && !self.info.is_closed {
             self.info.is_closed = true;
             if let Some(rare) = &mut self.rare {
@@ -478,7 +503,8 @@ impl Stream {
     /// the owner, the highest timestamp, compaction and the trim state, so that no trim or plain
     /// append fails because the table is full.
     pub(super) fn cost(&self) -> usize {
-        let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
+        let info = &self.info;
+        let Rare { order, sources, producer_bytes, closed_by, .. } = self.rare();
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
         let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
         let schedule = if self.is_hidden() { Schedule::BYTES_MAX } else { 0 };
@@ -501,6 +527,7 @@ impl Stream {
         let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
             | compaction.map_or(0, |_| HAS_COMPACTION)
             | self.removals().map_or(0, |_| HAS_REMOVALS);
+
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
         put_text(order, out);
@@ -515,17 +542,21 @@ impl Stream {
             extensions > 0,
         ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
-        let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
+
+        let ttl = info.attributes.ttl_seconds.unwrap_or(0);
+        let expires = info.attributes.expires_ms.unwrap_or(0);
         for number in
             [info.id, info.next_offset, info.bytes, info.used_ms, ttl.into(), expires, (*forks).into(), *groups]
         {
             put_varint(out, number);
         }
+
         let mut later = 0;
         for (_, place) in places.iter().rev().filter(|(number, _)| *number > 0) {
             put_varint(out, place.abs_diff(later));
             later = *place;
         }
+
         put_varint(out, producers.as_ref().map_or(0, |producers| producers.len() as u64));
         let last = producers
             .iter()
@@ -536,13 +567,17 @@ impl Stream {
             put_varint(out, epoch);
             put_varint(out, sequence);
         }
+
         if let Some(source) = info.source {
             put_varint(out, sources.len() as u64);
             for Limit { id, end: (offset, bytes) } in sources {
-                [*id, *offset, (*bytes).into()].into_iter().for_each(|number| put_varint(out, number));
+                for number in [*id, *offset, (*bytes).into()] {
+                    put_varint(out, number);
+                }
             }
             put_varint(out, source.place);
         }
+
         if owner.is_some() {
             owner.encode(out);
         }
@@ -555,7 +590,10 @@ impl Stream {
         if self.is_hidden() {
             self.schedule().encode(out);
         }
-        out.extend((extensions > 0).then_some(extensions));
+
+        if extensions > 0 {
+            out.push(extensions);
+        }
         out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
         if let Some(Compaction { is_on, since, removals }) = compaction {
             put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
@@ -567,39 +605,44 @@ impl Stream {
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_name(from)?;
-        let (content_type, order) = (read_text(from)?, read_text(from)?);
+        let content_type = read_text(from)?;
+        let order = read_text(from)?;
         let flags = *from.bytes(1)?.first()?;
         let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
             [1, 2, 4, 8, 16, 32, 64, 128].map(|flag| flags & flag > 0);
-        let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
-        let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
-        let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
-        let mut places = Vec::new();
-        let (mut number, mut later) = (groups, 0u64);
-        // Only the skip list's log positions are stored, newest first. The serial numbers are
-        // implied: clearing the lowest set bit of one number gives the next.
-        while number > 0 {
-            let behind = from.varint_u64()?;
-            later = if places.is_empty() { behind } else { later.checked_sub(behind)? };
-            places.push((number, later));
-            number &= number - 1;
-        }
+
+        let id = from.varint_u64()?;
+        let next_offset = from.varint_u64()?;
+        let bytes = from.varint_u64()?;
+        let used_ms = from.varint_u64()?;
+        let ttl = from.varint_u64()?;
+        let expires = from.varint_u64()?;
+        let forks = u32::try_from(from.varint_u64()?).ok()?;
+        let groups = from.varint_u64()?;
+        let mut places = read_places(from, groups)?;
+
         let count = from.varint_u64().filter(|count| *count <= PRODUCERS_MAX as u64)?;
         let mut producer = || Some((read_text(from)?, (from.varint_u64()?, from.varint_u64()?)));
         let producers = (0..count).map(|_| producer()).collect::<Option<BTreeMap<_, _>>>()?;
         let closer = if has_closer { Some(producer()?) } else { None };
-        let (mut sources, mut source) = (Vec::new(), None);
+
+        let mut sources = Vec::new();
+        let mut source = None;
         if is_fork {
             for _ in 0..from.varint_u64().filter(|count| (1..=SOURCES_MAX as u64).contains(count))? {
-                let (id, offset) = (from.varint_u64()?, from.varint_u64()?);
+                let id = from.varint_u64()?;
+                let offset = from.varint_u64()?;
                 sources.push(Limit { id, end: (offset, from.varint_u64()?.try_into().ok()?) });
             }
             let Limit { id, end: (offset, bytes) } = *sources.first()?;
             let place = from.varint_u64()?;
-            places.extend((place > 0).then_some((0, place)));
+            if place > 0 {
+                places.push((0, place));
+            }
             source = Some(StreamSource { id, offset, bytes, place });
         }
         places.reverse();
+
         let ttl_seconds = Some(u32::try_from(ttl).ok()?).filter(|ttl| *ttl > 0);
         let attributes = StreamAttributes { content_type, ttl_seconds, expires_ms: Some(expires).filter(|at| *at > 0) };
         let info = StreamInfo { name, id, attributes, next_offset, bytes, is_closed, used_ms, source, is_dropped };
@@ -607,19 +650,22 @@ impl Stream {
         let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
         let producers = (!producers.is_empty()).then(|| Arc::new(producers));
         let name = info.name.as_str().into();
+
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
         let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
-        let schedule = schedule.filter(|it| it.records > 0).map(Arc::new);
+        let schedule = schedule.filter(|schedule| schedule.records > 0).map(Arc::new);
+
         let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS) == 0;
         let extensions = if is_extended { from.bytes(1)?.first().copied().filter(is_known)? } else { 0 };
         let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
         let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
         let removals = if extensions & HAS_REMOVALS > 0 { Some(compaction.and(Removals::decode(from))?) } else { None };
         let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1, removals });
+
         let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
-            .filter(|it| *it != UNUSED);
+            .filter(|rare| *rare != UNUSED);
         Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
     }
 
@@ -628,16 +674,21 @@ impl Stream {
     /// # Errors
     /// The stream is closed, or the append has the wrong producer sequence or order.
     pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
-        self.judge_borrowed(&head.borrowed())
+        self.validate(&head.borrowed())
     }
 
-    pub(super) fn judge_borrowed(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
+    pub(super) fn validate(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
-            let last =
-                |producer: ProducerRef<'_>| self.producer(producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
-            let repeated = head.named_producer().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
-            return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));
+            if let Some(producer) = head.named_producer()
+                && let Some((epoch, sequence)) = self.producer(producer.id)
+                && producer.epoch == epoch
+                && producer.sequence <= sequence
+            {
+                return Err(StreamRefusal::Repeated { sequence });
+            }
+            return Err(StreamRefusal::Closed);
         }
+
         if let Some(producer) = head.named_producer() {
             let known = self.producer(producer.id);
             match known {
@@ -658,11 +709,29 @@ impl Stream {
                 _ => {}
             }
         }
+
         if !head.order.is_empty() && head.order <= self.rare().order.as_str() {
             return Err(StreamRefusal::Order);
         }
         Ok(())
     }
+}
+
+/// Decodes the skip list of a stream with `groups` appends, newest first.
+///
+/// Only the log positions are stored. The serial numbers are implied: clearing the lowest set bit
+/// of one number gives the next.
+fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, u64)>> {
+    let mut places = Vec::new();
+    let mut number = groups;
+    let mut place = 0u64;
+    while number > 0 {
+        let delta = from.varint_u64()?;
+        place = if places.is_empty() { delta } else { place.checked_sub(delta)? };
+        places.push((number, place));
+        number &= number - 1;
+    }
+    Some(places)
 }
 
 /// Why a stream rejects an append.
@@ -705,7 +774,8 @@ mod tests {
             StreamHead { producer, ..StreamHead::default() }
         };
         let take = |row: &mut Stream, head: StreamHead| {
-            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), (1, 1, 1), 0, 0))
+            let size = AppendSize { count: 1, bytes: 1, first_record_bytes: 1 };
+            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), size, 0, 0))
         };
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));

@@ -14,9 +14,10 @@ use std::sync::Arc;
 use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
 
+use super::archived::Run;
 use super::directory::Entries;
 use super::merge::{Merge, Merged};
-use super::part::{Append, Before, Found};
+use super::part::{Append, Before, Found, Start};
 use super::reader::StreamCursor;
 use super::table::Stream;
 use crate::archive::RecordReadError;
@@ -108,7 +109,8 @@ impl SetCursor {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
         for joined in streams {
-            match self.members[..known].binary_search_by_key(&joined.stream.info.id, |it| it.joined.stream.info.id) {
+            let id = joined.stream.info.id;
+            match self.members[..known].binary_search_by_key(&id, |member| member.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
                 Err(_) if joined.floor >= joined.stream.info.next_offset => {}
                 // Skip a new stream that has nothing to read. This is safe only if the cursor has
@@ -160,6 +162,7 @@ impl SetCursor {
         if self.next > horizon || self.members.iter().all(|member| member.cursor.is_some()) {
             return Ok(());
         }
+
         let may_miss = |Member { joined, cursor }: &Member| {
             cursor.is_none() && joined.misses == Misses::FromPosition && joined.stream.first_offset() > joined.floor
         };
@@ -170,10 +173,12 @@ impl SetCursor {
         } else {
             Position::of(entries, self.next, horizon)?
         };
+
         for Member { joined, cursor } in self.members.iter_mut().filter(|member| member.cursor.is_none()) {
             let Joined { stream, floor, misses } = joined;
-            let from = stream.first_offset().max(*floor);
-            let (opened, found) = StreamCursor::open_at(entries, stream, from, (self.next, position.entry_begins))?;
+            let from = Start { offset: stream.first_offset().max(*floor), log_offset: self.next };
+            let (opened, found) = StreamCursor::open_at(entries, stream, from, position.entry_begins)?;
+
             let to = opened.next_offset();
             let is_lost = match misses {
                 Misses::Nothing => false,
@@ -185,6 +190,7 @@ impl SetCursor {
             }
             *cursor = Some(opened);
         }
+
         self.members.retain(Member::has_more);
         Ok(())
     }
@@ -204,14 +210,21 @@ impl SetCursor {
         if self.next >= horizon || !self.losses.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut merge = Merge::default();
         for (number, member) in self.members.iter().enumerate() {
-            member.cursor.iter().for_each(|cursor| merge.add(number, cursor, &member.joined.stream));
+            if let Some(cursor) = &member.cursor {
+                merge.add(number, cursor, &member.joined.stream);
+            }
         }
+
         let max_bytes = max_bytes.max(self.members.len() * BYTES_A_STREAM);
-        // `end` is the log offset after the last record that was read. Appends of other streams may
-        // lie before `end`, and must be returned too.
-        let (mut read, mut found, mut bytes, mut end) = (Vec::new(), Vec::new(), 0, 0);
+        let mut read = Vec::new();
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        // The log offset after the last record that was read. Appends of other streams may lie
+        // before `end`, and must be returned too.
+        let mut end = 0;
         while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
             && let Some((number, turn)) = merge.pop()
             && let Member { joined: Joined { stream, .. }, cursor: Some(cursor) } = &mut self.members[number]
@@ -219,7 +232,8 @@ impl SetCursor {
             match merge.step(entries, turn, (cursor, stream), &mut read)? {
                 Merged::Read { from } => {
                     for append in read.drain(..).filter_map(|append| labelled(append, stream, from)) {
-                        (bytes, end) = (bytes + append.encoded_len(), end.max(log_end(&append)));
+                        bytes += append.encoded_len();
+                        end = end.max(log_end(&append));
                         found.push(append);
                     }
                 }
@@ -228,8 +242,10 @@ impl SetCursor {
             }
             merge.add(number, cursor, stream);
         }
+
         self.next = merge.next_log_offset().unwrap_or(horizon).min(horizon).max(self.next);
         self.members.retain(Member::has_more);
+
         found.sort_unstable_by_key(|append| append.log_offset);
         let runs = found.chunk_by(|one, next| log_end(one) == next.log_offset && one.shares_entry(next));
         Ok(runs.map(|run| run[0].seal(run[0].log_offset, run.iter().map(|append| append.group.clone()))).collect())
@@ -248,15 +264,18 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     if from <= append.offset && append.group.header().fence == fence {
         return Some(append);
     }
+
     let number = from.max(append.offset);
     let build = |name: &str| -> Option<Group> {
-        let (mut builder, mut records) = (GroupBuilder::new(), append.records_from(number));
+        let mut builder = GroupBuilder::new();
+        let mut records = append.records_from(number);
         let (meta, payload) = records.next()?;
         let head = StreamHead { name: name.to_owned(), number, ..StreamHead::default() };
         builder.push(&[&head.encode(), &meta[..]].concat(), &payload).ok()?;
         records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
         Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
     };
+
     // Fall back to an empty name if the fork's longer name would make the append too large.
     append.group = build(&stream.info.name).or_else(|| build(""))?;
     append.log_offset += number - append.offset;
@@ -289,6 +308,7 @@ impl Position {
         if log_offset >= horizon {
             return Ok(position);
         }
+
         let directory = entries.directory(log_offset)?;
         position.entry_begins = match directory.as_ref().filter(|directory| !directory.is_archived()) {
             Some(directory) => directory.header.base_offset,
@@ -338,8 +358,9 @@ impl LastRecords {
     /// Starts a search for the last `count` records before the log offset `horizon`.
     #[must_use]
     pub fn new(streams: Vec<Joined>, count: u64, horizon: u64) -> LastRecords {
-        let newest = streams.iter().enumerate().map(|(at, it)| (it.stream.newest(), at)).collect();
-        let streams = streams.into_iter().map(|it| (it.clone(), StreamCursor::new(&it.stream, 0))).collect();
+        let newest = streams.iter().enumerate().map(|(at, joined)| (joined.stream.newest(), at)).collect();
+        let streams =
+            streams.into_iter().map(|joined| (joined.clone(), StreamCursor::new(&joined.stream, 0))).collect();
         LastRecords { streams, newest, left: count, horizon, found: horizon }
     }
 
@@ -356,15 +377,19 @@ impl LastRecords {
             if floor >= stream.info.next_offset {
                 continue;
             }
+
             let Some(part) = cursor.part(entries, place)? else { continue };
             let (runs, earlier) = part.append_at(entries, place, floor)?;
-            for (offsets, log_end) in runs.into_iter().rev().filter(|_| place <= self.horizon) {
+            for Run { offsets, log_end } in runs.into_iter().rev().filter(|_| place <= self.horizon) {
                 let counted = self.left.min(offsets.end.saturating_sub(offsets.start));
                 if counted > 0 {
-                    (self.found, self.left) = (log_end - counted, self.left - counted);
+                    self.found = log_end - counted;
+                    self.left -= counted;
                 }
             }
-            self.newest.extend((earlier > 0).then_some((earlier, at)));
+            if earlier > 0 {
+                self.newest.push((earlier, at));
+            }
         }
         Ok(None)
     }

@@ -25,14 +25,18 @@ impl StreamCursor {
         entries: &mut Entries<'_>,
         stream: &Stream,
     ) -> Result<Vec<Stored>, RecordReadError> {
-        let (from, mut appends) = (self.next_offset(), Vec::new());
+        let from = self.next_offset();
+        let mut appends = Vec::new();
         match self.peek(entries, stream)? {
             Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
             Peeked::Trimmed(to) if stream.mark().place <= entries.first_offset => drop(self.skip_to(to)),
             Peeked::Trimmed(_) | Peeked::End => return Err(RecordReadError::Missing { offset: self.reads_from() }),
         }
+
         let unread = appends.into_iter().filter(|append| append.offset >= from);
-        Ok(unread.map(|it| Stored { place: it.log_offset + 1, offset: it.offset, group: it.group }).collect())
+        Ok(unread
+            .map(|append| Stored { place: append.log_offset + 1, offset: append.offset, group: append.group })
+            .collect())
     }
 }
 
@@ -43,6 +47,7 @@ impl Entries<'_> {
         if place <= self.first_offset {
             return Ok(None);
         }
+
         let missing = || RecordReadError::Missing { offset: place - 1 };
         let limits = [Limit { id, end: (u64::MAX, 0) }];
         // Retry once: if the segment is deleted during the first lookup, the append is in the

@@ -78,26 +78,26 @@ struct Rows {
 impl Rows {
     fn set(&mut self, id: u64, row: Option<Arc<Stream>>) {
         self.last_id = self.last_id.max(id);
-        match &row {
-            Some(row) => self.forks.extend(row.info.source.map(|_| id)),
-            None => drop(self.forks.remove(&id)),
+        let Some(row) = row else { return self.remove(id) };
+
+        if row.info.source.is_some() {
+            self.forks.insert(id);
         }
-        let before = match row {
-            Some(row) => {
-                match self.by_id.get_mut(&id) {
-                    Some(before) => *before = row,
-                    None => {
-                        self.by_name.insert(Arc::clone(&row.name), id);
-                        self.by_id.insert(id, row);
-                    }
-                }
-                return;
+        match self.by_id.get_mut(&id) {
+            Some(before) => *before = row,
+            None => {
+                self.by_name.insert(Arc::clone(&row.name), id);
+                self.by_id.insert(id, row);
             }
-            None => self.by_id.remove(&id),
-        };
-        let name = before.map(|before| Arc::clone(&before.name));
-        if let Some(name) = name.filter(|name| self.by_name.get(name) == Some(&id)) {
-            self.by_name.remove(&name);
+        }
+    }
+
+    fn remove(&mut self, id: u64) {
+        self.forks.remove(&id);
+        if let Some(row) = self.by_id.remove(&id)
+            && self.by_name.get(&row.name) == Some(&id)
+        {
+            self.by_name.remove(&row.name);
         }
     }
 
@@ -115,7 +115,9 @@ pub(crate) struct Summary {
     pub(crate) count_by_owner: Usage,
     /// Expiry time and id of each stream that can expire, soonest first.
     ending: BTreeSet<(u64, u64)>,
+    /// [`Stream::due_ms`] and id of each stream that is to be checked for records to trim.
     due: BTreeSet<(u64, u64)>,
+    /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
     pins: BTreeSet<(u64, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
     until_read: BTreeSet<(u64, u64)>,
@@ -140,11 +142,17 @@ impl Summary {
             self.bytes_by_owner.remove(owner, cost);
             self.count_by_owner.remove(owner, 1);
         }
+
         let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
-            let (old, new) = (before.and_then(key), after.and_then(key));
+            let old = before.and_then(key);
+            let new = after.and_then(key);
             if old != new {
-                old.map(|old| order.remove(&(old, id)));
-                order.extend(new.map(|new| (new, id)));
+                if let Some(old) = old {
+                    order.remove(&(old, id));
+                }
+                if let Some(new) = new {
+                    order.insert((new, id));
+                }
             }
         };
         reorder(&mut self.ending, Stream::end_ms);
@@ -162,9 +170,8 @@ impl Summary {
 pub struct Streams {
     latest: Rows,
     visible: Rows,
-    /// Changes that readers cannot see yet, in log order: the entry's index, the stream's id, and
-    /// its new state (`None` if removed).
-    pending: VecDeque<(u64, u64, Option<Arc<Stream>>)>,
+    /// Changes that readers cannot see yet, in log order.
+    pending: VecDeque<Change>,
     /// Changes of the stream id counter that skip ids and are not visible to readers yet. Each has
     /// the log entry's index and the counter's new value.
     lifted: VecDeque<(u64, u64)>,
@@ -176,6 +183,15 @@ pub struct Streams {
     changed: Option<HashSet<u64>>,
     dropped: Dropped,
     version: u64,
+}
+
+/// A change of the stream `id` by the log entry `index`.
+#[derive(Debug)]
+struct Change {
+    index: u64,
+    id: u64,
+    /// The stream's new state; `None` if the stream was removed.
+    row: Option<Arc<Stream>>,
 }
 
 /// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
@@ -210,7 +226,7 @@ impl Default for Streams {
 impl Streams {
     /// Whether the table has no change from the entry `index` or a later one.
     pub(crate) fn ends_before(&self, index: u64) -> bool {
-        self.pending.back().is_none_or(|(at, ..)| *at < index)
+        self.pending.back().is_none_or(|change| change.index < index)
     }
 
     /// Looks up a stream by name in the committed state. Includes a dropped stream that still has
@@ -244,6 +260,7 @@ impl Streams {
         }
         let Some(row) = self.committed(id) else { return Vec::new() };
         let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
+
         // Uncommitted forks can be ignored: a new fork inherits only records that its source still
         // keeps.
         let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
@@ -280,7 +297,8 @@ impl Streams {
     }
 
     /// Like [`Streams::first_kept`], but only for the streams that admins have created, and at most
-    /// `limit`. Hidden streams count too, because their records are copied out of the way.
+    /// `limit`. Hidden streams count too: they block a trim only until their scheduled records are
+    /// copied to the end of the log.
     pub(crate) fn first_kept_for_admin(&self, limit: u64) -> u64 {
         let stops_retention = |id| self.latest(id).is_none_or(|row| !row.owner.is_some() || row.is_hidden());
         let mut pins = self.summary.pins.range(..=(limit, u64::MAX));
@@ -301,30 +319,38 @@ impl Streams {
         marks.map(|place| place.saturating_sub(1)).chain(self.first_kept()).min()
     }
 
-    /// Up to `most` streams to [check for trimming](super::trim), those with the oldest
+    /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
-    pub(crate) fn due(&self, (time_ms, log_first): (u64, u64), slowest: &Slowest<'_>, most: usize) -> Vec<Arc<Stream>> {
+    pub(crate) fn due(
+        &self,
+        time_ms: u64,
+        log_first: u64,
+        slowest: &Slowest<'_>,
+        max_streams: usize,
+    ) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| {
             let reading = self.latest(*id).map(|row| row.reading(slowest.of(*id), time_ms)).unwrap_or_default();
             reading.floor > *first || reading.needs_sample
         });
         let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
+
         // Trims are planned from committed state, so skip a stream whose last trim is still
         // uncommitted.
-        let settled = |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|it| it.mark() == row.mark()));
+        let settled =
+            |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|latest| latest.mark() == row.mark()));
         let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
         found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
         found.dedup_by_key(|row| row.info.id);
-        found.into_iter().take(most).cloned().collect()
+        found.into_iter().take(max_streams).cloned().collect()
     }
 
     /// The committed, undropped streams whose names start with `prefix` and sort after `after`, in
     /// order of name.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Arc<Stream>> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
-        let behind = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
-        let found = behind
+        let later = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
+        let found = later
             .take_while(move |(name, _)| name.starts_with(prefix))
             .filter_map(|(_, id)| self.visible.by_id.get(id));
         found.filter(|stream| !stream.info.is_dropped && !stream.is_hidden())
@@ -372,7 +398,7 @@ impl Streams {
     /// more than once.
     pub(crate) fn uncommitted_after(&self, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
         let last_id = id.max(self.visible.last_id);
-        self.pending.iter().filter(move |(_, id, _)| *id > last_id).filter_map(|(_, id, _)| self.latest(*id))
+        self.pending.iter().filter(move |change| change.id > last_id).filter_map(|change| self.latest(change.id))
     }
 
     /// Ids of the streams with changes committed since the last call; `None` if any stream may have
@@ -400,7 +426,7 @@ impl Streams {
 
     fn set(&mut self, index: u64, id: u64, row: Option<Arc<Stream>>) {
         self.set_latest(id, row.clone());
-        self.pending.push_back((index, id, row));
+        self.pending.push_back(Change { index, id, row });
     }
 
     fn set_latest(&mut self, id: u64, row: Option<Arc<Stream>>) {
@@ -414,23 +440,7 @@ impl Streams {
 
     fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
         match command {
-            StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner }) => {
-                if self.latest_named(name).is_some() || self.latest_len() >= STREAMS_MAX {
-                    return;
-                }
-                let id = self.latest.last_id + 1;
-                let mut row = Stream::new(id, name, attributes, *is_closed, now_ms);
-                row.owner = *owner;
-                row.set_retention(*retention);
-                if let Some(source) = source {
-                    let parent = self.latest(source.id).filter(|parent| !parent.info.is_dropped && parent.has(source));
-                    let Some(mut parent) = parent.map(|parent| Stream::clone(parent)) else { return };
-                    row.fork(*source, &parent);
-                    parent.forks += 1;
-                    self.set(index, source.id, Some(Arc::new(parent)));
-                }
-                self.set(index, id, Some(Arc::new(row)));
-            }
+            StreamCommand::Create(new) => self.create(index, new, now_ms),
             StreamCommand::Drop(id) => {
                 if let Some(hidden) = self.hidden_of(*id).map(|hidden| hidden.info.id) {
                     self.remove(index, hidden);
@@ -438,17 +448,8 @@ impl Streams {
                 self.remove(index, *id);
             }
             StreamCommand::Schedule { id, schedule } => self.update(index, *id, |row| row.set_schedule(*schedule)),
-            StreamCommand::Exclude(ms) => {
-                let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
-                for id in ending {
-                    let Some(row) = self.latest(id).filter(|row| row.info.attributes.ttl_seconds.is_some()) else {
-                        continue;
-                    };
-                    let mut row = Stream::clone(row);
-                    row.exclude_idle_time(*ms, now_ms);
-                    self.set(index, id, Some(Arc::new(row)));
-                }
-            }
+            StreamCommand::Exclude(ms) => self.exclude_idle_time(index, *ms, now_ms),
+
             StreamCommand::Close { id, producer } => self.update(index, *id, |row| {
                 row.take(producer.as_ref().map(Producer::borrowed), true);
                 row.info.used_ms = now_ms;
@@ -458,6 +459,7 @@ impl Streams {
             StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
             StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
             StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
+
             StreamCommand::Topic(name, topic) => {
                 if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
                     self.update(index, id, |row| row.set_topic(topic));
@@ -470,6 +472,36 @@ impl Streams {
                 if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
                     self.update(index, id, |row| row.set_compacted(*is_on));
                 }
+            }
+        }
+    }
+
+    fn create(&mut self, index: u64, new: &NewStream, now_ms: u64) {
+        if self.latest_named(&new.name).is_some() || self.latest_len() >= STREAMS_MAX {
+            return;
+        }
+
+        let id = self.latest.last_id + 1;
+        let mut row = Stream::new(id, &new.name, &new.attributes, new.is_closed, now_ms);
+        row.owner = new.owner;
+        row.set_retention(new.retention);
+
+        if let Some(source) = &new.source {
+            let parent = self.latest(source.id).filter(|parent| !parent.info.is_dropped && parent.has(source));
+            let Some(mut parent) = parent.map(|parent| Stream::clone(parent)) else { return };
+            row.fork(*source, &parent);
+            parent.forks += 1;
+            self.set(index, source.id, Some(Arc::new(parent)));
+        }
+        self.set(index, id, Some(Arc::new(row)));
+    }
+
+    /// Postpones the expiry of each stream with a time to live by an outage of `ms` milliseconds.
+    fn exclude_idle_time(&mut self, index: u64, ms: u64, now_ms: u64) {
+        let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
+        for id in ending {
+            if self.latest(id).is_some_and(|row| row.info.attributes.ttl_seconds.is_some()) {
+                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
             }
         }
     }
@@ -490,6 +522,7 @@ impl Streams {
                 kept.info.is_dropped = true;
                 return self.set(index, row.info.id, Some(Arc::new(kept)));
             }
+
             self.set(index, row.info.id, None);
             let source = row.info.source.and_then(|source| self.latest(source.id));
             let Some(mut source) = source.map(|source| Stream::clone(source)) else { return };
@@ -517,16 +550,21 @@ impl LogTable for Streams {
 
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let header = frame.header();
-        let (index, now_ms) = (header.index, header.timestamp_ms);
+        let index = header.index;
+        let now_ms = header.timestamp_ms;
         // Skip an entry that is already applied. The leader applies its own appends when it
         // validates them.
         if index <= self.noted {
             return Ok(());
         }
         self.noted = index;
+
         if let Some(commands) = commands_of(frame)? {
-            commands.iter().for_each(|command| self.run(index, command, now_ms));
+            for command in &commands {
+                self.run(index, command, now_ms);
+            }
         }
+
         if let Some(ms) = outage_ms(frame) {
             for (_, id) in self.summary.replays.clone() {
                 self.update(index, id, |row| row.extend_replays(ms, now_ms));
@@ -538,6 +576,7 @@ impl LogTable for Streams {
                 self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
             }
         }
+
         if header.kind == Kind::Membership {
             let body = frame.body().concat();
             let has_streams = Members::decode(&body).is_ok_and(|members| members.feature_level >= STREAMS_LEVEL);
@@ -545,6 +584,7 @@ impl LogTable for Streams {
                 self.lift(index, lifted_revision(now_ms));
             }
         }
+
         if header.kind != Kind::Records || self.latest.by_id.is_empty() {
             return Ok(());
         }
@@ -553,19 +593,24 @@ impl LogTable for Streams {
 
     fn truncate(&mut self, index: u64) {
         self.noted = self.noted.min(index.saturating_sub(1));
+
         let mut gone = BTreeSet::new();
-        while self.pending.back().is_some_and(|(at, ..)| *at >= index)
-            && let Some((_, id, _)) = self.pending.pop_back()
+        while self.pending.back().is_some_and(|change| change.index >= index)
+            && let Some(change) = self.pending.pop_back()
         {
-            gone.insert(id);
+            gone.insert(change.id);
         }
+
         for id in gone {
-            let left = self.pending.iter().rev().find(|(_, of, _)| *of == id);
-            let row = left.map_or_else(|| self.visible.by_id.get(&id).cloned(), |(.., row)| row.clone());
+            let row = match self.pending.iter().rev().find(|change| change.id == id) {
+                Some(change) => change.row.clone(),
+                None => self.visible.by_id.get(&id).cloned(),
+            };
             self.set_latest(id, row);
         }
+
         self.lifted.retain(|(at, _)| *at < index);
-        let made = self.pending.iter().map(|(_, id, _)| *id);
+        let made = self.pending.iter().map(|change| change.id);
         let lifted = self.lifted.iter().map(|(_, to)| *to);
         self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
     }
@@ -576,8 +621,9 @@ impl LogTable for Streams {
         {
             self.visible.last_id = self.visible.last_id.max(to);
         }
-        while self.pending.front().is_some_and(|(at, ..)| *at <= index)
-            && let Some((_, id, row)) = self.pending.pop_front()
+
+        while self.pending.front().is_some_and(|change| change.index <= index)
+            && let Some(Change { id, row, .. }) = self.pending.pop_front()
         {
             self.note_dropped(id, row.as_deref());
             let is_hidden = row.as_ref().is_some_and(|row| row.is_hidden());
@@ -603,6 +649,7 @@ impl LogTable for Streams {
         if *last_id == 0 {
             return None;
         }
+
         let mut out = last_id.to_le_bytes().to_vec();
         out.extend((by_name.len() as u32).to_le_bytes());
         for row in by_name.values().filter_map(|id| by_id.get(id)) {
@@ -615,6 +662,7 @@ impl LogTable for Streams {
         if tag != SECTION {
             return None;
         }
+
         let mut rows = Rows { last_id: from.u64().filter(|last| *last > 0)?, ..Rows::default() };
         for _ in 0..from.u32()? {
             let row = Stream::decode(from)?;
@@ -623,14 +671,20 @@ impl LogTable for Streams {
                 return None;
             }
             rows.by_name.insert(Arc::clone(&row.name), id);
-            rows.forks.extend(row.info.source.map(|_| id));
+            if row.info.source.is_some() {
+                rows.forks.insert(id);
+            }
             if rows.by_id.insert(id, Arc::new(row)).is_some() {
                 return None;
             }
         }
+
         self.summary = Summary::default();
-        rows.by_id.iter().for_each(|(id, row)| self.summary.replace(*id, None, Some(row)));
-        (self.latest, self.visible) = (rows.clone(), rows);
+        for (id, row) in &rows.by_id {
+            self.summary.replace(*id, None, Some(row));
+        }
+        self.latest = rows.clone();
+        self.visible = rows;
         Some(())
     }
 }

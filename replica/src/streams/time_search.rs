@@ -62,11 +62,11 @@ enum Goal {
     Earlier,
 }
 
-/// A survey of the producers' timestamps in a stream's old appends: those that store no bound. They
-/// precede all other appends, so a complete survey stays valid.
+/// A summary of the producers' timestamps in a stream's old appends, which store no bound. Old
+/// appends precede all others, so a complete summary stays valid.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OldRecords {
-    /// The stream offset at which the survey continues.
+    /// The stream offset at which the scan of old appends continues.
     next: u64,
     highest_ms: i64,
     /// The largest amount by which a record's timestamp exceeds the time of its entry.
@@ -75,19 +75,19 @@ pub struct OldRecords {
 }
 
 impl OldRecords {
-    /// Whether the survey has covered all old records of `stream`.
+    /// Whether all old records of `stream` have been scanned.
     #[must_use]
     pub fn is_complete(&self, stream: &Stream) -> bool {
         self.has_met_bound || self.next >= stream.info.next_offset
     }
 
-    /// Whether the survey has met an old record with a timestamp.
+    /// Whether the scan has found an old record with a timestamp.
     #[must_use]
     pub fn exist(&self) -> bool {
         self.highest_ms > 0
     }
 
-    /// Surveys about `max_bytes` of further records.
+    /// Scans about `max_bytes` of further records.
     ///
     /// # Errors
     /// The log cannot be read. The progress so far is kept.
@@ -185,19 +185,23 @@ impl TimeSearch {
         stream: &Stream,
         max_bytes: usize,
     ) -> Result<bool, RecordReadError> {
-        let (mut appends, mut bytes) = (Vec::new(), 0);
+        let mut appends = Vec::new();
+        let mut bytes = 0;
         while bytes < max_bytes {
             let from = self.cursor.next_offset();
-            match if from < self.end { self.cursor.peek(entries, stream)? } else { Peeked::End } {
+            let peeked = if from < self.end { self.cursor.peek(entries, stream)? } else { Peeked::End };
+            match peeked {
                 Peeked::Part(part) => self.cursor.take(entries, stream, part.as_ref(), &mut appends)?,
                 Peeked::Trimmed(to) => drop(self.cursor.skip_to(to)),
                 Peeked::End => {
                     let Goal::Bound { from: end, .. } = self.goal else { return Ok(true) };
                     let highest = self.found.map_or(0, |found| found.timestamp_ms);
-                    (self.goal, self.cursor, self.end) =
-                        (Goal::Earlier, seek(entries, stream, self.clock, self.old.lowest_bound(highest))?, end);
+                    self.cursor = seek(entries, stream, self.clock, self.old.lowest_bound(highest))?;
+                    self.goal = Goal::Earlier;
+                    self.end = end;
                 }
             }
+
             for append in appends.drain(..) {
                 bytes += append.encoded_len();
                 if self.scan(&append, from) {
@@ -230,6 +234,7 @@ impl TimeSearch {
                 Goal::Bound { bound, .. } => (is_highest, timestamp_ms == bound),
                 Goal::Earlier => (is_highest, false),
             };
+
             if is_better {
                 self.found = Some(TimedOffset { offset, timestamp_ms });
                 if is_last {
@@ -244,7 +249,8 @@ impl TimeSearch {
 /// Opens a cursor at the first untrimmed record of the first entry whose bound (see the module's
 /// documentation) is at least `since`.
 fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
-    Ok(StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?.0)
+    let (cursor, _) = StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?;
+    Ok(cursor)
 }
 
 fn bound_of(reach: &Reach, clock: Clock) -> i64 {

@@ -79,12 +79,19 @@ impl PlannedTrims {
         log_first: u64,
     ) -> PlannedTrims {
         let recount = |stream: &Stream| {
-            let (entries, old) = (&mut Entries::new(reader, log_first), stream.mark());
+            let entries = &mut Entries::new(reader, log_first);
+            let old = stream.mark();
             let (mut cursor, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
             let place = cursor.next_place().filter(|_| begins == old.offset)?.max(log_first + 1);
             let bytes_before = stream.info.bytes.saturating_sub(cursor.count_bytes(entries, stream).ok()??);
-            let (id, retention, mark) = (stream.info.id, stream.retention(), Mark { bytes_before, place, ..old });
-            (mark != old).then_some(PlannedTrim { id, retention, read: 0, mark, needs_sample: false })
+            let mark = Mark { bytes_before, place, ..old };
+            (mark != old).then_some(PlannedTrim {
+                id: stream.info.id,
+                retention: stream.retention(),
+                read: 0,
+                mark,
+                needs_sample: false,
+            })
         };
         PlannedTrims(streams.filter_map(recount).collect())
     }
@@ -119,7 +126,10 @@ impl DueStreams {
     /// cannot be read, and returns the last such error.
     #[must_use]
     pub fn plan(&self, reader: &RecordReader) -> (PlannedTrims, Option<RecordReadError>) {
-        let (mut trims, mut error, mut budget) = (Vec::new(), None, PLAN_BYTES);
+        let mut trims = Vec::new();
+        let mut error = None;
+        let mut budget = PLAN_BYTES;
+
         for stream in &self.streams {
             let Reading { floor: read, needs_sample } = self.reading(stream);
             match self.first_kept(reader, stream, &mut budget) {
@@ -165,19 +175,22 @@ impl DueStreams {
         from: u64,
         budget: &mut u64,
     ) -> Result<Option<Mark>, RecordReadError> {
-        let (old, retention, end) = (stream.mark(), stream.retention(), stream.info.next_offset);
+        let old = stream.mark();
         let open = |offset| {
             StreamCursor::open_from(&mut Entries::new(reader, self.log_first), stream, offset, StreamStart::Beginning)
         };
         let (cursor, begins) = open(from)?;
+
         // A fork's size does not include the records of its source.
         let own = stream.info.source.map_or(0, |source| source.next_offset());
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
-        let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
+        let mut bytes_before = old.bytes_before;
+        let mut is_whole = true;
         if stream.may_have_gaps() {
             // Compaction may have removed records since they were last counted.
             let left = cursor.clone().count_bytes(&mut Entries::new(reader, self.log_first), stream)?;
-            (bytes_before, is_whole) = (stream.info.bytes.saturating_sub(left.unwrap_or(0)), left.is_some());
+            bytes_before = stream.info.bytes.saturating_sub(left.unwrap_or(0));
+            is_whole = left.is_some();
         } else if begins > old.offset.max(own) {
             // Some of this stream's records were removed, for example by a trim of the whole log,
             // so their size cannot be read. Compute it as the stream's total size minus the size of
@@ -188,19 +201,22 @@ impl DueStreams {
                 ControlFlow::Continue(())
             })?;
         }
+
+        let retention = stream.retention();
         let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
         let mut floor = stream.first_offset().max(self.reading(stream).floor);
         if self.expired_before > self.log_first && has_expired(stream, self.expired_before) {
             let unexpired = &mut Entries::new(reader, self.expired_before);
-            floor = floor.max(StreamCursor::open_in(unexpired, stream, StreamStart::Beginning)?.1);
+            let (_, first_unexpired) = StreamCursor::open_in(unexpired, stream, StreamStart::Beginning)?;
+            floor = floor.max(first_unexpired);
         }
 
-        let mut mark = Mark { offset: end, ..Mark::default() };
+        let mut mark = Mark { offset: stream.info.next_offset, ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
-            let goes = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
-            if !goes || *budget == 0 {
+            let is_trimmed = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
+            if !is_trimmed || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
                 // Do not trim the offsets that compaction has emptied just before this record.
@@ -209,11 +225,14 @@ impl DueStreams {
                 mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
             }
+
             bytes_before += counted(&record);
             *budget = budget.saturating_sub(record.bytes + RECORD_COST);
             ControlFlow::Continue(())
         })?;
-        let place = open(mark.offset)?.0.next_place().unwrap_or(stream.newest());
+
+        let (cursor, _) = open(mark.offset)?;
+        let place = cursor.next_place().unwrap_or(stream.newest());
         Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), ..mark }))
     }
 
@@ -226,16 +245,19 @@ impl DueStreams {
         mut cursor: StreamCursor,
         mut visit: impl FnMut(Record) -> ControlFlow<()>,
     ) -> Result<bool, RecordReadError> {
-        let (mut most, mut gap_begins) = (1, cursor.next_offset());
+        let mut max_bytes = 1;
+        let mut gap_begins = cursor.next_offset();
         while cursor.next_offset() < stream.info.next_offset {
             let from = cursor.next_offset();
-            let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, most)? {
+            let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, max_bytes)? {
                 StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
                 // The log was trimmed during the walk, so the caller's byte counts would be wrong.
                 StreamStep::Trimmed { .. } => return Ok(false),
             };
+
             for frame in frames {
-                let (mut offset, timestamp_ms) = (frame.header().base_offset, frame.header().timestamp_ms);
+                let mut offset = frame.header().base_offset;
+                let timestamp_ms = frame.header().timestamp_ms;
                 for group in frame.groups().map_while(Result::ok) {
                     for record in group.records() {
                         let bytes = (record.meta().len() + record.payload_len()) as u64;
@@ -247,7 +269,7 @@ impl DueStreams {
                     }
                 }
             }
-            most = (most * 16).min(READ_BYTES);
+            max_bytes = (max_bytes * 16).min(READ_BYTES);
         }
         Ok(true)
     }

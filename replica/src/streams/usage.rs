@@ -16,8 +16,9 @@ use crate::archive::RecordReader;
 /// The disk space that some streams use: their records with headers, and for a fork also the
 /// inherited records that the source has trimmed or dropped.
 ///
-/// The table has no sizes of single records. So it gives only an upper bound for inherited records,
-/// and for a stream that a trim of the log has cut. [`Tally::sample`] corrects those.
+/// The stream table has no sizes of single records. So it gives only an upper bound for inherited
+/// records, and for a stream that a trim of the log has cut. [`Tally::sample`] replaces these
+/// bounds with estimates.
 #[derive(Debug, Default)]
 pub struct Tally {
     counted: u64,
@@ -25,7 +26,7 @@ pub struct Tally {
     log_first: u64,
 }
 
-/// Records whose size only reading can tell.
+/// Records that must be read to learn their size.
 #[derive(Debug)]
 struct Uncertain {
     /// A stream through which at least some of the records can be read.
@@ -121,8 +122,8 @@ impl Tally {
 }
 
 impl Uncertain {
-    /// Splits the remaining offsets into equal strata, and scales up the beginning of each. `None`
-    /// if the records cannot be read.
+    /// Estimates the records' size by stratified sampling: splits the untrimmed offsets into equal
+    /// ranges, and extrapolates from the first entry of each. `None` if the records cannot be read.
     fn sample(&self, entries: &mut Entries<'_>) -> Option<u64> {
         let Uncertain { stream, offsets, .. } = self;
         if offsets.start < stream.first_offset() {
@@ -159,7 +160,7 @@ fn own_first(stream: &Stream) -> u64 {
     stream.info.source.map_or(0, |source| source.next_offset())
 }
 
-/// Together, these limit one estimate to about a thousand reads.
+/// Together with [`STRATA`], this limits one estimate to about a thousand reads.
 const SAMPLED_STREAMS_MAX: usize = 64;
 const STRATA: u64 = 16;
 
@@ -169,7 +170,9 @@ const STRATA: u64 = 16;
 pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
     let letters = streams.all().filter(is_charged).filter(|stream| stream.info.name.ends_with("/failed"));
-    letters.map(|it| with_headers(it, it.first_offset()..it.info.next_offset, |_| it.kept_bytes())).sum()
+    letters
+        .map(|stream| with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes()))
+        .sum()
 }
 
 /// Estimates the size, including headers, of the records in `offsets`. Records that `stream`

@@ -141,18 +141,24 @@ impl Tables {
     }
 
     pub(crate) fn truncate(&mut self, index: u64) {
-        self.all_mut().into_iter().for_each(|table| table.truncate(index));
+        for table in self.all_mut() {
+            table.truncate(index);
+        }
     }
 
     /// Makes the entries up to `index` visible to readers.
     pub(crate) fn pass(&mut self, index: u64) {
-        self.all_mut().into_iter().for_each(|table| table.pass(index));
+        for table in self.all_mut() {
+            table.pass(index);
+        }
     }
 
     /// Replaces all tables with those of an installed checkpoint. Their change counters keep
     /// increasing, so that watchers notice the replacement.
     pub(crate) fn replace(&mut self, mut by: Tables) {
-        by.all_mut().into_iter().zip(self.all()).for_each(|(table, before)| table.go_on_from(before));
+        for (table, before) in by.all_mut().into_iter().zip(self.all()) {
+            table.go_on_from(before);
+        }
         *self = by;
     }
 
@@ -186,6 +192,7 @@ impl Tables {
         if sections.is_empty() {
             return false;
         }
+
         out.extend((sections.len() as u32).to_le_bytes());
         for (tag, bytes) in &sections {
             out.extend(tag.to_le_bytes());
@@ -198,25 +205,28 @@ impl Tables {
     /// Decodes the output of [`Tables::encode`]; `None` if it is malformed or contains an unknown
     /// table.
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<(Tables, IdempotencyKeys)> {
-        let (mut tables, mut keys) = (Tables::default(), IdempotencyKeys::default());
-        let mut before = 0;
+        let mut tables = Tables::default();
+        let mut keys = IdempotencyKeys::default();
+        let mut previous_tag = 0;
         for _ in 0..from.u32()? {
-            let (tag, len) = (from.u32()?, from.u32()?);
+            let tag = from.u32()?;
+            let len = from.u32()?;
             let bytes = from.bytes(usize::try_from(len).ok()?)?;
-            if tag <= before {
+            if tag <= previous_tag {
                 return None;
             }
-            before = tag;
+            previous_tag = tag;
+
             if tag == KEYS_SECTION {
                 let mut section = Fields::new(bytes);
                 keys = IdempotencyKeys::decode(&mut section).filter(|_| section.rest().is_empty())?;
                 continue;
             }
-            let is_whole = |table: &mut dyn LogTable| {
+            let decode_into = |table: &mut dyn LogTable| {
                 let mut section = Fields::new(bytes);
                 table.read_section(tag, &mut section).is_some() && section.rest().is_empty()
             };
-            if !tables.all_mut().into_iter().any(is_whole) {
+            if !tables.all_mut().into_iter().any(decode_into) {
                 return None;
             }
         }

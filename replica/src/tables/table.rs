@@ -127,7 +127,9 @@ impl<T: Table> LogTable for Replicated<T> {
         }
         self.pending.truncate(kept);
         self.latest = self.visible.clone();
-        self.pending.iter().for_each(|(_, command)| self.latest.apply(command));
+        for (_, command) in &self.pending {
+            self.latest.apply(command);
+        }
     }
 
     fn pass(&mut self, index: u64) {
@@ -156,7 +158,8 @@ impl<T: Table> LogTable for Replicated<T> {
             return None;
         }
         let state = T::decode(from)?;
-        (self.visible, self.latest) = (state.clone(), state);
+        self.visible = state.clone();
+        self.latest = state;
         Some(())
     }
 }

@@ -70,7 +70,8 @@ fn encode_token(token: &Token, out: &mut Vec<u8>) {
 fn decode_token(from: &mut Fields<'_>) -> Option<Token> {
     let [role, len @ ..] = *from.bytes(3)?.first_chunk::<3>()?;
     let role = *ROLES.get(usize::from(role.checked_sub(1)?))?;
-    let (created_ms, digest) = (from.u64()?, *from.bytes(32)?.first_chunk::<32>()?);
+    let created_ms = from.u64()?;
+    let digest = *from.bytes(32)?.first_chunk::<32>()?;
     let scope = match std::str::from_utf8(from.bytes(u16::from_le_bytes(len).into())?).ok()? {
         "" => None,
         query => Some(Arc::new(Scope::from_query(query)?)),
@@ -108,8 +109,9 @@ impl TokenCommand {
 
     fn decode(body: &[u8]) -> Option<TokenCommand> {
         let mut from = Fields::new(body);
-        let (_version, [what]) = (from.u32()?, *from.bytes(1)?.first_chunk::<1>()?);
-        let token = match what {
+        let _version = from.u32()?;
+        let [tag] = *from.bytes(1)?.first_chunk::<1>()?;
+        let token = match tag {
             1 => Some(decode_token(&mut from)?),
             2 if from.bytes(43)?.iter().all(|byte| *byte == 0) => None,
             _ => return None,

@@ -40,13 +40,16 @@ pub(crate) fn create(streams: &Streams, first: NewStream, topic: Topic) -> Resul
 /// The commands that change the topic whose partition 0 is `first`.
 pub(crate) fn change(streams: &Streams, first: &Stream, change: ChangeTopic) -> Result<Vec<StreamCommand>, Rejection> {
     check_whole(streams, first)?;
-    let (info, before) = (&first.info, first.partitions());
+    let info = &first.info;
+    let before = first.partitions();
     let partitions = change.partitions.unwrap_or(before);
     if partitions < before {
         let message = format!("the topic has {before} partitions, and their number can only grow");
         return Err(Rejection::refused(ErrorCode::OutOfRange, message));
     }
-    let (StreamChanges { keep, keep_bytes, .. }, old) = (change.changes, first.retention());
+
+    let StreamChanges { keep, keep_bytes, .. } = change.changes;
+    let old = first.retention();
     let model = NewStream {
         name: info.name.clone(),
         attributes: info.attributes.clone(),
@@ -84,6 +87,7 @@ fn grow(streams: &Streams, first: &NewStream, from: u32, topic: Topic) -> Result
         let message = format!("the settings of a topic have at most {SETTINGS_BYTES_MAX} bytes");
         return Err(Rejection::refused(ErrorCode::TooLarge, message));
     }
+
     let attributes = StreamAttributes { content_type: first.attributes.content_type.clone(), ..Default::default() };
     let mut commands = Vec::new();
     for name in (from..topic.partitions).map(|partition| partition_name(&first.name, partition)) {

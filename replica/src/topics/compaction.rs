@@ -28,7 +28,8 @@ pub(crate) fn change_of(first: &Stream, is_on: bool) -> ChangeTopic {
 /// set, overrides the topic's settings.
 pub(crate) fn commands_after(
     commands: &[StreamCommand],
-    (streams, cursors): (&Streams, &StreamCursors),
+    streams: &Streams,
+    cursors: &StreamCursors,
     asked: Option<bool>,
 ) -> Result<Vec<StreamCommand>, Rejection> {
     let mut added = Vec::new();
@@ -37,10 +38,13 @@ pub(crate) fn commands_after(
         let by_settings = asks_for_compaction(&topic.settings);
         let unchanged = streams.latest_named(name).filter(|first| asks_for_compaction(first.settings()) == by_settings);
         let is_on = asked.or(unchanged.map(|first| first.is_compacted())).unwrap_or(by_settings);
+
         for name in (0..topic.partitions).map(|partition| partition_name(name, partition)) {
             let stream = streams.latest_named(&name);
             if stream.is_some_and(|stream| stream.is_compacted()) != is_on {
-                stream.filter(|_| is_on).map_or(Ok(()), |stream| check(stream, cursors))?;
+                if is_on && let Some(stream) = stream {
+                    check(stream, cursors)?;
+                }
                 added.push(StreamCommand::Compact(name, is_on));
             }
         }

@@ -41,8 +41,12 @@ pub const OLDEST_BIT: u64 = SEQUENCES as u64;
 /// The lowest feature level at which a producer may skip the batches that a restore has lost.
 const RESTORED_PRODUCERS_LEVEL: u32 = 13;
 
-/// The ids of a stream and of a producer.
-type Key = (u64, u64);
+/// Identifies a producer's state in one stream. Checkpoints depend on the order of the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+struct Key {
+    stream: u64,
+    producer: u64,
+}
 
 /// An append of an idempotent producer.
 #[derive(Debug, Clone, Copy)]
@@ -121,7 +125,8 @@ impl Batch {
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
         let span = Span { sequence, count: append.count, offset: append.head.number };
         let is_oldest = producer.sequence & OLDEST_BIT != 0;
-        Some(Batch { key: (append.id, producer.kafka_id()?), epoch: producer.epoch, span, is_oldest })
+        let key = Key { stream: append.id, producer: producer.kafka_id()? };
+        Some(Batch { key, epoch: producer.epoch, span, is_oldest })
     }
 
     /// Like [`Batch::of`], for the append with this header and first record.
@@ -141,7 +146,7 @@ impl Batch {
     }
 
     pub(crate) fn stream(&self) -> u64 {
-        self.key.0
+        self.key.stream
     }
 
     pub(crate) fn count(&self) -> u32 {
@@ -150,7 +155,7 @@ impl Batch {
 
     /// The batch's producer id and epoch; `None` if the epoch does not fit Kafka's protocol.
     pub(crate) fn producer(&self) -> Option<ProducerEpoch> {
-        Some(ProducerEpoch { id: self.key.1, epoch: self.epoch.try_into().ok()? })
+        Some(ProducerEpoch { id: self.key.producer, epoch: self.epoch.try_into().ok()? })
     }
 }
 
@@ -221,7 +226,7 @@ impl Producers {
     /// table.
     pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
         let mut found: BTreeMap<u64, Vec<KafkaProducer>> = BTreeMap::new();
-        for (&(stream, id), row) in self.rows.iter().filter(|((stream, _), _)| streams.contains(stream)) {
+        for (&Key { stream, producer: id }, row) in self.rows.iter().filter(|(key, _)| streams.contains(&key.stream)) {
             let last_sequence = row.next_sequence().wrapping_sub(1) % SEQUENCES;
             found.entry(stream).or_default().push(KafkaProducer { id, epoch: row.epoch, last_sequence });
         }
@@ -247,7 +252,7 @@ impl Producers {
             };
             if self.rows.get(&key).is_some_and(|row| row.used_at == used_at) {
                 self.rows.remove(&key);
-                self.evicted.insert(key.0);
+                self.evicted.insert(key.stream);
                 self.window.start = used_at.saturating_add(1);
                 return;
             }
@@ -258,21 +263,23 @@ impl Producers {
 /// Validates the batches of one log entry against the table before that entry, and against each
 /// other.
 #[derive(Debug)]
-pub(crate) struct ProducerJudge<'a> {
+pub(crate) struct ProducerValidator<'a> {
     table: &'a Producers,
     changed: HashMap<Key, Row>,
 }
 
-impl ProducerJudge<'_> {
-    pub(crate) fn new(table: &Producers) -> ProducerJudge<'_> {
-        ProducerJudge { table, changed: HashMap::new() }
+impl ProducerValidator<'_> {
+    pub(crate) fn new(table: &Producers) -> ProducerValidator<'_> {
+        ProducerValidator { table, changed: HashMap::new() }
     }
 
-    /// See [`judge_sequence`]. A producer cannot resend acknowledged batches that a restore has
-    /// lost, so its first new batch after a restore may leave a gap, like an unknown producer's.
-    pub(crate) fn judge(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
+    /// Checks a batch's sequence number; see [`judge_sequence`].
+    ///
+    /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
+    /// after a restore leaves a gap, the producer is treated as unknown.
+    pub(crate) fn validate(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
-        let verdict = judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.0));
+        let verdict = judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
 
         let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
         match verdict {
@@ -296,7 +303,8 @@ impl ProducerJudge<'_> {
 /// whether any producer was evicted from that stream.
 ///
 /// # Errors
-/// An append's answer has only a code and three numbers, so these tell the cases apart:
+/// An append's answer can carry only an error code and three numbers. They identify the cases as
+/// follows:
 ///
 /// | case | code | detail |
 /// |---|---|---|
@@ -311,15 +319,18 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
         let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
         return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
     }
+
     let row = known.filter(|row| row.epoch == batch.epoch);
     let recent = row.map_or(&[][..], |row| row.recent.spans());
     if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
         return Ok(Some(stored.offset));
     }
+
     let expected = row.map_or(0, Row::next_sequence);
     if sequence == expected {
         return Ok(None);
     }
+
     if known.is_none() {
         // The stream has no state for this producer: either the stream was created after the
         // producer started, or the state was evicted.
@@ -327,6 +338,7 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
         let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
         return if batch.is_oldest { Ok(None) } else { Err(unknown) };
     }
+
     let behind = expected.wrapping_sub(sequence) % SEQUENCES;
     let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
     // Upper bound of the number of records that this producer has stored in the stream. If the list
@@ -336,6 +348,7 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
         return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
     }
+
     let message = format!("the producer's next sequence number is {expected}, not {sequence}");
     Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
 }
@@ -379,6 +392,7 @@ impl Table for Producers {
         if frame.header().kind != Kind::Records {
             return dropped_by(frame).map(ProducerEntry::Dropped);
         }
+
         let mut batches = Vec::new();
         each_append(frame, &mut |at, append| batches.extend(Batch::of(append).map(|batch| (at, batch)))).ok()?;
         Some(ProducerEntry::Appended(batches))
@@ -401,7 +415,7 @@ impl Table for Producers {
             ProducerEntry::Dropped(streams) if streams.is_empty() => {}
             ProducerEntry::Dropped(streams) => {
                 let streams: BTreeSet<u64> = streams.iter().copied().collect();
-                self.rows.retain(|(stream, _), _| !streams.contains(stream));
+                self.rows.retain(|key, _| !streams.contains(&key.stream));
                 for id in &streams {
                     self.evicted.remove(id);
                 }
@@ -438,7 +452,7 @@ mod tests {
 
     fn batch(epoch: u64, sequence: u32, count: u32) -> Batch {
         Batch {
-            key: (1, 7),
+            key: Key { stream: 1, producer: 7 },
             epoch,
             span: Span { sequence, count, offset: 100 + u64::from(sequence) },
             is_oldest: false,
@@ -454,7 +468,7 @@ mod tests {
     /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
     /// refusal.
     fn verdict(table: &Producers, batch: Batch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
-        ProducerJudge::new(table).judge(&batch).map_err(|failure| {
+        ProducerValidator::new(table).validate(&batch).map_err(|failure| {
             let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
             (failure.code, detail.unwrap_or_default())
         })
@@ -497,7 +511,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_producer_is_evicted_and_told_so() {
-        let other = |id| Batch { key: (2, id), ..batch(0, 0, 1) };
+        let other = |producer| Batch { key: Key { stream: 2, producer }, ..batch(0, 0, 1) };
         let batches: Vec<Batch> =
             [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
         let mut table = table(&batches);
@@ -507,7 +521,7 @@ mod tests {
         for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
             table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
         }
-        let is_known = [0, 1, 2, 3].map(|id| table.rows.contains_key(&(2, id)));
+        let is_known = [0, 1, 2, 3].map(|producer| table.rows.contains_key(&Key { stream: 2, producer }));
         assert_eq!(is_known, [false, true, false, true], "producer 1 was used while it was a candidate");
         table.apply(&ProducerEntry::Dropped(vec![1, 2]));
         assert!(table.encode().is_none());
@@ -515,7 +529,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_has_the_rows_in_the_order_of_their_keys() {
-        let batches = [9, 8, 7, 7].map(|id| Batch { key: (1, id), ..batch(3, 2, 1) });
+        let batches = [9, 8, 7, 7].map(|producer| Batch { key: Key { stream: 1, producer }, ..batch(3, 2, 1) });
         let (head, span) = (|id, used_at, len| [1, id, 3, used_at, len], [2, 1, 102]);
         let expected = [&[3][..], &head(7, 3, 2), &span, &span, &head(8, 1, 1), &span, &head(9, 0, 1), &span, &[0]];
         assert_eq!(table(&batches).encode(), Some(expected.concat()));

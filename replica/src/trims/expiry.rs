@@ -1,12 +1,14 @@
-//! Expiry: the log's retention beyond the records that applications keep in their streams.
+//! Expiry: enforces the log's retention where an application's stream keeps the log from being
+//! trimmed.
 //!
-//! A trim removes a prefix of the log, so it stops at the first record that a stream keeps by a
-//! retention of its own. If no admin has created that stream, retention goes on by *expiring* the
-//! log instead:
+//! A trim removes a prefix of the log, so it stops at the first record that a stream's own
+//! retention keeps. If that stream was not created by an admin, the log's retention continues by
+//! *expiring* the older offsets instead:
 //!
 //! - readers of the whole log find the expired offsets trimmed;
-//! - streams without a retention of their own are [trimmed](crate::streams::trim) up to there;
-//! - records outside of streams are dead, so that the archive frees their space.
+//! - streams without their own retention are [trimmed](crate::streams::trim) up to the first
+//!   unexpired offset;
+//! - expired records that belong to no stream count as dead, so the archive frees their space.
 //!
 //! The entry has the kind `Trim`. Its body has 16 bytes, little-endian: 1 (`u32`), 1 (`u32`), and
 //! the first offset that has not expired (`u64`).
@@ -54,7 +56,7 @@ impl Table for Expiry {
 
 impl Replica {
     /// The offset before which the log's retention has expired all records, except those that
-    /// streams keep. Readers of the whole log begin no earlier.
+    /// streams keep. Readers of the whole log cannot read before this offset.
     #[must_use]
     pub fn expired_before(&self) -> u64 {
         self.tables.expiry.visible().before

@@ -22,8 +22,8 @@
 //! everything that depends on the log's time expire early.
 //!
 //! Retention stops at the first record that is needed by a named snapshot or by a stream with its
-//! own retention, but see `expiry`. Retention is disabled on nodes with an embedded state machine,
-//! whose snapshots determine the trims.
+//! own retention; `super::expiry` describes the exception. Retention is disabled on nodes with an
+//! embedded state machine, whose snapshots determine the trims.
 
 use std::collections::VecDeque;
 
@@ -87,6 +87,14 @@ pub(crate) struct RetentionMarks {
     wanted: u64,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct AgeTrim {
+    /// The records before this offset are trimmed.
+    before: u64,
+    /// Whether more records are too old than one trim may remove.
+    is_capped: bool,
+}
+
 impl RetentionMarks {
     /// Creates the state from `places`, the sampled positions of the log up to the entry `start`.
     /// `None` if retention has no size or age limit.
@@ -94,6 +102,7 @@ impl RetentionMarks {
         if !retention.is_set() {
             return None;
         }
+
         let Mark { index, next_offset, timestamp_ms, .. } = start;
         let bytes = places.last().map_or(0, |last| last.bytes);
         let end = Waypoint { index, next_offset, bytes, timestamp_ms };
@@ -106,7 +115,10 @@ impl RetentionMarks {
             paused_until: None,
             wanted: 0,
         };
-        places.iter().for_each(|place| marks.remember(*place));
+
+        for place in places {
+            marks.remember(*place);
+        }
         marks.remember(end);
         Some(marks)
     }
@@ -135,6 +147,7 @@ impl RetentionMarks {
         if self.step_ms().is_some_and(|step| mark.timestamp_ms.saturating_sub(last.timestamp_ms) >= step) {
             self.remember(self.end);
         }
+
         let Mark { index, next_offset, timestamp_ms, .. } = mark;
         self.end = Waypoint { index, next_offset, bytes: self.end.bytes + bytes, timestamp_ms };
         if self.end.bytes - self.places.back().map_or(0, |last| last.bytes) >= self.step_bytes() {
@@ -190,11 +203,12 @@ impl RetentionMarks {
     /// the archived part, the size of the archive files counts, not that of the original log.
     fn too_much(&self, archive: &FileList) -> Option<u64> {
         let keep = self.retention.bytes?;
-        let most = self.end.bytes.checked_sub(keep);
-        let in_log = most.and_then(|most| self.newest(|place| place.bytes <= most));
+        let excess = self.end.bytes.checked_sub(keep);
+        let in_log = excess.and_then(|excess| self.newest(|place| place.bytes <= excess));
         if in_log.is_some_and(|before| before >= archive.front) {
             return in_log;
         }
+
         let front = self.places.iter().find(|place| place.next_offset >= archive.front).unwrap_or(&self.end);
         let mut kept = self.end.bytes - front.bytes;
         for file in archive.newest_first() {
@@ -211,22 +225,21 @@ impl RetentionMarks {
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
         let old = |files: &[ArchiveFile]| {
-            Some(files[..files.partition_point(|it| it.last_ms < before_ms)].last()?.next_offset)
+            Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
         };
         let in_files = old(archive.lane(Lane::Main)).max(old(archive.lane(Lane::Compacted)));
         self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
     }
 
-    /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
-    /// removes at most the configured share of the records; the returned flag tells whether that
-    /// share limited the trim.
-    fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<(u64, bool)> {
+    /// The extent of one trim by age, in a log that begins at `first`. A trim removes at most the
+    /// configured share of the records.
+    fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<AgeTrim> {
         let before = self.too_old(archive, time_ms)?;
         let records = u128::from(self.end.next_offset.saturating_sub(first));
         let share = records * u128::from(self.retention.share_thousandths) / 1000;
         // Allow at least one record. Otherwise the share of a short log would round down to zero.
-        let most = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
-        Some((before.min(most), before > most))
+        let max_offset = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
+        Some(AgeTrim { before: before.min(max_offset), is_capped: before > max_offset })
     }
 
     fn pause_us(&self) -> u64 {
@@ -247,30 +260,40 @@ impl RetentionMarks {
         if !due || !self.decides(ctx) || ctx.core.transferring().is_some() {
             return None;
         }
+
         let trimmed = tables.trims.visible().first_offset;
         let first = trimmed.max(tables.expiry.visible().before);
-        (self.has_news, self.looked) = (false, Some(now.tick));
+        self.has_news = false;
+        self.looked = Some(now.tick);
         self.forget_before(first);
+
         // Only one trim at a time, including trims requested by clients.
         if tables.trims.latest().first_offset > trimmed || tables.expiry.latest().before > first {
             return None;
         }
+
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
         let time_ms = trim_time(ctx, reports, now);
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
-        let wanted = self.too_much(archive).max(aged.map(|(before, _)| before)).unwrap_or(0).max(first);
+        let wanted = self.too_much(archive).max(aged.map(|trim| trim.before)).unwrap_or(0).max(first);
         self.wanted = self.wanted.max(wanted);
+
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
-        let body = match before.min(tables.streams.first_kept().unwrap_or(u64::MAX)) {
-            unkept if unkept > trimmed => encode_trim(unkept),
-            _ if before > first && ctx.feature_level() >= SPACE_LEVEL => {
-                encode_expiry(Some(tables.streams.first_kept_for_admin(before)).filter(|before| *before > first)?)
+        let trim_before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
+        let body = if trim_before > trimmed {
+            encode_trim(trim_before)
+        } else if before > first && ctx.feature_level() >= SPACE_LEVEL {
+            let expire_before = tables.streams.first_kept_for_admin(before);
+            if expire_before <= first {
+                return None;
             }
-            _ => return None,
+            encode_expiry(expire_before)
+        } else {
+            return None;
         };
 
-        if aged.is_some_and(|(_, cut)| cut) {
+        if aged.is_some_and(|trim| trim.is_capped) {
             self.paused_until = Some(now.tick.after(self.pause_us()));
         }
         Some(ControlEntry::new(Kind::Trim, body))
@@ -378,7 +401,7 @@ mod tests {
         Mark { index, term: 1, chain: Chain::START, next_offset: index * 10, timestamp_ms }
     }
 
-    fn keeper(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
+    fn marks(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
         let retention = Retention { bytes, age: age_ms.map(Duration::from_millis), ..Retention::default() };
         RetentionMarks::found(retention, &[], mark(0, 0)).expect("it is set")
     }
@@ -386,18 +409,18 @@ mod tests {
     #[test]
     fn at_least_the_bytes_asked_for_stay_and_at_most_one_part_more() {
         for (keep, entry) in [(1 << 20, 1_000), (64 << 20, 50_000), (1 << 20, 3_000_000)] {
-            let mut keeper = keeper(Some(keep), None);
+            let mut marks = marks(Some(keep), None);
             let mut before = 0;
             for index in 1..=20_000 {
-                keeper.extend(mark(index, 0), entry);
+                marks.extend(mark(index, 0), entry);
                 let total = index * entry;
-                before = keeper.too_much(&NO_ARCHIVE).unwrap_or(before).max(before);
+                before = marks.too_much(&NO_ARCHIVE).unwrap_or(before).max(before);
                 let stay = total - before / 10 * entry;
                 assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
-                assert!(stay < keep + keeper.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
-                assert!(keeper.places.len() <= PLACES_MAX);
+                assert!(stay < keep + marks.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
+                assert!(marks.places.len() <= PLACES_MAX);
                 if index % 7 == 0 {
-                    keeper.forget_before(before);
+                    marks.forget_before(before);
                 }
             }
         }
@@ -409,11 +432,11 @@ mod tests {
             .map(|nth| Waypoint { index: nth, next_offset: nth * 10, bytes: nth << 16, timestamp_ms: nth })
             .collect();
         let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
-        let mut keeper = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
-        assert!(keeper.places.len() <= PLACES_MAX);
-        assert_eq!(keeper.too_much(&NO_ARCHIVE), Some((4_999 - 16) * 10));
-        keeper.extend(mark(5_000, 5_000), 1 << 16);
-        assert_eq!(keeper.too_much(&NO_ARCHIVE), Some((5_000 - 16) * 10));
+        let mut marks = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
+        assert!(marks.places.len() <= PLACES_MAX);
+        assert_eq!(marks.too_much(&NO_ARCHIVE), Some((4_999 - 16) * 10));
+        marks.extend(mark(5_000, 5_000), 1 << 16);
+        assert_eq!(marks.too_much(&NO_ARCHIVE), Some((5_000 - 16) * 10));
     }
 
     /// Four files of 100 bytes, with the offsets up to 40.
@@ -433,25 +456,25 @@ mod tests {
     #[test]
     fn archived_records_grow_old_after_a_restart_too() {
         let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
-        let keeper = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
-        assert_eq!([2_000, 2_001, 4_001].map(|ms| keeper.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
-        assert_eq!(keeper.too_much(&archive(90)), Some(20));
+        let marks = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+        assert_eq!([2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
+        assert_eq!(marks.too_much(&archive(90)), Some(20));
     }
 
     #[test]
     fn bytes_that_the_archive_has_freed_do_not_count() {
-        let mut keeper = keeper(Some((1 << 20) + 150), None);
-        (1..=100).for_each(|index| keeper.extend(mark(index, 0), 64 << 10));
-        assert_eq!(keeper.too_much(&archive(100)), Some(830), "the log after the front exceeds the limit");
-        assert_eq!(keeper.too_much(&archive(840)), Some(20), "the log and two files reach the limit");
-        assert_eq!(keeper.too_much(&archive(850)), None);
+        let mut marks = marks(Some((1 << 20) + 150), None);
+        (1..=100).for_each(|index| marks.extend(mark(index, 0), 64 << 10));
+        assert_eq!(marks.too_much(&archive(100)), Some(830), "the log after the front exceeds the limit");
+        assert_eq!(marks.too_much(&archive(840)), Some(20), "the log and two files reach the limit");
+        assert_eq!(marks.too_much(&archive(850)), None);
     }
 
     #[test]
     fn what_is_older_than_the_age_goes_and_nothing_younger() {
-        let mut keeper = keeper(None, Some(256_000));
+        let mut marks = marks(None, Some(256_000));
         for (index, at_ms) in [(1, 1_000), (2, 1_500), (3, 90_000), (4, 90_001), (5, 400_000)] {
-            keeper.extend(mark(index, at_ms), 100);
+            marks.extend(mark(index, at_ms), 100);
         }
         for (now_ms, expected) in [
             (256_000, None),
@@ -465,19 +488,18 @@ mod tests {
             (656_000, Some(40)),
             (656_001, Some(50)),
         ] {
-            assert_eq!(keeper.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
+            assert_eq!(marks.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
         }
     }
 
     #[test]
     fn one_trim_by_age_takes_a_share_and_the_last_record_goes_too() {
-        let mut keeper = keeper(None, Some(1_000));
-        (1..=100).for_each(|index| keeper.extend(mark(index, index), 100));
-        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 0, NOW_MS), Some((250, true)));
-        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 250, NOW_MS), Some((437, true)));
-        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 998, NOW_MS), Some((999, true)));
-        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 999, NOW_MS), Some((1_000, false)));
-        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 980, 500), None, "the time before the age");
+        let mut marks = marks(None, Some(1_000));
+        (1..=100).for_each(|index| marks.extend(mark(index, index), 100));
+        for (first, before, is_capped) in [(0, 250, true), (250, 437, true), (998, 999, true), (999, 1_000, false)] {
+            assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, first, NOW_MS), Some(AgeTrim { before, is_capped }));
+        }
+        assert_eq!(marks.too_old_within_share(&NO_ARCHIVE, 980, 500), None, "the time before the age");
     }
 
     fn voters(count: u64) -> Membership {
@@ -540,10 +562,10 @@ mod tests {
         keys.append(key, placed);
         // Simulate an outage of an hour, which the next leader excludes from idle times.
         let hour = 3_600_000;
-        assert_eq!(keys.judge(key, 5, 100 + hour), KeyVerdict::New);
+        assert_eq!(keys.validate(key, 5, 100 + hour), KeyVerdict::New);
         keys.exclude(2, hour, 100 + hour);
-        assert!(matches!(keys.judge(key, 5, 100 + hour), KeyVerdict::Duplicate(found) if found.first == 0));
+        assert!(matches!(keys.validate(key, 5, 100 + hour), KeyVerdict::Duplicate(found) if found.first == 0));
         keys.truncate(2);
-        assert_eq!(keys.judge(key, 5, 100), KeyVerdict::Duplicate(placed), "the entry was not committed");
+        assert_eq!(keys.validate(key, 5, 100), KeyVerdict::Duplicate(placed), "the entry was not committed");
     }
 }

@@ -21,7 +21,7 @@ impl Placed {
 
     /// Encodes this append result as its difference from the previous result, `last`. All values
     /// are encoded losslessly, but small increases take the fewest bytes.
-    fn encode_behind(&self, last: &Placed, out: &mut Vec<u8>) {
+    fn encode_after(&self, last: &Placed, out: &mut Vec<u8>) {
         let sequence = self.sequence.wrapping_sub(last.sequence);
         let flags = [
             (sequence != 1, OTHER_SEQUENCE, sequence),
@@ -30,18 +30,22 @@ impl Placed {
         ];
         let set = flags.iter().filter(|(is_set, ..)| *is_set);
         let head = set.clone().fold(0, |head, (_, flag, _)| head | flag);
+
         put_varint(out, u128::from(self.index.wrapping_sub(last.index)) << 3 | u128::from(head));
         put_varint(out, self.first.wrapping_sub(last.first.wrapping_add(u64::from(last.count))));
         put_varint(out, self.timestamp_ms.wrapping_sub(last.timestamp_ms));
-        set.for_each(|(_, _, number)| put_varint(out, *number));
+        for (_, _, number) in set {
+            put_varint(out, *number);
+        }
     }
 
-    /// Decodes the output of [`Placed::encode_behind`].
-    fn decode_behind(last: &Placed, from: &mut Fields<'_>) -> Option<Placed> {
+    /// Decodes the output of [`Placed::encode_after`].
+    fn decode_after(last: &Placed, from: &mut Fields<'_>) -> Option<Placed> {
         let head = from.varint()?;
         let index = last.index.wrapping_add(u64::try_from(head >> 3).ok()?);
         let first = last.first.wrapping_add(u64::from(last.count)).wrapping_add(from.varint_u64()?);
         let timestamp_ms = last.timestamp_ms.wrapping_add(from.varint_u64()?);
+
         let mut flagged = |flag: u8| if head as u8 & flag > 0 { from.varint_u64().map(Some) } else { Some(None) };
         let sequence = last.sequence.wrapping_add(flagged(OTHER_SEQUENCE)?.unwrap_or(1));
         let count = flagged(OTHER_COUNT)?.map_or(Some(last.count), |count| count.try_into().ok())?;
@@ -56,6 +60,7 @@ impl Sessions {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.fence.to_le_bytes());
         out.extend((self.table.len() as u32).to_le_bytes());
+
         let ids: BTreeSet<u64> = self.table.keys().copied().collect();
         for (id, session) in ids.into_iter().filter_map(|id| Some((id, self.table.get(&id)?))) {
             for number in [id, session.last_sequence, session.active_at] {
@@ -78,20 +83,27 @@ impl Sessions {
         if count > SHARED_SESSIONS_MAX {
             return None;
         }
+
         for _ in 0..count {
             let id = from.u64()?;
             let mut session = Session { last_sequence: from.u64()?, active_at: from.u64()?, results: VecDeque::new() };
             for _ in 0..from.u32().filter(|results| *results as usize <= RESULTS_PER_SESSION)? {
-                let (sequence, index, first) = (from.u64()?, from.u64()?, from.u64()?);
-                let (count, term, timestamp_ms) = (u32::try_from(from.u64()?).ok()?, from.u64()?, from.u64()?);
-                session.results.push_back(Placed { sequence, index, first, count, term, timestamp_ms });
+                session.results.push_back(Placed {
+                    sequence: from.u64()?,
+                    index: from.u64()?,
+                    first: from.u64()?,
+                    count: u32::try_from(from.u64()?).ok()?,
+                    term: from.u64()?,
+                    timestamp_ms: from.u64()?,
+                });
             }
             sessions.results += session.results.len();
             if sessions.table.insert(id, session).is_some() {
                 return None;
             }
         }
-        sessions.order();
+
+        sessions.rebuild_heaps();
         (sessions.results <= RESULTS_MAX).then_some(sessions)
     }
 
@@ -100,6 +112,7 @@ impl Sessions {
     pub(crate) fn encode_deltas(&self, out: &mut Vec<u8>) {
         put_varint(out, self.fence);
         put_varint(out, self.table.len() as u64);
+
         let mut before = 0;
         let ids: BTreeSet<u64> = self.table.keys().copied().collect();
         for (id, session) in ids.into_iter().filter_map(|id| Some((id, self.table.get(&id)?))) {
@@ -109,9 +122,10 @@ impl Sessions {
                 put_varint(out, number);
             }
             before = id;
+
             let mut last = Placed::before_first(id, session.last_sequence, results);
             for placed in &session.results {
-                placed.encode_behind(&last, out);
+                placed.encode_after(&last, out);
                 last = *placed;
             }
         }
@@ -121,6 +135,7 @@ impl Sessions {
     pub(crate) fn decode_deltas(from: &mut Fields<'_>) -> Option<Sessions> {
         let mut sessions = Sessions { fence: from.varint_u64()?, ..Sessions::default() };
         let count = from.varint_u64().filter(|count| *count <= SHARED_SESSIONS_MAX as u64)?;
+
         let mut before: Option<u64> = None;
         for _ in 0..count {
             let id = before.unwrap_or(0).wrapping_add(from.varint_u64()?);
@@ -128,19 +143,23 @@ impl Sessions {
                 return None;
             }
             before = Some(id);
-            let (last_sequence, active_at) = (from.varint_u64()?, id.wrapping_add(from.varint_u64()?));
-            let most = RESULTS_PER_SESSION.min(RESULTS_MAX - sessions.results);
-            let count = from.varint_u64().filter(|results| *results <= most as u64)?;
+
+            let last_sequence = from.varint_u64()?;
+            let active_at = id.wrapping_add(from.varint_u64()?);
+            let max_results = RESULTS_PER_SESSION.min(RESULTS_MAX - sessions.results);
+            let count = from.varint_u64().filter(|results| *results <= max_results as u64)?;
             let mut results = VecDeque::new();
             let mut last = Placed::before_first(id, last_sequence, count);
             for _ in 0..count {
-                last = Placed::decode_behind(&last, from)?;
+                last = Placed::decode_after(&last, from)?;
                 results.push_back(last);
             }
+
             sessions.results += results.len();
             sessions.table.insert(id, Session { last_sequence, active_at, results });
         }
-        sessions.order();
+
+        sessions.rebuild_heaps();
         Some(sessions)
     }
 }

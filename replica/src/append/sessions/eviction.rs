@@ -1,4 +1,4 @@
-//! The choice of the session that makes room for a new one.
+//! Chooses the session to evict when the session table is full.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use graven_protocol::SESSION_TAG_SHIFT;
 use super::{SESSIONS_MAX, SHARED_SESSIONS_MAX};
 use crate::append::low_watermark::LowWatermark;
 
-/// The eviction rule of an entry that opens a session. The entry names its rule, so that a log
-/// replays as it was written.
+/// The eviction rule of an entry that opens a session. The rule is stored in the entry, so that a
+/// replay of the log evicts the same sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Eviction {
     /// Evicts the least recently used session of all.
@@ -28,7 +28,8 @@ impl Eviction {
     }
 }
 
-/// The open sessions by their caller's tag, each once, ordered by the index of their last append.
+/// The open sessions, grouped by their caller's tag and ordered by the index of their last append.
+/// Each session appears once.
 #[derive(Debug, Clone, Default)]
 pub(super) struct IdleSessions(BTreeMap<u64, LowWatermark>);
 

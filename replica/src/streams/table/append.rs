@@ -8,10 +8,11 @@ use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RE
 use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
 use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
 
-use super::{STREAM_BYTES, Streams, stream_of, streams_full};
+use super::{Change, STREAM_BYTES, Streams, stream_of, streams_full};
 use crate::effect::Rejection;
 use crate::locks::table::Locks;
 use crate::scheduled::judge::check_close;
+use crate::streams::row::AppendSize;
 use crate::topics::commands as topics;
 
 /// A decoded append to a stream, without its records.
@@ -34,11 +35,19 @@ impl<'a> StreamAppend<'a> {
     /// Decodes the append whose first record is `first`, with the metadata `meta`. `None` if the
     /// append belongs to no stream, or lacks a stream header.
     pub(crate) fn decode(header: &GroupHeader, first: &RecordRef<'_>, meta: &'a [u8]) -> Option<StreamAppend<'a>> {
-        let (id, head) = (stream_of(header.fence)?, StreamHeadRef::decode(meta)?);
+        let id = stream_of(header.fence)?;
+        let head = StreamHeadRef::decode(meta)?;
         let headers = GROUP_HEADER_BYTES + header.count as usize * RECORD_HEADER_BYTES + head.len;
-        let (count, highest_ms) = (header.count, StreamHead::highest_timestamp(meta));
-        let (bytes, meta) = ((header.len as usize).saturating_sub(headers), &meta[head.len..]);
-        Some(StreamAppend { id, head, count, bytes, first_bytes: meta.len() + first.payload_len(), meta, highest_ms })
+        let own_meta = &meta[head.len..];
+        Some(StreamAppend {
+            id,
+            head,
+            count: header.count,
+            bytes: (header.len as usize).saturating_sub(headers),
+            first_bytes: own_meta.len() + first.payload_len(),
+            meta: own_meta,
+            highest_ms: StreamHead::highest_timestamp(meta),
+        })
     }
 
     /// The highest timestamp of the append's records, which are in `group`.
@@ -92,19 +101,23 @@ impl Streams {
         if head.lock > 0 && !locks.is_held(head.lock) {
             return Err(Rejection::LockLost);
         }
-        stream.judge_borrowed(&head).map_err(Rejection::Stream)?;
+
+        stream.validate(&head).map_err(Rejection::Stream)?;
         if head.closes {
             topics::check_single(self, stream)?;
             check_close(self, append.id)?;
         }
+
         let growth = stream.growth(&head);
         if growth > 0 && !self.has_room(growth) {
             return Err(streams_full());
         }
         if growth > 0 && stream.owner.is_some() {
-            let (used, own) = (self.summary.bytes, self.summary.bytes_by_owner.of(stream.owner));
+            let used = self.summary.bytes;
+            let own = self.summary.bytes_by_owner.of(stream.owner);
             STREAM_BYTES.check(&format!("the creator of stream {}", head.name), used + growth, own + growth)?;
         }
+
         head.number = stream.info.next_offset;
         (head.previous, head.jump) = stream.next_places();
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
@@ -122,18 +135,21 @@ impl Streams {
     /// the log offset of the append's first record.
     pub(crate) fn append(&mut self, index: u64, append: &StreamAppend<'_>, at: u64, now_ms: u64) {
         self.noted = self.noted.max(index);
-        let StreamAppend { id, count, bytes, first_bytes, .. } = *append;
+        let id = append.id;
         let Some(row) = self.latest.by_id.get_mut(&id) else { return };
-        let mut after = row.appended(&append.head, (count, bytes, first_bytes), at, now_ms);
+
+        let size = AppendSize { count: append.count, bytes: append.bytes, first_record_bytes: append.first_bytes };
+        let mut after = row.appended(&append.head, size, at, now_ms);
         after.highest_ms = append.highest_ms;
         let after = Arc::new(after);
         self.summary.replace(id, Some(row), Some(&after));
         *row = Arc::clone(&after);
+
         // Readers see whole entries, so only the state after an entry's last append is needed.
-        if self.pending.back().is_some_and(|(at, of, _)| (*at, *of) == (index, id)) {
+        if self.pending.back().is_some_and(|change| change.index == index && change.id == id) {
             self.pending.pop_back();
         }
-        self.pending.push_back((index, id, Some(after)));
+        self.pending.push_back(Change { index, id, row: Some(after) });
     }
 
     /// Validates and applies an append as a leader does, using `index` as both log index and time.

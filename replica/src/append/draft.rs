@@ -1,0 +1,291 @@
+//! The log entry that the leader is building, and the validation of each append that joins it.
+//!
+//! An accepted append changes the sessions and streams at once, so that the next append is
+//! validated against it. If the Raft core refuses the entry, the caller must undo those changes.
+
+use graven_frame::{
+    Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
+};
+use graven_protocol::locks::LOCK_BIT;
+use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
+
+use super::idempotency_keys::has_key;
+use super::key_shares::KeyShares;
+use super::pending_replies::Ready;
+use super::sessions::{Eviction, Placed, Sessions, Verdict, encode_open, session_id};
+use crate::context::Context;
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::entry::placed;
+use crate::locks::table::Locks;
+use crate::space::Demand;
+use crate::staged::{self, table::TransactionalIds};
+use crate::streams::table::{StreamAppend, Streams, stream_of};
+use crate::topics::producers::{Batch, ProducerValidator};
+
+/// A log entry under construction, with the answers to its requests.
+pub(crate) struct Draft {
+    pub(crate) spec: HeaderSpec,
+    /// The client that is charged for this log entry's bytes: the client at the front of the fair
+    /// queue.
+    pub(crate) client: u64,
+    feature_level: u32,
+    chunks: Vec<bytes::Bytes>,
+    bytes: usize,
+    crc: u32,
+    /// The feature bits that the appends in this log entry require.
+    features: u32,
+    /// Answers to send when the entry is committed.
+    pub(crate) replies: Vec<(RequestId, Answer)>,
+    /// Answers to requests that were checked but add nothing to the entry: duplicates and
+    /// rejections.
+    pub(crate) judged: Vec<Ready>,
+}
+
+impl Draft {
+    /// An empty entry that follows the log's last entry.
+    pub(super) fn new(ctx: &Context, client: u64, timestamp_ms: u64) -> Draft {
+        let last = ctx.log.last();
+        Draft {
+            spec: HeaderSpec {
+                kind: Kind::Records,
+                term: ctx.core.term().0,
+                index: last.index + 1,
+                base_offset: last.next_offset,
+                count: 0,
+                timestamp_ms,
+            },
+            client,
+            feature_level: ctx.feature_level(),
+            chunks: Vec::new(),
+            bytes: 0,
+            crc: 0,
+            features: 0,
+            replies: Vec::new(),
+            judged: Vec::new(),
+        }
+    }
+
+    /// Turns this empty draft into the entry that opens a session for the client with `tag`.
+    pub(super) fn open_session(&mut self, sessions: &mut Sessions, request: RequestId, tag: u32) {
+        let has_share = tag > 0 && self.feature_level >= SHARED_SESSIONS_LEVEL;
+        let rule = if has_share { Eviction::ByCaller } else { Eviction::Global };
+
+        let body = encode_open(tag, rule);
+        self.spec.kind = Kind::Session;
+        self.crc = crc32fast::hash(&body);
+        if !body.is_empty() {
+            self.chunks.push(body.into());
+        }
+
+        let session = session_id(self.spec.index, tag);
+        sessions.open_as(self.spec.index, session, rule);
+        self.replies.push((request, Answer::SessionOpened { session }));
+    }
+
+    /// Whether `group` keeps the entry within `max_bytes`. The first append may have any size.
+    pub(super) fn has_room_for(&self, group: &Group, max_bytes: usize) -> bool {
+        self.bytes == 0 || self.bytes + group.body().len() <= max_bytes
+    }
+
+    /// Adds an append of `client` to the entry, unless the append is a retry or invalid.
+    pub(super) fn add(
+        &mut self,
+        ctx: &Context,
+        tables: &mut AppendTables<'_>,
+        key_shares: &mut KeyShares,
+        client: u64,
+        group: &Group,
+    ) -> Result<Added, Rejection> {
+        let header = group.header();
+        let record = group.first_record();
+        let meta = record.borrowed_meta();
+        let mut target = self.resolve(tables.streams, header, StreamAppend::decode(header, &record, &meta));
+
+        // A retry gets its first answer, even if a new append would be refused now.
+        if let Some(placed) = self.check_sequence(tables, header, &target)? {
+            return Ok(Added::Duplicate(placed));
+        }
+
+        let now_ms = self.spec.timestamp_ms;
+        self.validate(ctx, tables, group, &target)?;
+        if has_key(header) {
+            key_shares.check(client, tables.sessions.keys().held(now_ms), now_ms)?;
+        }
+        let linked = self.link_into_stream(tables, group, &mut target)?;
+
+        let group = linked.as_ref().unwrap_or(group);
+        let placed = self.accept(tables, group, &target);
+        if has_key(group.header()) {
+            key_shares.add(client, now_ms);
+        }
+        Ok(Added::New(placed))
+    }
+
+    /// Encodes the log entry as a frame. `chain` is the log's running hash after the previous
+    /// entry.
+    pub(crate) fn seal(&mut self, chain: Chain) -> Frame {
+        let body = Body::from_chunks(std::mem::take(&mut self.chunks));
+        Frame::seal_requiring(self.features, self.spec, chain, body, self.crc)
+    }
+
+    fn resolve<'a>(&self, streams: &Streams, header: &GroupHeader, append: Option<StreamAppend<'a>>) -> Target<'a> {
+        let Some(stream) = stream_of(header.fence).and_then(|id| streams.latest(id)) else {
+            return Target { append, offset: self.next_offset(), batch: None, is_misnamed: false, is_hidden: false };
+        };
+
+        let is_misnamed = append.is_none_or(|append| append.head.name != stream.info.name);
+        let has_producers = !is_misnamed && !stream.info.is_dropped;
+        let batch = append.as_ref().filter(|_| has_producers).and_then(Batch::of);
+        Target { append, offset: stream.info.next_offset, batch, is_misnamed, is_hidden: stream.is_hidden() }
+    }
+
+    /// Checks that the append comes next, by its sequence number, idempotency key, expected offset
+    /// and fencing token. For a retry, returns the result of the earlier attempt.
+    fn check_sequence(
+        &self,
+        tables: &AppendTables<'_>,
+        header: &GroupHeader,
+        target: &Target<'_>,
+    ) -> Result<Option<Placed>, Rejection> {
+        let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
+        if let Some(batch) = &target.batch
+            && let Some(stored_at) = tables.producers.validate(batch)?
+        {
+            return Ok(Some(placed(header, index, stored_at, term, timestamp_ms)));
+        }
+
+        match tables.sessions.judge_at(header, target.offset, timestamp_ms) {
+            Verdict::Accept => Ok(None),
+            Verdict::Duplicate(placed) => Ok(Some(placed)),
+            Verdict::Expired => Err(Rejection::SessionExpired),
+            Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
+            Verdict::Conflict { .. } if target.is_misnamed => Err(Rejection::Malformed),
+            Verdict::Conflict { next_offset } => Err(Rejection::Conflict { next_offset }),
+            Verdict::Fenced { fence } => Err(Rejection::Fenced { fence }),
+            Verdict::KeyReused => Err(Rejection::KeyReused),
+            Verdict::TooManyKeys => Err(Rejection::TooManyKeys),
+        }
+    }
+
+    /// Checks the conditions that only a new append has to meet.
+    fn validate(
+        &self,
+        ctx: &Context,
+        tables: &AppendTables<'_>,
+        group: &Group,
+        target: &Target<'_>,
+    ) -> Result<(), Rejection> {
+        check_space(ctx, target.append.as_ref(), HEADER_BYTES + self.bytes + group.body().len())?;
+        if target.is_hidden {
+            return Err(Rejection::StreamGone);
+        }
+        if !is_held(group.header(), tables.locks) {
+            return Err(Rejection::LockLost);
+        }
+        if let Some(append) = &target.append
+            && append.head.closes
+            && tables.transactional_ids.has_batches_for(append.id)
+        {
+            return Err(staged::keeps_open());
+        }
+        Ok(())
+    }
+
+    /// The group to log for an append to a stream; see [`Streams::admit`]. `None` for any other
+    /// append, which is logged unchanged.
+    fn link_into_stream(
+        &self,
+        tables: &AppendTables<'_>,
+        group: &Group,
+        target: &mut Target<'_>,
+    ) -> Result<Option<Group>, Rejection> {
+        if stream_of(group.header().fence).is_none() {
+            return Ok(None);
+        }
+        let append = target.append.as_mut().ok_or(Rejection::Malformed)?;
+        tables.streams.admit(append, group, tables.locks, (self.feature_level, self.spec.timestamp_ms)).map(Some)
+    }
+
+    /// Puts a valid append into the tables and the entry.
+    fn accept(&mut self, tables: &mut AppendTables<'_>, group: &Group, target: &Target<'_>) -> Placed {
+        let HeaderSpec { index, term, timestamp_ms, .. } = self.spec;
+        let placed = placed(group.header(), index, target.offset, term, timestamp_ms);
+
+        if let Some(append) = &target.append {
+            tables.streams.append(index, append, self.next_offset(), timestamp_ms);
+        }
+        tables.sessions.append(group.header(), placed);
+        if let Some(batch) = target.batch {
+            tables.producers.accept(batch, target.offset);
+        }
+
+        self.push(group);
+        placed
+    }
+
+    fn push(&mut self, group: &Group) {
+        self.crc = if self.bytes == 0 { group.crc() } else { combine_crc(self.crc, group.crc(), group.body().len()) };
+        self.bytes += group.body().len();
+        self.spec.count += group.header().count;
+        if group.has_large_meta() {
+            self.features |= FEATURE_LARGE_META;
+        }
+        self.chunks.extend(group.body().chunks().iter().cloned());
+    }
+
+    /// The log offset that the next added record gets.
+    fn next_offset(&self) -> u64 {
+        self.spec.base_offset + u64::from(self.spec.count)
+    }
+}
+
+/// The tables that appends are validated against. They include the effects of uncommitted entries.
+pub(crate) struct AppendTables<'a> {
+    pub(crate) sessions: &'a mut Sessions,
+    pub(crate) streams: &'a mut Streams,
+    pub(crate) locks: &'a Locks,
+    pub(crate) producers: ProducerValidator<'a>,
+    pub(crate) transactional_ids: &'a TransactionalIds,
+}
+
+/// The result of [`Draft::add`].
+pub(super) enum Added {
+    New(Placed),
+    /// An earlier attempt of the append is in the log or in this entry.
+    Duplicate(Placed),
+}
+
+/// The destination of an append: a stream, or the plain log.
+struct Target<'a> {
+    /// `None` if the append goes to no stream, or lacks a stream header.
+    append: Option<StreamAppend<'a>>,
+    /// The offset that the first record would get. An append to a stream uses offsets within that
+    /// stream, both for its expected offset and in the answer to the client.
+    offset: u64,
+    /// The append's sequence numbers, if it comes from a Kafka producer.
+    batch: Option<Batch>,
+    /// Whether the append's stream name does not match its stream id. The answer must then reveal
+    /// nothing about that stream's length or producers.
+    is_misnamed: bool,
+    /// Whether the stream holds scheduled records. Clients cannot append to such a stream.
+    is_hidden: bool,
+}
+
+/// Checks the disk space for an append that would make its entry `frame_len` bytes long.
+#[inline]
+fn check_space(ctx: &Context, append: Option<&StreamAppend<'_>>, frame_len: usize) -> Result<(), Rejection> {
+    let is_dead_letter =
+        |append: &StreamAppend<'_>| append.head.producer.is_some() && append.head.name.ends_with("/failed");
+    match ctx.admit(Demand::Data(frame_len), frame_len) {
+        // A work queue cannot move past a failed record until the dead letter is stored.
+        Err(_) if append.is_some_and(is_dead_letter) => ctx.admit(Demand::Output(frame_len), frame_len),
+        verdict => verdict,
+    }
+}
+
+/// Whether the lock that the append depends on is still held. The append names that lock by its
+/// fencing token. Returns `true` if the append names no lock.
+fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
+    let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
+    fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))
+}
