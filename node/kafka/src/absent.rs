@@ -23,8 +23,8 @@ pub(crate) fn quotas(to: &mut Writer) {
 
 /// Answers Kafka's `DescribeUserScramCredentials` request.
 pub(crate) fn scram_users(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (users, missing) = (from.array(Reader::string)?, Code::ResourceNotFound.because("graven has no SCRAM users"));
-    let missing = Err::<(), _>(missing);
+    let users = from.array(Reader::string)?;
+    let missing = Err::<(), _>(Code::ResourceNotFound.because("graven has no SCRAM users"));
     to.throttle_since(0).error(&Ok(())).array(users, |to, user| to.string(user).error(&missing).len(0));
     Ok(())
 }

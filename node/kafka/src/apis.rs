@@ -59,53 +59,57 @@ impl Api {
     }
 }
 
-/// A kind of Kafka request, the range of its versions that this port serves, and its first version
-/// that uses the flexible encoding.
-type Served = (Api, RangeInclusive<i16>, i16);
+/// The versions of one kind of request that this port serves.
+struct Served {
+    api: Api,
+    versions: RangeInclusive<i16>,
+    /// The first version that uses the flexible encoding.
+    flexible_since: i16,
+}
 
 const NEVER: i16 = i16::MAX;
 
 const VERSIONS: &[Served] = &[
-    (Api::Produce, 3..=9, 9),
-    (Api::Fetch, 4..=13, 12),
-    (Api::ListOffsets, 1..=7, 6),
-    (Api::Metadata, 0..=12, 9),
-    (Api::OffsetCommit, 2..=8, 8),
-    (Api::OffsetFetch, 1..=8, 6),
-    (Api::FindCoordinator, 0..=4, 3),
-    (Api::JoinGroup, 0..=9, 6),
-    (Api::Heartbeat, 0..=4, 4),
-    (Api::LeaveGroup, 0..=5, 4),
-    (Api::SyncGroup, 0..=5, 4),
-    (Api::DescribeGroups, 0..=5, 5),
-    (Api::ListGroups, 0..=5, 3),
-    (Api::SaslHandshake, 0..=1, NEVER),
-    (Api::Versions, 0..=3, 3),
-    (Api::CreateTopics, 2..=7, 5),
-    (Api::DeleteTopics, 1..=6, 4),
-    (Api::DeleteRecords, 0..=2, 2),
-    (Api::InitProducerId, 0..=4, 2),
+    Served { api: Api::Produce, versions: 3..=9, flexible_since: 9 },
+    Served { api: Api::Fetch, versions: 4..=13, flexible_since: 12 },
+    Served { api: Api::ListOffsets, versions: 1..=7, flexible_since: 6 },
+    Served { api: Api::Metadata, versions: 0..=12, flexible_since: 9 },
+    Served { api: Api::OffsetCommit, versions: 2..=8, flexible_since: 8 },
+    Served { api: Api::OffsetFetch, versions: 1..=8, flexible_since: 6 },
+    Served { api: Api::FindCoordinator, versions: 0..=4, flexible_since: 3 },
+    Served { api: Api::JoinGroup, versions: 0..=9, flexible_since: 6 },
+    Served { api: Api::Heartbeat, versions: 0..=4, flexible_since: 4 },
+    Served { api: Api::LeaveGroup, versions: 0..=5, flexible_since: 4 },
+    Served { api: Api::SyncGroup, versions: 0..=5, flexible_since: 4 },
+    Served { api: Api::DescribeGroups, versions: 0..=5, flexible_since: 5 },
+    Served { api: Api::ListGroups, versions: 0..=5, flexible_since: 3 },
+    Served { api: Api::SaslHandshake, versions: 0..=1, flexible_since: NEVER },
+    Served { api: Api::Versions, versions: 0..=3, flexible_since: 3 },
+    Served { api: Api::CreateTopics, versions: 2..=7, flexible_since: 5 },
+    Served { api: Api::DeleteTopics, versions: 1..=6, flexible_since: 4 },
+    Served { api: Api::DeleteRecords, versions: 0..=2, flexible_since: 2 },
+    Served { api: Api::InitProducerId, versions: 0..=4, flexible_since: 2 },
     // Later versions of these four transaction APIs would make clients use the protocol of KIP-890.
-    (Api::AddPartitionsToTxn, 0..=2, NEVER),
-    (Api::AddOffsetsToTxn, 0..=2, NEVER),
-    (Api::EndTxn, 0..=2, NEVER),
-    (Api::TxnOffsetCommit, 0..=3, 3),
-    (Api::DescribeConfigs, 1..=4, 4),
-    (Api::SaslAuthenticate, 0..=2, 2),
-    (Api::CreatePartitions, 0..=2, 2),
-    (Api::DeleteGroups, 0..=2, 2),
-    (Api::IncrementalAlterConfigs, 0..=1, 1),
-    (Api::OffsetDelete, 0..=0, NEVER),
-    (Api::AlterConfigs, 0..=2, 2),
-    (Api::DescribeCluster, 0..=1, 0),
-    (Api::DescribeQuorum, 0..=1, 0),
-    (Api::DescribeLogDirs, 1..=4, 2),
-    (Api::DescribeProducers, 0..=0, 0),
-    (Api::ListPartitionReassignments, 0..=0, 0),
-    (Api::DescribeAcls, 1..=3, 2),
-    (Api::DescribeClientQuotas, 0..=1, 1),
-    (Api::DescribeUserScramCredentials, 0..=0, 0),
-    (Api::ListTransactions, 0..=1, 0),
+    Served { api: Api::AddPartitionsToTxn, versions: 0..=2, flexible_since: NEVER },
+    Served { api: Api::AddOffsetsToTxn, versions: 0..=2, flexible_since: NEVER },
+    Served { api: Api::EndTxn, versions: 0..=2, flexible_since: NEVER },
+    Served { api: Api::TxnOffsetCommit, versions: 0..=3, flexible_since: 3 },
+    Served { api: Api::DescribeConfigs, versions: 1..=4, flexible_since: 4 },
+    Served { api: Api::SaslAuthenticate, versions: 0..=2, flexible_since: 2 },
+    Served { api: Api::CreatePartitions, versions: 0..=2, flexible_since: 2 },
+    Served { api: Api::DeleteGroups, versions: 0..=2, flexible_since: 2 },
+    Served { api: Api::IncrementalAlterConfigs, versions: 0..=1, flexible_since: 1 },
+    Served { api: Api::OffsetDelete, versions: 0..=0, flexible_since: NEVER },
+    Served { api: Api::AlterConfigs, versions: 0..=2, flexible_since: 2 },
+    Served { api: Api::DescribeCluster, versions: 0..=1, flexible_since: 0 },
+    Served { api: Api::DescribeQuorum, versions: 0..=1, flexible_since: 0 },
+    Served { api: Api::DescribeLogDirs, versions: 1..=4, flexible_since: 2 },
+    Served { api: Api::DescribeProducers, versions: 0..=0, flexible_since: 0 },
+    Served { api: Api::ListPartitionReassignments, versions: 0..=0, flexible_since: 0 },
+    Served { api: Api::DescribeAcls, versions: 1..=3, flexible_since: 2 },
+    Served { api: Api::DescribeClientQuotas, versions: 0..=1, flexible_since: 1 },
+    Served { api: Api::DescribeUserScramCredentials, versions: 0..=0, flexible_since: 0 },
+    Served { api: Api::ListTransactions, versions: 0..=1, flexible_since: 0 },
 ];
 
 /// A Kafka request whose header has been decoded, together with the writer of its response.
@@ -122,11 +126,17 @@ impl Request<'_> {
     /// version of `ApiVersions`, which gets an answer.
     pub(crate) fn parse(frame: &[u8]) -> Decoded<Request<'_>> {
         let mut from = Reader::new(frame);
-        let (key, version, correlation_id) = (from.i16()?, from.i16()?, from.i32()?);
-        let is_served =
-            |(api, versions, _): &&Served| *api as i16 == key && (versions.contains(&version) || *api == Api::Versions);
-        let &(api, _, flexible_since) = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
-        let (client_id, mut to) = (from.nullable_string()?.unwrap_or_default(), Writer::new(version, correlation_id));
+        let key = from.i16()?;
+        let version = from.i16()?;
+        let correlation_id = from.i32()?;
+
+        let is_served = |Served { api, versions, .. }: &&Served| {
+            *api as i16 == key && (versions.contains(&version) || *api == Api::Versions)
+        };
+        let &Served { api, flexible_since, .. } = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
+
+        let client_id = from.nullable_string()?.unwrap_or_default();
+        let mut to = Writer::new(version, correlation_id);
         from.version = version;
         // `ApiVersions` is an exception: its response header never uses the flexible encoding, and
         // its request body is not read.
@@ -141,16 +151,17 @@ impl Request<'_> {
 /// Answers `ApiVersions`. A client with a newer version gets an error in the encoding of version 0,
 /// and asks again.
 pub(crate) fn versions(to: &mut Writer) {
-    fn range<'a>(to: &'a mut Writer, (api, versions, _): &Served) -> &'a mut Writer {
+    fn range<'a>(to: &'a mut Writer, Served { api, versions, .. }: &Served) -> &'a mut Writer {
         // Advertise Produce from version 0, because librdkafka compresses batches only if that
         // version is listed. Kafka advertises version 0 for the same reason.
         to.i16(*api as i16).i16(if *api == Api::Produce { 0 } else { *versions.start() }).i16(*versions.end())
     }
+
     match to.version {
         0..=2 => to.i16(0).array(VERSIONS, range).throttle_since(1),
         3 => to.begin_flexible().i16(0).array(VERSIONS, range).throttle_since(1),
         _ => to
             .i16(Code::UnsupportedVersion as i16)
-            .array(VERSIONS.iter().filter(|(api, ..)| *api == Api::Versions).collect::<Vec<_>>(), range),
+            .array(VERSIONS.iter().filter(|served| served.api == Api::Versions).collect::<Vec<_>>(), range),
     };
 }

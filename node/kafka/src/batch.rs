@@ -66,13 +66,24 @@ impl<'a> Batch<'a> {
     fn read(bytes: &'a [u8]) -> Decoded<Result<Batch<'a>, Error>> {
         let invalid = |why| Ok(Err(Code::InvalidRecord.because(why)));
         let mut from = Reader::new(bytes);
-        let (_offset, len, _leader_epoch, magic) = (from.i64()?, from.i32()?, from.i32()?, from.i8()?);
+        let _offset = from.i64()?;
+        let len = from.i32()?;
+        let _leader_epoch = from.i32()?;
+        let magic = from.i8()?;
         if magic != MAGIC {
             return invalid("only batches of format 2, from Kafka 0.11 on, are accepted");
         }
-        let (crc, attributes, last_delta) = (from.i32()?, from.i16()?, from.i32()?);
-        let (base_timestamp, _max_timestamp) = (from.i64()?, from.i64()?);
-        let (id, epoch, sequence, count) = (from.i64()?, from.i16()?, from.i32()?, from.i32()?);
+
+        let crc = from.i32()?;
+        let attributes = from.i16()?;
+        let last_delta = from.i32()?;
+        let base_timestamp = from.i64()?;
+        let _max_timestamp = from.i64()?;
+        let id = from.i64()?;
+        let epoch = from.i16()?;
+        let sequence = from.i32()?;
+        let count = from.i32()?;
+
         if usize::try_from(len) != Ok(bytes.len() - LENGTH_END) {
             return invalid("a request has exactly one batch for each partition");
         }
@@ -85,12 +96,14 @@ impl<'a> Batch<'a> {
         if count < 1 || last_delta != count - 1 {
             return invalid("the batch is empty, or its offsets do not match its number of records");
         }
+
         let producer = match (u64::try_from(id), u16::try_from(epoch), u32::try_from(sequence)) {
             (Err(_), ..) => None,
             (Ok(id), Ok(epoch), Ok(sequence)) => Some(Producer::of_kafka(id, epoch, sequence)),
             _ => return invalid("the batch has a producer, but no epoch or sequence number"),
         };
-        let (codec, is_transactional) = (attributes & CODEC_BITS, attributes & TRANSACTION_BIT != 0);
+        let codec = attributes & CODEC_BITS;
+        let is_transactional = attributes & TRANSACTION_BIT != 0;
         if is_transactional && producer.is_none() {
             return invalid("the batch is in a transaction, but has no producer");
         }
@@ -112,33 +125,41 @@ impl<'a> Batch<'a> {
         timestamps: &RangeInclusive<i64>,
     ) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let (head, mut meta) =
-            (StreamHead { producer: self.producer, ..StreamHead::default() }, Vec::with_capacity(256));
+        let head = StreamHead { producer: self.producer, ..StreamHead::default() };
+        let mut meta = Vec::with_capacity(256);
         StreamHeadRef { name: &stream.name, ..head.borrowed() }.encode(&mut meta);
+
         let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
         let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
-        let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));
+        let mut rest = &records[..];
+        let mut builder = GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES));
+
         let malformed = || Code::InvalidRecord.because("a record of the batch is malformed");
         for number in 0..self.count {
-            let (own, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
+            let (record_meta, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
             let head_bytes = meta.len();
-            own.encode(&mut meta);
+            record_meta.encode(&mut meta);
+
             let size = limited_bytes(meta.len() - head_bytes, value.len());
             if size > max_record_bytes {
                 let why = format!("a record has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)");
                 return Err(Code::MessageTooLarge.because(why));
             }
-            if own.timestamp_ms != NO_TIMESTAMP && !timestamps.contains(&own.timestamp_ms) {
-                let why =
-                    format!("a record has the timestamp {}, and the topic allows {timestamps:?}", own.timestamp_ms);
+            if record_meta.timestamp_ms != NO_TIMESTAMP && !timestamps.contains(&record_meta.timestamp_ms) {
+                let why = format!(
+                    "a record has the timestamp {}, and the topic allows {timestamps:?}",
+                    record_meta.timestamp_ms
+                );
                 return Err(Code::InvalidTimestamp.because(why));
             }
+
             builder.push(&meta, value).map_err(|cause| Code::MessageTooLarge.because(cause.to_string()))?;
             meta.clear();
         }
         if !rest.is_empty() {
             return Err(malformed());
         }
+
         Ok(builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | stream.id), ..GroupHeaderSpec::default() }))
     }
 }
@@ -149,7 +170,8 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     let (_attributes, mut record) = take_bytes(from)??.split_first()?;
     let timestamp_ms = base_timestamp.wrapping_add(take_varint(&mut record)?);
     take_varint(&mut record).filter(|delta| *delta == i64::from(number))?;
-    let (key, value) = (take_bytes(&mut record)?, take_bytes(&mut record)?);
+    let key = take_bytes(&mut record)?;
+    let value = take_bytes(&mut record)?;
     let meta = RecordMeta { timestamp_ms, is_null: value.is_none(), key, encoded_headers: record };
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
@@ -208,17 +230,10 @@ impl BatchBuilder {
 
     /// Adds a record that was appended at `appended_ms`.
     pub(crate) fn push(&mut self, offset: u64, meta: &[u8], payload: &[u8], appended_ms: u64) {
-        let (timestamp, mut converted) = (self.clock.timestamp_of(meta, appended_ms), Vec::new());
-        let meta = RecordMeta::decode(meta).or_else(|| {
-            if !meta.is_empty() {
-                let mut fields = RecordFields::of(meta);
-                fields.headers.push(META_HEADER, Some(meta));
-                converted = fields.encode(appended_ms.cast_signed());
-            }
-            RecordMeta::decode(&converted)
-        });
-        let timestamp_ms = appended_ms.cast_signed();
-        let meta = meta.unwrap_or(RecordMeta { timestamp_ms, is_null: false, key: None, encoded_headers: &[0] });
+        let timestamp = self.clock.timestamp_of(meta, appended_ms);
+        let mut converted = Vec::new();
+        let meta = kafka_meta(meta, appended_ms, &mut converted);
+
         if self.header_bytes(offset, appended_ms) > 0 {
             let at = self.out.len();
             self.headers.push(Header {
@@ -234,6 +249,7 @@ impl BatchBuilder {
         let header = self.headers.last_mut().expect("the first record adds a header");
         header.max_timestamp = header.max_timestamp.max(timestamp);
         header.last_delta = (offset - header.base_offset) as i32;
+
         let front = &mut self.front;
         front.clear();
         front.push(0);
@@ -241,14 +257,18 @@ impl BatchBuilder {
         put_varint(header.last_delta.into(), front);
         put_bytes(meta.key, front);
         put_varint(if meta.is_null && payload.is_empty() { -1 } else { payload.len() as i64 }, front);
+
         put_varint((front.len() + payload.len() + meta.encoded_headers.len()) as i64, &mut self.out);
-        [front, payload, meta.encoded_headers].into_iter().for_each(|bytes| self.out.extend_from_slice(bytes));
+        self.out.extend_from_slice(front);
+        self.out.extend_from_slice(payload);
+        self.out.extend_from_slice(meta.encoded_headers);
         header.count += 1;
     }
 
     /// Fills in the batches' headers and checksums, unless they are up to date.
     pub(crate) fn seal(&mut self) {
-        if std::mem::replace(&mut self.sealed, self.out.len()) != self.out.len() {
+        if self.sealed != self.out.len() {
+            self.sealed = self.out.len();
             let attributes = self.attributes();
             for (header, bytes) in batches(&self.headers, self.out.len()) {
                 header.write(attributes, &mut self.out[bytes]);
@@ -268,17 +288,41 @@ impl BatchBuilder {
         } else {
             let plain = std::mem::take(&mut self.out);
             for (header, bytes) in batches(&self.headers, plain.len()) {
-                let (at, records) = (self.out.len(), &plain[bytes][HEADER_BYTES..]);
+                let at = self.out.len();
+                let records = &plain[bytes][HEADER_BYTES..];
                 let deflated = deflate(codec, records);
                 self.out.resize(at + HEADER_BYTES, 0);
                 self.out.extend_from_slice(deflated.as_deref().unwrap_or(records));
                 header.write(self.attributes() | deflated.map_or(0, |_| codec), &mut self.out[at..]);
             }
         }
+
         self.headers.clear();
-        (self.sealed, self.front) = (0, Vec::new());
+        self.sealed = 0;
+        self.front = Vec::new();
         std::mem::take(&mut self.out)
     }
+}
+
+/// Decodes a record's metadata. Metadata that is not in Kafka's format is first converted into the
+/// empty buffer `converted`.
+fn kafka_meta<'a>(meta: &'a [u8], appended_ms: u64, converted: &'a mut Vec<u8>) -> RecordMeta<'a> {
+    if let Some(decoded) = RecordMeta::decode(meta) {
+        return decoded;
+    }
+
+    let timestamp_ms = appended_ms.cast_signed();
+    if !meta.is_empty() {
+        let mut fields = RecordFields::of(meta);
+        fields.headers.push(META_HEADER, Some(meta));
+        *converted = fields.encode(timestamp_ms);
+    }
+    RecordMeta::decode(converted).unwrap_or(RecordMeta {
+        timestamp_ms,
+        is_null: false,
+        key: None,
+        encoded_headers: &[0],
+    })
 }
 
 /// Pairs each header with the byte range of its batch. The last batch ends at `len`.
@@ -290,7 +334,8 @@ fn batches(headers: &[Header], len: usize) -> impl Iterator<Item = (&Header, Ran
 impl Header {
     /// Writes this header into the first bytes of `batch`.
     fn write(&self, attributes: i16, batch: &mut [u8]) {
-        let (len, mut header) = (batch.len(), &mut batch[..HEADER_BYTES]);
+        let len = batch.len();
+        let mut header = &mut batch[..HEADER_BYTES];
         header.put_u64(self.base_offset);
         header.put_u32((len - LENGTH_END) as u32);
         // Write -1 for the leader epoch, then leave space for the checksum.
@@ -304,6 +349,7 @@ impl Header {
         // Write -1 for the producer id, the producer epoch and the sequence number.
         header.put_bytes(0xFF, 14);
         header.put_i32(self.count);
+
         let crc = crc32c::crc32c(&batch[CRC_END..]);
         batch[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
     }
@@ -315,13 +361,17 @@ impl Header {
 pub fn fuzz(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     if bytes.len() >= CRC_END {
-        let (len, crc) = ((bytes.len() - LENGTH_END) as u32, crc32c::crc32c(&bytes[CRC_END..]));
+        let len = (bytes.len() - LENGTH_END) as u32;
+        let crc = crc32c::crc32c(&bytes[CRC_END..]);
         bytes[LENGTH_END - 4..LENGTH_END].copy_from_slice(&len.to_be_bytes());
         bytes[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
     }
+
     let Some(records) = records_of(&bytes) else { return };
     let mut fetched = BatchBuilder::default();
-    (0..).zip(&records).for_each(|(offset, (meta, payload))| fetched.push(offset, meta, payload, 0));
+    for (offset, (meta, payload)) in (0..).zip(&records) {
+        fetched.push(offset, meta, payload, 0);
+    }
     let fetched = fetched.take(0);
     assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
 }
@@ -341,7 +391,9 @@ fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
     };
     let group = Batch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
     let mut records: Vec<_> = group.records().map(|record| (record.meta(), record.payload())).collect();
-    records[0].0 = records[0].0.slice(StreamHead::decode(&records[0].0)?.1..);
+    let (first_meta, _) = &mut records[0];
+    let (_, head_bytes) = StreamHead::decode(first_meta)?;
+    *first_meta = first_meta.slice(head_bytes..);
     Some(records)
 }
 

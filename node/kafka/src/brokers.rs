@@ -110,7 +110,9 @@ impl Brokers {
     /// Waits until the port has a connection.
     async fn in_use(&self) {
         while Arc::strong_count(&self.connections) == 1 {
-            self.heard().values_mut().for_each(|it| it.on_pause(Instant::now()));
+            for heard in self.heard().values_mut() {
+                heard.on_pause(Instant::now());
+            }
             self.wanted.notified().await;
         }
     }
@@ -118,7 +120,7 @@ impl Brokers {
     /// Whether every node has reported its address or counts as down. False for a moment after
     /// startup.
     fn is_complete(&self) -> bool {
-        self.heard().values().all(|it| it.answered.is_some() || it.is_down(Instant::now()))
+        self.heard().values().all(|peer| peer.answered.is_some() || peer.is_down(Instant::now()))
     }
 
     pub(crate) fn is_unfit(&self) -> bool {
@@ -134,15 +136,22 @@ impl Brokers {
         if self.is_unfit() {
             return self.others(node);
         }
+
         let mut asked = self.asked.subscribe();
         let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
         let is_current = |asked: &Option<Instant>| is_recent(asked) && self.is_complete();
         let _ = timeout(CHECK_EVERY + ask_timeout(node), asked.wait_for(is_current)).await;
         await_leader(node).await;
-        let (leader_id, members, heard) =
-            (node.view().borrow().leader.map(|id| id.0), node.members().borrow(), self.heard());
-        let broker =
-            |id: u64| heard.get(&id).filter(|it| !it.is_down(Instant::now()) || Some(id) == leader_id)?.broker.clone();
+
+        let view = node.view().borrow();
+        let leader_id = view.leader.map(|id| id.0);
+        let members = node.members().borrow();
+        let heard = self.heard();
+        drop(view);
+
+        let broker = |id: u64| {
+            heard.get(&id).filter(|peer| !peer.is_down(Instant::now()) || Some(id) == leader_id)?.broker.clone()
+        };
         let leader = leader_id.and_then(broker);
         Cluster {
             brokers: members.present().filter_map(|member| broker(member.id)).collect(),
@@ -172,10 +181,13 @@ impl Brokers {
     /// no leader is known, the metadata names the broker that answered most recently as the leader.
     fn others(&self, node: &NodeHandle) -> Cluster {
         let leader_id = node.view().borrow().leader.map(|id| id.0 as i32);
-        let (members, heard) = (node.members().borrow(), self.heard());
+        let members = node.members().borrow();
+        let heard = self.heard();
+
         let others = heard.iter().filter(|(id, _)| **id != node.identity().node);
-        let mut others: Vec<_> = others.filter_map(|(_, it)| Some((it.answered, it.broker.clone()?))).collect();
+        let mut others: Vec<_> = others.filter_map(|(_, peer)| Some((peer.answered, peer.broker.clone()?))).collect();
         others.sort_by_key(|(at, broker)| (Some(broker.id) == leader_id, *at));
+
         let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
         let leader = brokers.last().cloned();
         Cluster { brokers, serving: leader.as_ref().map(|leader| leader.id), leader, voters: voters(&members) }
@@ -210,6 +222,7 @@ pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
             }
         }
     };
+
     let fitness = async {
         loop {
             sleep(CHECK_EVERY).await;
@@ -219,6 +232,7 @@ pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
             }
         }
     };
+
     tokio::join!(addresses, fitness);
 }
 

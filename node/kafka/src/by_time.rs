@@ -19,7 +19,7 @@ const STEP_BYTES: usize = 4 << 20;
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
 /// A request surveys old records only within this first part of [`SCAN_TIME_MAX`].
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of cached surveys. Beyond that, all begin again.
+/// Maximum number of cached surveys. At this limit, the cache is cleared.
 const SURVEYS_MAX: usize = 1 << 17;
 
 /// The surveys of records from before 0.1.3, by stream id.
@@ -71,38 +71,57 @@ impl Surveys {
     }
 }
 
-/// The timestamp and the offset of the record that `query` asks for; both are -1 if there is no
-/// such record.
+/// A timestamp and an offset in a `ListOffsets` response. Either is -1 if it is absent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimedOffset {
+    pub(crate) timestamp_ms: i64,
+    pub(crate) offset: i64,
+}
+
+impl TimedOffset {
+    pub(crate) const NONE: TimedOffset = TimedOffset { timestamp_ms: -1, offset: -1 };
+
+    pub(crate) fn untimed(offset: u64) -> TimedOffset {
+        TimedOffset { timestamp_ms: -1, offset: offset.cast_signed() }
+    }
+}
+
+/// Finds the record that `query` asks for; [`TimedOffset::NONE`] if there is no such record.
 pub(crate) async fn find(
     reads: &StreamReads,
     partition: &Partition,
     query: TimeQuery,
     old: OldRecords,
     deadline: Instant,
-) -> Result<(i64, i64), Code> {
-    let (clock, mut begun) = (clock(partition.topic.settings()), None);
+) -> Result<TimedOffset, Code> {
+    let clock = clock(partition.topic.settings());
+    let mut begun = None;
     loop {
         // Check the deadline before the first read too, because a request may repeat a partition
         // many times.
         if Instant::now() >= deadline {
             return Err(Code::RequestTimedOut);
         }
+
         let stream = Arc::clone(&partition.stream);
         let step = move |reads: &StreamReads| {
             reads.first_offset()?;
-            let (entries, unread) = (&mut reads.entries(), |error| reads.failure(&error));
+            let entries = &mut reads.entries();
+            let to_failure = |error| reads.failure(&error);
             let mut search = match begun {
                 Some(search) => search,
-                None => TimeSearch::open_with(entries, &stream, clock, query, old).map_err(unread)?,
+                None => TimeSearch::open_with(entries, &stream, clock, query, old).map_err(to_failure)?,
             };
-            search.step(entries, &stream, STEP_BYTES).map_err(unread).map(|has_ended| (search, has_ended))
+            search.step(entries, &stream, STEP_BYTES).map_err(to_failure).map(|has_ended| (search, has_ended))
         };
+
         // Wait only briefly for the bucket, because this request blocks the connection's later
         // ones. The client retries after an error.
         let mut reading = reads.spawn(0, |reads| reads.hurried(|| step(reads)));
         let (search, has_ended) = reading.result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {
-            return Ok(search.found().map_or((-1, -1), |found| (found.timestamp_ms, found.offset.cast_signed())));
+            let Some(found) = search.found() else { return Ok(TimedOffset::NONE) };
+            return Ok(TimedOffset { timestamp_ms: found.timestamp_ms, offset: found.offset.cast_signed() });
         }
         begun = Some(search);
     }

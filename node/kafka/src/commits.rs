@@ -25,23 +25,23 @@ async fn resolve<'a, T>(
     topics: ByTopic<'a, T>,
     failed: Option<Code>,
 ) -> Resolved<'a, T> {
-    let (mut resolved, mut lookup) = (Vec::new(), session.lookup());
+    let mut resolved = Vec::new();
+    let mut lookup = session.lookup();
     for (name, partitions) in topics {
         let is_forbidden = session.service.check_offsets(group, name).is_err();
-        let (refused, mut found) = (failed.or(is_forbidden.then_some(Code::TopicAuthorizationFailed)), Vec::new());
+        let refused = failed.or(is_forbidden.then_some(Code::TopicAuthorizationFailed));
+        let mut found = Vec::new();
         for (number, item) in partitions {
-            let id = match refused {
+            let partition = match refused {
                 Some(code) => Err(code),
-                None => lookup
-                    .find(name, number, Access::Read)
-                    .await
-                    .map(|it| (it.stream.info.id, item))
-                    .map_err(Code::from),
+                None => lookup.find(name, number, Access::Read).await.map_err(Code::from),
             };
-            found.push((
-                number,
-                id.map_err(|code| if code == Code::NotLeaderOrFollower { Code::NotCoordinator } else { code }),
-            ));
+            let result = match partition {
+                Ok(partition) => Ok((partition.stream.info.id, item)),
+                Err(Code::NotLeaderOrFollower) => Err(Code::NotCoordinator),
+                Err(code) => Err(code),
+            };
+            found.push((number, result));
         }
         resolved.push((name, found));
     }
@@ -53,14 +53,21 @@ fn found<'a, T>(topics: &'a Resolved<'_, T>) -> impl Iterator<Item = &'a (u64, T
 }
 
 pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (name, claim) = (from.string()?, read_claim(from, 7)?);
+    let name = from.string()?;
+    let claim = read_claim(from, 7)?;
     let _retention_ms = (from.version <= 4).then(|| from.i64()).transpose()?;
     let topics = read_offsets(from, 6)?;
+
     let (topics, mut done) = check_offsets(session, name, topics, &|group, now| group.check_commit(claim, now)).await;
     let offsets = accepted(&topics);
     if done.is_ok() && !offsets.is_empty() {
-        done = session.service.change_group(name, GroupChange::Commit(offsets)).await.map_err(|it| Code::of_group(&it));
+        done = session
+            .service
+            .change_group(name, GroupChange::Commit(offsets))
+            .await
+            .map_err(|failure| Code::of_group(&failure));
     }
+
     to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));
     Ok(())
 }
@@ -69,7 +76,8 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
 /// carries a leader epoch.
 pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<ByTopic<'a, Committed>> {
     from.topics(|from| {
-        let (offset, _leader_epoch) = (from.i64()?, from.since(version, Reader::i32)?);
+        let offset = from.i64()?;
+        let _leader_epoch = from.since(version, Reader::i32)?;
         Ok(Committed { offset, cursor: 0, text: from.nullable_string()?.unwrap_or_default().to_owned() })
     })
 }
@@ -120,22 +128,27 @@ pub(crate) async fn check_offsets<'a>(
     (topics, rivals.map(drop))
 }
 
-/// The topics and partitions in which a group has committed offsets, limited to those that the
-/// caller may see. The returned flag is true if the caller may see all of them.
-pub(crate) async fn partitions_of(
-    session: &Session,
-    group: &str,
-) -> Result<(BTreeMap<String, Vec<(i32, ())>>, bool), Code> {
-    let (mut topics, mut is_all) = (BTreeMap::<_, Vec<_>>::new(), true);
-    for stream in session.port.node.group_streams(group.to_owned()).await.map_err(|it| Code::of_group(&it))? {
+/// The partitions in which a group has committed offsets.
+#[derive(Debug, Default)]
+pub(crate) struct CommittedPartitions {
+    /// The partitions that the caller may see, by topic.
+    pub(crate) topics: BTreeMap<String, Vec<(i32, ())>>,
+    /// Whether `topics` omits no partition.
+    pub(crate) may_see_all: bool,
+}
+
+pub(crate) async fn partitions_of(session: &Session, group: &str) -> Result<CommittedPartitions, Code> {
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    let mut may_see_all = true;
+    for stream in session.port.node.group_streams(group.to_owned()).await.map_err(|failure| Code::of_group(&failure))? {
         let (topic, number) = split_partition(&stream);
         if is_topic_name(topic) && session.service.check_offsets(group, topic).is_ok() {
             topics.entry(topic.to_owned()).or_default().push((number as i32, ()));
         } else {
-            is_all = false;
+            may_see_all = false;
         }
     }
-    Ok((topics, is_all))
+    Ok(CommittedPartitions { topics, may_see_all })
 }
 
 pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -143,19 +156,22 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         let name = from.string()?;
         Ok((name, from.nullable_array(|from| Ok((from.string()?, from.values(|from| Ok((from.i32()?, ())))?)))?))
     }
+
     to.throttle_since(3);
     let Some(mut groups) = from.since(8, |from| from.array(read_group))? else {
         let (name, asked) = read_group(from)?;
-        write_offsets(session, (name, asked), read_stability(from)?, to).await;
+        write_offsets(session, name, asked, read_stability(from)?, to).await;
         return Ok(());
     };
     let stability = read_stability(from)?;
+
     // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
     groups.retain(|(name, _)| seen.insert(*name));
+
     to.len(groups.len() as i32);
     for (name, asked) in groups {
-        write_offsets(session, (name, asked), stability, to.string(name)).await;
+        write_offsets(session, name, asked, stability, to.string(name)).await;
         to.no_tags();
     }
     Ok(())
@@ -176,7 +192,8 @@ fn read_stability(from: &mut Reader<'_>) -> Decoded<Stability> {
 /// `asked` partitions, or all partitions if `asked` is `None`.
 async fn write_offsets(
     session: &Session,
-    (name, asked): (&str, Option<ByTopic<'_, ()>>),
+    name: &str,
+    asked: Option<ByTopic<'_, ()>>,
     stability: Stability,
     to: &mut Writer,
 ) {
@@ -185,19 +202,24 @@ async fn write_offsets(
     let mut all = BTreeMap::new();
     if asked.is_none() && failed.is_none() {
         match partitions_of(session, name).await {
-            Ok((topics, _)) => all = topics,
+            Ok(committed) => all = committed.topics,
             Err(code) => failed = Some(code),
         }
     }
     let mut asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
+
     // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
-    asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
+    for (topic, numbers) in &mut asked {
+        numbers.retain(|(number, ())| seen.insert((*topic, *number)));
+    }
     let mut topics = resolve(session, name, asked, failed).await;
-    let (group, ids) = (name.to_owned(), found(&topics).map(|(id, ())| *id).collect::<Vec<_>>());
-    let (mut offsets, mut unstable) = (BTreeMap::new(), BTreeSet::new());
+
+    let ids = found(&topics).map(|(id, ())| *id).collect::<Vec<_>>();
+    let mut offsets = BTreeMap::new();
+    let mut unstable = BTreeSet::new();
     if failed.is_none() {
-        match session.port.node.group_offsets(group, ids).await {
+        match session.port.node.group_offsets(name.to_owned(), ids).await {
             Ok(read) => (offsets, unstable) = read,
             Err(failure) => failed = Some(Code::of_group(&failure)),
         }
@@ -205,10 +227,12 @@ async fn write_offsets(
     if failed.is_some() && to.version >= 2 {
         topics.clear();
     }
+
     let done = failed.map_or(Ok(()), Err);
     let is_unstable = |(id, ()): &(u64, ())| stability == Stability::Required && unstable.contains(id);
     to.topics(topics, |to, found| {
-        let found = found.and_then(|it| if is_unstable(&it) { Err(Code::UnstableOffsetCommit) } else { Ok(it) });
+        let found =
+            found.and_then(|stream| if is_unstable(&stream) { Err(Code::UnstableOffsetCommit) } else { Ok(stream) });
         let (offset, text) =
             found.ok().and_then(|(id, ())| offsets.get(&id)).map_or((-1, ""), |(at, text)| (*at, &**text));
         // A missing topic is not an error; it just has no committed offset.
@@ -220,7 +244,8 @@ async fn write_offsets(
 }
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (name, asked) = (from.string()?, from.topics(|_| Ok(()))?);
+    let name = from.string()?;
+    let asked = from.topics(|_| Ok(()))?;
     let topics = forget(session, name, asked).await;
     to.code(&topics).throttle_since(0).topics(topics.unwrap_or_default(), |to, found| to.code(&found));
     Ok(())
@@ -233,16 +258,20 @@ pub(crate) async fn forget<'a>(
     name: &str,
     asked: ByTopic<'a, ()>,
 ) -> Result<Resolved<'a, ()>, Code> {
-    session.service.caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
+    session.service.caller.check_role(Role::Admin).map_err(|failure| Code::of_group(&failure))?;
     let (own, rivals) = session.with_teams(name, |teams, _| {
         let own = teams.own(&session.service).subscriptions().ok_or(Code::NonEmptyGroup)?;
         Ok((own, teams.rivals(name, &session.service.caller)))
     })?;
+
     let mut topics = resolve(session, name, asked, None).await;
     for (_, partitions) in topics.iter_mut().filter(|(topic, _)| own.contains(*topic) || rivals.check(topic).is_err()) {
-        partitions.iter_mut().for_each(|(_, found)| *found = found.and(Err(Code::GroupSubscribedToTopic)));
+        for (_, found) in partitions {
+            *found = found.and(Err(Code::GroupSubscribedToTopic));
+        }
     }
+
     let change = GroupChange::Forget(found(&topics).map(|(id, ())| *id).collect());
-    session.service.change_group(name, change).await.map_err(|it| Code::of_group(&it))?;
+    session.service.change_group(name, change).await.map_err(|failure| Code::of_group(&failure))?;
     Ok(topics)
 }

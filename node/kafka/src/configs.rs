@@ -36,7 +36,8 @@ const SUBTRACT: i8 = 3;
 /// The settings that were set explicitly for a topic. The retention settings come from the topic's
 /// stream, because clients of other protocols may have changed them.
 fn settings_of(topic: &Stream) -> Settings {
-    let (mut settings, retention) = (topic.settings().clone(), topic.retention());
+    let mut settings = topic.settings().clone();
+    let retention = topic.retention();
     settings.remove(HAS_GROWN);
     let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
     if retention_of(&settings).is_ok_and(|stored| stored == retention) {
@@ -73,6 +74,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     let message_bytes = node.config().limits.max_record_bytes.to_string();
     let common =
         [("compression.type", "uncompressed".to_owned()), ("min.insync.replicas", (voters / 2 + 1).to_string())];
+
     let rules = &node.config().kafka.rules;
     let own = if kind == TOPIC {
         vec![
@@ -96,6 +98,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
             ("num.partitions", rules.partitions.to_string()),
         ]
     };
+
     let fixed = DEFAULTS.iter().filter(|_| kind == TOPIC).map(|(name, value)| (*name, (*value).to_owned()));
     own.into_iter().chain(common).chain(fixed).collect()
 }
@@ -104,11 +107,26 @@ fn described(name: &str, value: &str) -> String {
     Kind::of(name).map_or_else(|| value.to_owned(), |kind| kind.canonical(value))
 }
 
-/// The name, value and source of each setting of a topic that is created with the settings `own`.
-pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<(String, String, i8)> {
+/// A setting as a response reports it.
+#[derive(Debug)]
+pub(crate) struct ConfigEntry {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    /// Kafka's code for the source of the value.
+    pub(crate) source: i8,
+}
+
+impl ConfigEntry {
+    fn new(name: &str, value: String, source: i8) -> ConfigEntry {
+        ConfigEntry { name: name.to_owned(), value, source }
+    }
+}
+
+/// All settings of a topic that is created with the settings `own`.
+pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<ConfigEntry> {
     let defaults = defaults(session, TOPIC).into_iter().filter(|(name, _)| !own.contains_key(*name));
-    let own = own.iter().map(|(name, value)| (name.clone(), value.clone(), SET_FOR_TOPIC));
-    own.chain(defaults.map(|(name, value)| (name.to_owned(), value, DEFAULT))).collect()
+    let own = own.iter().map(|(name, value)| ConfigEntry::new(name, value.clone(), SET_FOR_TOPIC));
+    own.chain(defaults.map(|(name, value)| ConfigEntry::new(name, value, DEFAULT))).collect()
 }
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -116,7 +134,10 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
     resources.retain(|(kind, name, _)| seen.insert((*kind, *name)));
-    let (has_synonyms, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
+    let has_synonyms = from.bool()?;
+
+    let mut lookup = session.lookup();
+    let mut results = Vec::new();
     let mut brokers = 0;
     for (kind, name, keys) in resources {
         brokers += usize::from(kind == BROKER);
@@ -126,18 +147,22 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
             BROKER => Err(Code::InvalidRequest.because("the request names too many brokers")),
             _ => Err(Code::InvalidRequest.because("only topics and brokers have settings")),
         };
+
         let mut values = Vec::new();
         if let Ok(own) = &own {
             let defaults = defaults(session, kind).into_iter().filter(|(name, _)| !own.contains_key(*name));
-            values.extend(own.iter().map(|(name, value)| (name.clone(), described(name, value), SET_FOR_TOPIC)));
-            values.extend(defaults.map(|(name, value)| (name.to_owned(), value, DEFAULT)));
-            values.retain(|(name, ..)| keys.is_empty() || keys.contains(&name.as_str()));
+            values
+                .extend(own.iter().map(|(name, value)| ConfigEntry::new(name, described(name, value), SET_FOR_TOPIC)));
+            values.extend(defaults.map(|(name, value)| ConfigEntry::new(name, value, DEFAULT)));
+            values.retain(|entry| keys.is_empty() || keys.contains(&entry.name.as_str()));
         }
         results.push((own.map(drop), kind, name, values));
     }
+
     to.throttle_since(0).array(results, |to, (result, kind, name, values)| {
-        to.error(&result).i8(kind).string(name).array(values, |to, (name, value, source)| {
-            let (is_read_only, is_secret) = (kind != TOPIC, false);
+        to.error(&result).i8(kind).string(name).array(values, |to, ConfigEntry { name, value, source }| {
+            let is_read_only = kind != TOPIC;
+            let is_secret = false;
             to.string(&name).string(&value).bool(is_read_only).i8(source).bool(is_secret);
             to.array(has_synonyms.then_some(()), |to, ()| to.string(&name).string(&value).i8(source));
             let description = None;
@@ -147,11 +172,30 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// A change of one setting: its name, the operation, and a value.
-type Edit<'a> = (&'a str, i8, Option<&'a str>);
+/// A change of one setting.
+struct Edit<'a> {
+    name: &'a str,
+    operation: i8,
+    value: Option<&'a str>,
+}
 
-/// The type and the name of a resource, and the changes of its settings.
-type Resource<'a> = (i8, &'a str, Vec<Edit<'a>>);
+/// A topic or a broker, with the changes of its settings.
+struct Resource<'a> {
+    kind: i8,
+    name: &'a str,
+    edits: Vec<Edit<'a>>,
+}
+
+impl<'a> Resource<'a> {
+    fn read(from: &mut Reader<'a>, read_operation: fn(&mut Reader<'a>) -> Decoded<i8>) -> Decoded<Resource<'a>> {
+        let kind = from.i8()?;
+        let name = from.string()?;
+        let edits = from.array(|from| {
+            Ok(Edit { name: from.string()?, operation: read_operation(from)?, value: from.nullable_string()? })
+        })?;
+        Ok(Resource { kind, name, edits })
+    }
+}
 
 /// What happens to the settings that a request does not mention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,17 +206,13 @@ enum Unnamed {
 
 /// Answers `IncrementalAlterConfigs`.
 pub(crate) async fn alter(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let resources = from.array(|from| {
-        Ok((from.i8()?, from.string()?, from.array(|from| Ok((from.string()?, from.i8()?, from.nullable_string()?)))?))
-    })?;
+    let resources = from.array(|from| Resource::read(from, Reader::i8))?;
     change(session, resources, Unnamed::Kept, from, to).await
 }
 
 /// Answers `AlterConfigs`, which replaces all settings of a topic.
 pub(crate) async fn replace(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let resources = from.array(|from| {
-        Ok((from.i8()?, from.string()?, from.array(|from| Ok((from.string()?, SET, from.nullable_string()?)))?))
-    })?;
+    let resources = from.array(|from| Resource::read(from, |_| Ok(SET)))?;
     change(session, resources, Unnamed::Deleted, from, to).await
 }
 
@@ -183,12 +223,15 @@ async fn change(
     from: &mut Reader<'_>,
     to: &mut Writer,
 ) -> Decoded<()> {
-    let (is_trial, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
+    let validate_only = from.bool()?;
+    let mut lookup = session.lookup();
+    let mut results = Vec::new();
     let mut counts: HashMap<(i8, &str), usize> = HashMap::new();
-    for (kind, name, _) in &resources {
+    for Resource { kind, name, .. } in &resources {
         *counts.entry((*kind, *name)).or_default() += 1;
     }
-    for (kind, name, edits) in resources {
+
+    for Resource { kind, name, edits } in resources {
         let alter = async {
             if counts[&(kind, name)] > 1 {
                 return Err(Code::InvalidRequest.because("the request names this resource more than once"));
@@ -199,14 +242,16 @@ async fn change(
             }
             check_form(&edits)?;
             session.service.may_write().map_err(Error::of_admin)?;
+
             let topic = lookup.find_current(name, 0, Access::Write).await?.topic;
             let stored = settings_of(&topic);
             let edits = if unnamed == Unnamed::Kept { edits } else { differences(&topic, &stored, edits) };
             let change = edited(&topic, &stored, &edits, Limits::of(&session.port.node))?;
-            if is_trial { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
+            if validate_only { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
         };
         results.push((alter.await, kind, name));
     }
+
     to.throttle_since(0).array(results, |to, (result, kind, name)| to.error(&result).i8(kind).string(name));
     Ok(())
 }
@@ -214,9 +259,10 @@ async fn change(
 /// Refuses edits that are invalid for any topic.
 fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
     let mut seen = HashSet::new();
-    for &(name, operation, value) in edits {
+    for &Edit { name, operation, value } in edits {
+        let is_repeated = !seen.insert(name);
         let why = match (operation, value) {
-            _ if !seen.insert(name) => "is changed more than once",
+            _ if is_repeated => "is changed more than once",
             (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)) => continue,
             _ => "has no value, or an unknown operation",
         };
@@ -229,13 +275,15 @@ fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
 /// back unchanged causes no edit. This preserves `until-read`, and any retention set on individual
 /// partitions.
 fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a>>) -> Vec<Edit<'a>> {
-    let is_unwanted = |name: &&String| wanted.iter().all(|(wanted, ..)| wanted != name);
-    let deleted: Vec<Edit<'a>> = stored.keys().filter(is_unwanted).map(|name| (name.as_str(), DELETE, None)).collect();
+    let is_unwanted = |name: &&String| wanted.iter().all(|edit| edit.name != name.as_str());
+    let deleted: Vec<Edit<'a>> =
+        stored.keys().filter(is_unwanted).map(|name| Edit { name, operation: DELETE, value: None }).collect();
+
     // A stream with only a size limit reports an unlimited `retention.ms`. Keep the client's edit
     // of `retention.ms` even if the value is unchanged, so that the age stays unlimited if the size
     // limit is removed.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
-    wanted.retain(|(name, _, value)| {
+    wanted.retain(|Edit { name, value, .. }| {
         let before = stored.get(*name).map(|before| described(name, before));
         before != value.map(|value| described(name, value)) || is_implied(name)
     });
@@ -245,7 +293,7 @@ fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a
 
 fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTopic, Error> {
     let mut settings = stored.clone();
-    for &(name, operation, value) in edits {
+    for &Edit { name, operation, value } in edits {
         let before = settings.remove(name).unwrap_or_else(|| if name == POLICY { "delete" } else { "" }.to_owned());
         let value = value.unwrap_or_default();
         let without = |list, others| items(list).filter(move |item| items(others).all(|other| other != *item));
@@ -260,6 +308,7 @@ fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits)
         };
         settings.insert(name.to_owned(), after);
     }
+
     // Earlier versions of graven stored any setting, even an invalid one. Check only the edited
     // settings.
     limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
@@ -270,11 +319,12 @@ fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits)
         let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");
         return Err(Code::InvalidConfig.because(why));
     }
+
     // A retention that Kafka's settings cannot express, such as `until-read`, is kept unless the
     // request edits the retention.
     let StreamRetention { keep, keep_bytes } = retention_of(&settings)?;
     let policy = |settings: &Settings| settings.get(POLICY).map_or("delete", String::as_str).to_owned();
-    let is_edited = |setting| policy(&settings) != policy(stored) || edits.iter().any(|(name, ..)| *name == setting);
+    let is_edited = |setting| policy(&settings) != policy(stored) || edits.iter().any(|edit| edit.name == setting);
     let changes = StreamChanges {
         keep: is_edited(RETENTION_MS).then_some(keep),
         keep_bytes: is_edited(RETENTION_BYTES).then_some(keep_bytes),

@@ -46,9 +46,11 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     if let Ok(address) = listener.local_addr() {
         info!(%address, plain = port.node.config().http.plain, "Kafka port open");
     }
-    let strangers = Arc::new(Semaphore::new(port.node.config().limits.connections));
-    let (mut credentials, mut acceptor) = (port.node.tls().watch(), None);
-    let mut is_level_told = false;
+
+    let login_slots = Arc::new(Semaphore::new(port.node.config().limits.connections));
+    let mut credentials = port.node.tls().watch();
+    let mut acceptor = None;
+    let mut has_logged_level = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
             // Accepting usually fails because the process has reached its limit of open files.
@@ -59,8 +61,10 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         // client retries after a reset, but gives up after an orderly close before the first
         // response.
         let _ = stream.set_zero_linger();
+
         if port.node.members().borrow().feature_level < KAFKA_LEVEL {
-            if !std::mem::replace(&mut is_level_told, true) {
+            if !has_logged_level {
+                has_logged_level = true;
                 info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
             }
             continue;
@@ -70,15 +74,17 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             log_end(&port, address, &io::Error::new(io::ErrorKind::QuotaExceeded, message));
             continue;
         }
-        let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {
+        let Ok(login_slot) = Arc::clone(&login_slots).try_acquire_owned() else {
             log_end(&port, address, &too_many_connections());
             continue;
         };
+
         if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
             acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
         }
         let accepted = port.end_order.accept(led_term(&port.node));
-        let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
+        let port = Arc::clone(&port);
+        let acceptor = acceptor.clone();
         task::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
@@ -86,8 +92,9 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
                 biased;
                 () = port.brokers.unfit(), if !is_unfit => return,
                 () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
-                ended = serve(&port, (&mut stream, address, accepted), acceptor, (stranger, is_unfit)) => ended,
+                ended = serve(&port, &mut stream, address, accepted, acceptor, login_slot, is_unfit) => ended,
             };
+
             let is_busy =
                 |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::ResourceBusy);
             if !is_unfit && !ended.as_ref().is_err_and(is_busy) {
@@ -118,13 +125,16 @@ fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Serves one connection. `stranger` is the connection's slot in the limit on unauthenticated
+/// Serves one connection. `login_slot` is the connection's slot in the limit on unauthenticated
 /// connections. The slot is released after the login.
 async fn serve(
     port: &Arc<KafkaPort>,
-    (stream, address, accepted): (&mut TcpStream, SocketAddr, Accepted),
+    stream: &mut TcpStream,
+    address: SocketAddr,
+    accepted: Accepted,
     acceptor: Option<TlsAcceptor>,
-    (stranger, is_unfit): (impl Send, bool),
+    login_slot: impl Send,
+    is_unfit: bool,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let greet = async {
@@ -132,24 +142,29 @@ async fn serve(
             None if port.node.config().http.plain => (Box::new(stream), None),
             None => return Err(io::Error::other("the node's certificate cannot be used")),
             Some(acceptor) => {
-                let note = |cause: &io::Error| {
+                let report_failure = |cause: &io::Error| {
                     port.node.tls().log_failed_handshake("Kafka", address, cause);
-                    is_refusal(cause).then(|| port.node.tls().note_refusal(address.ip()))
+                    if is_refusal(cause) {
+                        port.node.tls().note_refusal(address.ip());
+                    }
                 };
-                let stream = acceptor.accept(stream).await.inspect_err(|cause| _ = note(cause))?;
-                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let stream = acceptor.accept(stream).await.inspect_err(report_failure)?;
+                let (_, tls) = stream.get_ref();
+                let chain = tls.peer_certificates().unwrap_or_default();
                 let certificate =
                     Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls().trust(leaf.clone())));
                 (Box::new(stream), certificate)
             }
         };
         let mut link = Link { socket, buffer: BytesMut::new() };
+
         // Most clients begin with `ApiVersions`, and try another node if the connection is then
         // reset. kafkajs skips that request when it reconnects, and keeps asking the same node
         // until a metadata response names another node.
         if is_unfit && link.next_api().await? == Api::Versions as i16 {
             return Err(io::Error::other("this node lags or has no leader"));
         }
+
         let mut login = Login::new(port, certificate);
         // A client with a certificate may connect long before it sends its first request.
         if login.is_known() {
@@ -159,17 +174,25 @@ async fn serve(
         Ok((link, login))
     };
     let (mut link, mut login) = timeout(LOGIN_TIMEOUT, greet).await??;
+
     let mut counted = login.count()?;
-    drop(stranger);
+    drop(login_slot);
     if login.may_begin_sasl() {
         timeout(IDLE_TIMEOUT, log_in(&mut link, &mut login)).await??;
         drop(counted);
         counted = login.count()?;
     }
+
     let service = Arc::new(port.node.admit(login.caller()?));
     let session = Session { port: Arc::clone(port), service, address: address.ip(), accepted };
-    let (writers, failover, readers) = Default::default();
-    let mut connection = Connection { link, session, writers, failover, readers };
+    let mut connection = Connection {
+        link,
+        session,
+        writers: Writers::default(),
+        failover: Failover::default(),
+        readers: Readers::default(),
+    };
+
     let ended = tokio::select! {
         ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
         () = login.ended() => Ok(()),
@@ -279,12 +302,14 @@ impl Connection<'_> {
             },
         };
         let Some(len) = len else { return self.respond(produced).await };
+
         let (frame, charge) = self.receive(len).await?;
         let mut request = Request::parse(&frame)?;
         if request.api == Api::Produce {
             produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
             return Ok(());
         }
+
         while !produced.is_empty() {
             self.respond(produced).await?;
         }
@@ -296,6 +321,7 @@ impl Connection<'_> {
             Some(port) => port.coordinator.serially(answer).await?,
             None => answer.await?,
         };
+
         let mut to = request.to;
         if let Some(waiting) = waiting {
             // Release the request's memory before waiting: other members of the group may need that
@@ -309,11 +335,13 @@ impl Connection<'_> {
     /// Reads a request of `len` bytes. A large request is first charged to the caller's memory
     /// budget.
     async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<Charge>)> {
-        let (Session { port, service, .. }, is_large) = (&self.session, len > BUFFER_BYTES);
+        let Session { port, service, .. } = &self.session;
+        let is_large = len > BUFFER_BYTES;
         let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };
         if self.link.buffer.len() < 4 + len {
             timeout(TRANSFER_TIMEOUT, self.link.fill(4 + len)).await??;
         }
+
         self.link.buffer.advance(4);
         let frame = self.link.buffer.split_to(len);
         if is_large {
@@ -328,7 +356,9 @@ impl Connection<'_> {
         if let Some(oldest) = produced.front_mut() {
             oldest.finished().await;
         }
-        let (mut responses, mut ended) = (Vec::new(), Ok(()));
+
+        let mut responses = Vec::new();
+        let mut ended = Ok(());
         while let Some(oldest) = produced.pop_front() {
             match oldest.response(&mut self.failover) {
                 Ok(Some(response)) if responses.is_empty() => responses = response,
@@ -340,6 +370,7 @@ impl Connection<'_> {
                 break;
             }
         }
+
         if !responses.is_empty() {
             self.link.write(&responses).await?;
         }

@@ -43,19 +43,26 @@ const WARN_EVERY_MS: u64 = 60_000;
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
     pub(crate) first_commits: FirstCommits,
-    led: Mutex<Led>,
+    state: Mutex<LeaderState>,
     changed: Notify,
     /// The lock that serialises all work on consumer groups; see [`Coordinator::serially`].
     polling: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Led {
+struct LeaderState {
     /// The Raft term in which the consumer groups were loaded from the replicated state.
     term: Option<u64>,
     groups: HashMap<String, Teams>,
     /// When the coordinator last warned that a consumer group could not be written to the log.
     warned_ms: Option<u64>,
+}
+
+/// A group as `ListGroups` reports it.
+#[derive(Debug)]
+pub(crate) struct GroupSummary {
+    pub(crate) protocol_type: String,
+    pub(crate) state: &'static str,
 }
 
 impl Coordinator {
@@ -70,20 +77,21 @@ impl Coordinator {
     }
 
     /// Whether the group of the Kafka Streams application that owns `topic` awaits its assignment.
-    /// The names of an application's own topics begin with that of its group, and a dash.
+    /// The names of an application's own topics begin with its group's name and a dash.
     pub(crate) fn is_assigning_for(&self, topic: &str) -> bool {
-        let led = self.lock();
-        let candidates = topic.match_indices('-').filter_map(|(end, _)| led.groups.get(&topic[..end]));
+        let state = self.lock();
+        let candidates = topic.match_indices('-').filter_map(|(end, _)| state.groups.get(&topic[..end]));
         candidates.flat_map(Teams::groups).any(Group::awaits_assignment)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Led> {
-        self.led.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, LeaderState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lead(&self, node: &NodeHandle) -> Result<MutexGuard<'_, Led>, Code> {
-        let (term, led) = (led_term(node).ok_or(Code::NotCoordinator)?, self.lock());
-        if led.term == Some(term) { Ok(led) } else { Err(Code::CoordinatorLoadInProgress) }
+    fn lead(&self, node: &NodeHandle) -> Result<MutexGuard<'_, LeaderState>, Code> {
+        let term = led_term(node).ok_or(Code::NotCoordinator)?;
+        let state = self.lock();
+        if state.term == Some(term) { Ok(state) } else { Err(Code::CoordinatorLoadInProgress) }
     }
 }
 
@@ -99,14 +107,16 @@ impl Session {
         if !is_group_name(name) {
             return Err(Code::InvalidGroupId);
         }
-        let mut led = coordinator.lead(node)?;
-        let teams = led.groups.entry(name.to_owned()).or_default();
+
+        let mut state = coordinator.lead(node)?;
+        let teams = state.groups.entry(name.to_owned()).or_default();
         let result = act(teams, now_ms(node));
+
         if teams.groups().any(|group| group.is_dirty() || !group.is_stable()) {
             coordinator.changed.notify_one();
         }
         if teams.groups().next().is_none() {
-            led.groups.remove(name);
+            state.groups.remove(name);
         }
         result
     }
@@ -123,13 +133,19 @@ impl Session {
 
     /// The memory that the caller may add to its group `name`.
     pub(crate) fn room(&self, name: &str) -> Room {
-        let (led, caller) = (self.port.coordinator.lock(), &self.service.caller);
-        let (mut all, mut own) = (0, 0);
-        for group in led.groups.values().flat_map(Teams::groups) {
+        let state = self.port.coordinator.lock();
+        let caller = &self.service.caller;
+        let mut all = 0;
+        let mut own = 0;
+        for group in state.groups.values().flat_map(Teams::groups) {
             let size = group.bytes();
-            (all, own) = (all + size, own + if group.owner.0 == *caller.name { size } else { 0 });
+            all += size;
+            if group.owner.name == *caller.name {
+                own += size;
+            }
         }
-        let size = led.groups.get(name).map_or(0, |teams| teams.own_bytes(caller));
+
+        let size = state.groups.get(name).map_or(0, |teams| teams.own_bytes(caller));
         let left = |factor: usize| {
             let limits = [(BYTES_MAX, all), (BYTES_MAX / 4 * 3, own), (GROUP_BYTES_MAX, size)];
             limits.into_iter().map(|(limit, used)| (factor * limit).saturating_sub(used)).min().unwrap_or(0)
@@ -144,13 +160,13 @@ impl Session {
 
     /// The name, protocol type and state of each consumer group that has members and is visible to
     /// the caller.
-    pub(crate) fn active_groups(&self) -> Result<BTreeMap<String, (String, &'static str)>, Code> {
-        let led = self.port.coordinator.lead(&self.port.node)?;
+    pub(crate) fn active_groups(&self) -> Result<BTreeMap<String, GroupSummary>, Code> {
+        let state = self.port.coordinator.lead(&self.port.node)?;
         let active = |(name, teams): (&String, &Teams)| {
             let group = teams.groups().find(|group| is_visible(group, &self.service.caller))?;
-            Some((name.clone(), (group.protocol_type.clone(), group.state_name())))
+            Some((name.clone(), GroupSummary { protocol_type: group.protocol_type.clone(), state: group.state_name() }))
         };
-        Ok(led.groups.iter().filter_map(active).collect())
+        Ok(state.groups.iter().filter_map(active).collect())
     }
 }
 
@@ -172,22 +188,27 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
         let term = led_term(node);
         if coordinator.lock().term != term {
             // Dropping the groups answers their waiting members with `NOT_COORDINATOR`.
-            *coordinator.lock() = Led::default();
+            *coordinator.lock() = LeaderState::default();
             if let Some(groups) = load(node, term).await {
-                *coordinator.lock() = Led { term, groups, warned_ms: None };
+                *coordinator.lock() = LeaderState { term, groups, warned_ms: None };
             }
         }
+
         let mut writes = Vec::new();
         for (name, teams) in &mut coordinator.lock().groups {
-            teams.groups_mut().for_each(|group| group.tick(now_ms(node)));
-            let changed = teams.groups().find(|group| group.is_dirty());
-            writes.extend(changed.map(|changed| store(&port, name.clone(), teams, changed)));
+            for group in teams.groups_mut() {
+                group.tick(now_ms(node));
+            }
+            if let Some(changed) = teams.groups().find(|group| group.is_dirty()) {
+                writes.push(store(&port, name.clone(), teams, changed));
+            }
         }
         join_all(writes).await;
+
         let is_busy = {
-            let mut led = coordinator.lock();
-            led.groups.retain(|_, teams| teams.remove_idle());
-            !led.groups.is_empty() || led.term != term
+            let mut state = coordinator.lock();
+            state.groups.retain(|_, teams| teams.remove_idle());
+            !state.groups.is_empty() || state.term != term
         };
         tokio::select! {
             () = coordinator.changed.notified() => {}
@@ -210,7 +231,8 @@ async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Te
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
     let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
     let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();
-    let service = port.node.admit(Caller::new(changed.owner.0.as_str(), Role::Read));
+    let service = port.node.admit(Caller::new(changed.owner.name.as_str(), Role::Read));
+
     async move {
         let refusal = match change {
             None => Some("the ids of its members are too large".to_owned()),
@@ -220,15 +242,18 @@ fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) 
                 result => result.err().map(|failure| failure.message),
             },
         };
-        let (mut led, now) = (port.coordinator.lock(), now_ms(&port.node));
+
+        let mut state = port.coordinator.lock();
+        let now = now_ms(&port.node);
         if let Some(why) = &refusal
-            && led.warned_ms.is_none_or(|at| now >= at + WARN_EVERY_MS)
+            && state.warned_ms.is_none_or(|at| now >= at + WARN_EVERY_MS)
         {
-            led.warned_ms = Some(now);
+            state.warned_ms = Some(now);
             warn!(group = name, "cannot store a Kafka group, so it will rebalance if the leader changes: {why}");
         }
+
         let written = if refusal.is_some() { Written::Refused } else { Written::Stored };
-        for (group, revision) in led.groups.get_mut(&name).into_iter().flat_map(Teams::groups_mut).zip(revisions) {
+        for (group, revision) in state.groups.get_mut(&name).into_iter().flat_map(Teams::groups_mut).zip(revisions) {
             group.on_written(revision, written, now);
         }
     }

@@ -46,7 +46,8 @@ fn gzip(records: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 fn snappy(records: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut out, mut encoder) = ([XERIAL_MAGIC, &[0, 0, 0, 1, 0, 0, 0, 1]].concat(), snap::raw::Encoder::new());
+    let mut out = [XERIAL_MAGIC, &[0, 0, 0, 1, 0, 0, 0, 1]].concat();
+    let mut encoder = snap::raw::Encoder::new();
     for block in records.chunks(XERIAL_BLOCK_BYTES) {
         let block = encoder.compress_vec(block)?;
         out.extend((block.len() as u32).to_be_bytes());

@@ -40,9 +40,16 @@ struct State {
     /// Requests on connections up to this serial number are refused, because the previous requests
     /// of those connections were forgotten.
     forgotten: u64,
-    /// The previous request of each producer, by producer and API key. The value holds two serial
-    /// numbers: the connection that carried the request, and the newest connection at that time.
-    previous: HashMap<(ProducerEpoch, i16), (u64, u64)>,
+    /// The previous request of each producer, by producer and API key.
+    previous: HashMap<(ProducerEpoch, i16), PreviousRequest>,
+}
+
+#[derive(Debug)]
+struct PreviousRequest {
+    /// Serial number of the connection that carried the request.
+    connection: u64,
+    /// Serial number of the newest connection when the request arrived.
+    newest: u64,
 }
 
 impl EndOrder {
@@ -64,16 +71,22 @@ impl EndOrder {
     /// # Errors
     /// The request may be outdated. Closing its connection makes a waiting client repeat it.
     pub(crate) fn admit(&self, on: Accepted, term: u64, api: Api, producer: ProducerEpoch) -> io::Result<()> {
-        let (mut state, key) = (self.lock(), (producer, api as i16));
-        let is_in_order = |&(connection, newest): &(u64, u64)| on.number == connection || on.number > newest;
-        if on.term != Some(term) || !state.previous.get(&key).map_or(on.number > state.forgotten, is_in_order) {
+        let mut state = self.lock();
+        let key = (producer, api as i16);
+        let is_in_order = match state.previous.get(&key) {
+            Some(previous) => on.number == previous.connection || on.number > previous.newest,
+            None => on.number > state.forgotten,
+        };
+        if on.term != Some(term) || !is_in_order {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "a later request may have replaced this one"));
         }
+
         if state.previous.len() >= PREVIOUS_MAX {
-            (state.previous, state.forgotten) = (HashMap::new(), state.newest);
+            state.previous = HashMap::new();
+            state.forgotten = state.newest;
         }
         let newest = state.newest;
-        state.previous.insert(key, (on.number, newest));
+        state.previous.insert(key, PreviousRequest { connection: on.number, newest });
         Ok(())
     }
 }

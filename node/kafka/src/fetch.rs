@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::deflate::codec_of;
 use super::errors::{Code, Error};
-use super::fill::{Answer, Outcome, PartitionReader};
+use super::fill::{Answer, Outcome, PartitionKey, PartitionReader};
 use super::produce::DELETED_MAX;
 use super::session::{Lookup, Session};
 use super::settings::clock;
@@ -74,8 +74,11 @@ impl<'a> Topic<'a> {
     fn read(from: &mut Reader<'a>) -> Decoded<Topic<'a>> {
         let key = if from.version >= 13 { Key::Id(TopicId::read(from)?, None) } else { Key::Name(from.string()?) };
         let partitions = from.array(|from| {
-            let (number, _leader_epoch, offset) = (from.i32()?, from.since(9, Reader::i32)?, from.i64()?);
-            let (_last_epoch, _start) = (from.since(12, Reader::i32)?, from.since(5, Reader::i64)?);
+            let number = from.i32()?;
+            let _leader_epoch = from.since(9, Reader::i32)?;
+            let offset = from.i64()?;
+            let _last_epoch = from.since(12, Reader::i32)?;
+            let _start = from.since(5, Reader::i64)?;
             Ok((number, Wanted { offset: offset.cast_unsigned(), max_bytes: size(from.i32()?) }))
         })?;
         Ok(Topic { key, partitions, failed: None })
@@ -124,41 +127,77 @@ struct Wanted {
     max_bytes: usize,
 }
 
+/// A requested partition that has been looked up, but has no reader yet.
+#[derive(Debug)]
+struct Unopened {
+    /// The partition's position in the request.
+    index: usize,
+    key: PartitionKey,
+    wanted: Wanted,
+    partition: Partition,
+}
+
 impl Readers {
     pub(crate) async fn fetch(&mut self, session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-        let (_replica, wait_ms, min_bytes, max_bytes) =
-            (from.i32()?, from.i32()?, size(from.i32()?), size(from.i32()?));
+        let _replica = from.i32()?;
+        let wait_ms = from.i32()?;
+        let min_bytes = size(from.i32()?);
+        let max_bytes = size(from.i32()?);
         let is_read_committed = from.bool()?;
         let (_session_id, epoch) = from.since(7, |from| Ok((from.i32()?, from.i32()?)))?.unwrap_or_default();
         let mut topics = from.array(Topic::read)?;
         let rack = from.since(11, read_rack)?.filter(|rack| !rack.is_empty());
+
         // The epochs 0 and -1 ask for a full fetch, whatever session they name.
         if !matches!(epoch, 0 | -1) {
             to.i32(0).i16(Code::FetchSessionIdNotFound as i16).i32(0).len(0);
             return Ok(());
         }
+
         let now = Instant::now();
         let deadline = now + Duration::from_millis(wait_ms.clamp(0, WAIT_MS_MAX) as u64);
         let reads = self.reads.take().unwrap_or_else(|| session.service.node.stream_reads());
         if let Some(mut ahead) = self.ahead.take() {
             self.keep(ahead.result().await.unwrap_or_default());
         }
+
         let mut lookup = session.lookup();
         self.find_names(session, &mut lookup, &mut topics).await;
-        let readers = self.readers((session, &mut lookup), &reads, &topics, max_bytes).await;
+        let readers = self.readers(session, &mut lookup, &reads, &topics, max_bytes).await;
         let kept = readers.iter().flatten().filter(|reader| reader.kept.is_some()).count();
         let mut answer = Answer::new(readers, max_bytes.min(ANSWER_BYTES_MAX + kept * PARTITION_BYTES));
 
         // A consumer that is sent to a node in its own zone gets no records here.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
-        // The first fill finds offsets that are out of range. Only the leader may report those: a
-        // consumer that hears it from a follower returns to the leader.
+        // The first fill finds offsets that are out of range. Only the leader may report them: a
+        // consumer that gets that error from a follower returns to the leader.
         let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
         answer = gather(&reads, answer, min_bytes, deadline).await;
 
-        let (bytes, mut readers) = (answer.bytes, answer.readers.iter_mut());
-        to.reserve(bytes + readers.len() * 64);
-        to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).array(&topics, |to, topic| {
+        self.write_response(to, &topics, &mut answer, is_read_committed, read_replica, now);
+
+        self.maybe_sweep(now);
+        if read_replica.is_none() {
+            self.read_ahead_or_keep(&reads, answer);
+        }
+        self.reads = Some(reads);
+        Ok(())
+    }
+
+    /// Encodes the response, which takes the batches out of `answer`.
+    fn write_response(
+        &mut self,
+        to: &mut Writer,
+        topics: &[Topic<'_>],
+        answer: &mut Answer,
+        is_read_committed: bool,
+        read_replica: Option<i32>,
+        now: Instant,
+    ) {
+        to.reserve(answer.bytes + answer.readers.len() * 64);
+
+        let mut readers = answer.readers.iter_mut();
+        to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).array(topics, |to, topic| {
             match topic.key {
                 Key::Name(name) => to.string(name),
                 Key::Id(id, _) => id.write(to),
@@ -169,8 +208,9 @@ impl Readers {
                 let mut lost = Err(Code::NotLeaderOrFollower);
                 let reader = readers.next().unwrap_or(&mut lost);
                 if matches!(reader, Err(Code::UnknownTopicOrPartition | Code::UnknownTopicId)) {
-                    self.note_deleted((topic.name().to_owned(), *number), wanted.offset);
+                    self.note_deleted(topic.name(), *number, wanted.offset);
                 }
+
                 let (first, end) = reader.as_ref().map_or((-1, -1), |reader| reader.bounds());
                 // A stream has only committed records, so its last stable offset is its end.
                 to.i32(*number).code(reader).i64(end).i64(end).since(5, |to| to.i64(first));
@@ -184,25 +224,20 @@ impl Readers {
                 to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now, version)))
             })
         });
-        self.maybe_sweep(now);
-        if read_replica.is_none() {
-            self.read_ahead_or_keep(&reads, answer);
-        }
-        self.reads = Some(reads);
-        Ok(())
     }
 
     /// Resolves the topic ids of a request to names. Topics with an open reader need no lookup; the
     /// others are looked up in a single call to the protocol thread.
     async fn find_names(&mut self, session: &Session, lookup: &mut Lookup<'_>, topics: &mut [Topic<'_>]) {
-        let (mut ids, mut unknown) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut unknown = Vec::new();
         for Topic { key, partitions, failed } in topics {
             let Key::Id(id, name) = key else { continue };
             *name = self.names.get(id).cloned();
             let mut open = name.as_ref().and_then(|name| self.open.get_mut(name));
             let mut is_alive = |number: &i32| {
                 let reader = open.as_mut().and_then(|open| open.get_mut(number));
-                reader.is_some_and(|reader| reader.topic == id.stream() && reader.refresh())
+                reader.is_some_and(|reader| reader.topic_id == id.stream() && reader.refresh())
             };
             if !partitions.iter().any(|(number, _)| is_alive(number)) {
                 ids.push(*id);
@@ -212,6 +247,7 @@ impl Readers {
         if ids.is_empty() {
             return;
         }
+
         for ((found, id), (name, failed)) in session.topics_by_id(lookup, &ids).await.into_iter().zip(ids).zip(unknown)
         {
             match found {
@@ -230,25 +266,29 @@ impl Readers {
     /// continues at the requested offset; otherwise a new reader is opened.
     async fn readers(
         &mut self,
-        (session, lookup): (&Session, &mut Lookup<'_>),
+        session: &Session,
+        lookup: &mut Lookup<'_>,
         reads: &StreamReads,
         topics: &[Topic<'_>],
         max_bytes: usize,
     ) -> Vec<Result<Box<PartitionReader>, Code>> {
         let log_first = reads.first_offset().map_err(|failure| Error::of_read(failure).code);
-        let (mut readers, mut new) = (Vec::new(), Vec::new());
+        let mut readers = Vec::new();
+        let mut unopened = Vec::new();
         for asked in topics {
             if let Some(code) = asked.failed {
                 readers.extend(asked.partitions.iter().map(|_| Err(code)));
                 continue;
             }
+
             let name = asked.name();
             let (topic, mut open) = self.open.remove_entry(name).unwrap_or_else(|| (name.into(), HashMap::new()));
             for &(number, wanted) in &asked.partitions {
                 let mut reader = open.remove(&number);
                 if let Some(gone) = reader.take_if(|reader| !reader.refresh()) {
-                    self.note_deleted((topic.to_string(), number), gone.offset);
+                    self.note_deleted(&topic, number, gone.offset);
                 }
+
                 let limit = wanted.max_bytes.min(max_bytes);
                 match (log_first, reader) {
                     (Err(code), _) => readers.push(Err(code)),
@@ -257,35 +297,57 @@ impl Readers {
                         readers.push(Ok(reader));
                     }
                     _ => {
-                        let found = find(session, lookup, (&topic, number), wanted.offset).await;
-                        let found = found.map_err(Code::from).and_then(|found| asked.check(found));
-                        readers.push(Err(found.as_ref().map_or_else(|code| *code, |_| Code::NotLeaderOrFollower)));
-                        new.extend(found.map(|found| (readers.len() - 1, (Arc::clone(&topic), number), wanted, found)));
+                        let found = find(session, lookup, &topic, number, wanted.offset).await;
+                        match found.map_err(Code::from).and_then(|found| asked.check(found)) {
+                            Ok(partition) => {
+                                let key = PartitionKey { topic: Arc::clone(&topic), number };
+                                unopened.push(Unopened { index: readers.len(), key, wanted, partition });
+                                // This error remains if the reader cannot be opened.
+                                readers.push(Err(Code::NotLeaderOrFollower));
+                            }
+                            Err(code) => readers.push(Err(code)),
+                        }
                     }
                 }
             }
             self.open.insert(topic, open);
         }
-        if new.is_empty() {
-            return readers;
-        }
-        let streams = new.iter().map(|(.., partition)| Arc::clone(&partition.stream)).collect();
-        let followed = session.service.follow_partitions(streams).await.unwrap_or_default();
-        for ((at, key, wanted, partition), followed) in new.into_iter().zip(followed) {
-            session.port.coordinator.first_commits.on_fetch(&partition.stream, wanted.offset);
-            let was_deleted =
-                !self.deleted.is_empty() && self.deleted.remove(&(key.0.to_string(), key.1)) == Some(wanted.offset);
-            let clock = clock(partition.topic.settings());
-            let mut reader = Box::new(PartitionReader::new(key, (partition.stream, followed), wanted.offset, clock));
-            (reader.topic, reader.max_bytes) = (partition.topic.info.id, wanted.max_bytes.min(max_bytes));
-            reader.kept = session.port.open_partitions.try_one(&session.service.caller.name);
-            (reader.is_of_deleted_topic, reader.codec) = (was_deleted, codec_of(partition.topic.settings()));
-            readers[at] = if reader.refresh() { Ok(reader) } else { Err(Code::UnknownTopicOrPartition) };
+
+        if !unopened.is_empty() {
+            self.open_readers(session, unopened, max_bytes, &mut readers).await;
         }
         readers
     }
 
-    fn note_deleted(&mut self, key: (String, i32), offset: u64) {
+    /// Opens a reader for each of the `unopened` partitions, at its position in `readers`.
+    async fn open_readers(
+        &mut self,
+        session: &Session,
+        unopened: Vec<Unopened>,
+        max_bytes: usize,
+        readers: &mut [Result<Box<PartitionReader>, Code>],
+    ) {
+        let streams = unopened.iter().map(|unopened| Arc::clone(&unopened.partition.stream)).collect();
+        let followed = session.service.follow_partitions(streams).await.unwrap_or_default();
+
+        for (Unopened { index, key, wanted, partition }, followed) in unopened.into_iter().zip(followed) {
+            session.port.coordinator.first_commits.on_fetch(&partition.stream, wanted.offset);
+            let was_deleted = !self.deleted.is_empty()
+                && self.deleted.remove(&(key.topic.to_string(), key.number)) == Some(wanted.offset);
+
+            let clock = clock(partition.topic.settings());
+            let mut reader = Box::new(PartitionReader::new(key, partition.stream, followed, wanted.offset, clock));
+            reader.topic_id = partition.topic.info.id;
+            reader.max_bytes = wanted.max_bytes.min(max_bytes);
+            reader.kept = session.port.open_partitions.try_one(&session.service.caller.name);
+            reader.is_of_deleted_topic = was_deleted;
+            reader.codec = codec_of(partition.topic.settings());
+            readers[index] = if reader.refresh() { Ok(reader) } else { Err(Code::UnknownTopicOrPartition) };
+        }
+    }
+
+    fn note_deleted(&mut self, topic: &str, number: i32, offset: u64) {
+        let key = (topic.to_owned(), number);
         if self.deleted.len() >= DELETED_MAX && !self.deleted.contains_key(&key) {
             self.deleted.clear();
         }
@@ -314,9 +376,9 @@ impl Readers {
     /// limit on open partitions.
     fn keep(&mut self, answer: Answer) {
         let mut readers = answer.readers.into_iter().flatten().filter(|reader| reader.kept.is_some()).peekable();
-        while let Some(topic) = readers.peek().map(|reader| Arc::clone(&reader.key.0)) {
-            let of_topic = std::iter::from_fn(|| readers.next_if(|reader| Arc::ptr_eq(&reader.key.0, &topic)));
-            self.open.entry(Arc::clone(&topic)).or_default().extend(of_topic.map(|reader| (reader.key.1, reader)));
+        while let Some(topic) = readers.peek().map(|reader| Arc::clone(&reader.key.topic)) {
+            let of_topic = std::iter::from_fn(|| readers.next_if(|reader| Arc::ptr_eq(&reader.key.topic, &topic)));
+            self.open.entry(Arc::clone(&topic)).or_default().extend(of_topic.map(|reader| (reader.key.number, reader)));
         }
     }
 
@@ -337,7 +399,8 @@ impl Readers {
 async fn find(
     session: &Session,
     lookup: &mut Lookup<'_>,
-    (topic, number): (&str, i32),
+    topic: &str,
+    number: i32,
     offset: u64,
 ) -> Result<Partition, Error> {
     let mut partition = lookup.find(topic, number, Access::Read).await?;
@@ -357,9 +420,12 @@ async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadl
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // If the response was prepared by a read-ahead, send it without adding records, so that the
     // next read-ahead can start.
-    if answer.bytes >= READ_AHEAD_BYTES_MIN.max(min_bytes) && answer.readers.iter().flatten().all(|it| it.is_open()) {
+    if answer.bytes >= READ_AHEAD_BYTES_MIN.max(min_bytes)
+        && answer.readers.iter().flatten().all(|reader| reader.is_open())
+    {
         return answer;
     }
+
     loop {
         let bucket_answered = reads.bucket_answered();
         let outcome = match answer.reads_from() {
@@ -374,6 +440,7 @@ async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadl
         if outcome == Outcome::Ready || answer.bytes >= min_bytes || answer.readers.is_empty() {
             return answer;
         }
+
         let awaits_bucket = answer.readers.iter().flatten().any(|reader| reader.awaits_bucket);
         let changes = answer.readers.iter_mut().flatten().map(|reader| Box::pin(reader.changed()));
         let has_news = tokio::select! {

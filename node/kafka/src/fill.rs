@@ -5,8 +5,8 @@
 //! served in rounds, which may span several fetches: a partition that has used its quota waits
 //! until all other partitions have used their quotas or have no more records.
 //!
-//! Filling never waits for the bucket. It starts the requests of all partitions, and skips those
-//! partitions until a later call.
+//! Filling never waits for the bucket. It starts a request for each partition that needs the
+//! bucket, and skips that partition until a later call.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -94,7 +94,9 @@ impl Answer {
     pub(crate) fn fill_ahead(&mut self, reads: &StreamReads) {
         self.needs_one = false;
         self.fill(reads);
-        self.readers.iter_mut().flatten().for_each(|reader| reader.batch.seal());
+        for reader in self.readers.iter_mut().flatten() {
+            reader.batch.seal();
+        }
     }
 
     /// Adds as many of the available records to the fetch response as fit.
@@ -103,7 +105,8 @@ impl Answer {
     }
 
     fn fill_rounds(&mut self, reads: &StreamReads) -> Outcome {
-        let (entries, mut outcome) = (&mut reads.entries(), Outcome::AtEnd);
+        let entries = &mut reads.entries();
+        let mut outcome = Outcome::AtEnd;
         for slot in &mut self.readers {
             if let Ok(reader) = slot
                 && let Err(code) = reader.maybe_open(reads, entries)
@@ -118,6 +121,7 @@ impl Answer {
                 Err(_) => outcome = Outcome::Ready,
             }
         }
+
         while self.fill_round(reads, entries, &mut outcome) == Full::No {
             let mut is_waiting = false;
             for reader in self.readers.iter_mut().flatten() {
@@ -134,13 +138,15 @@ impl Answer {
     /// Reads records until the fetch response is full, or until the current round of per-partition
     /// quotas ends.
     fn fill_round(&mut self, reads: &StreamReads, entries: &mut Entries<'_>, outcome: &mut Outcome) -> Full {
-        let (mut merge, mut appends, share) =
-            (Merge::default(), Vec::new(), ROUND_BYTES.min(self.max_bytes / 2).max(1));
+        let mut merge = Merge::default();
+        let mut appends = Vec::new();
+        let quota = ROUND_BYTES.min(self.max_bytes / 2).max(1);
         for number in 0..self.readers.len() {
-            if self.serve(number, share, &mut merge, outcome) == Full::Answer {
+            if self.serve(number, quota, &mut merge, outcome) == Full::Answer {
                 return Full::Answer;
             }
         }
+
         while let Some((number, turn)) = merge.pop() {
             let Ok(reader) = &mut self.readers[number] else { continue };
             let Some(cursor) = &mut reader.cursor else { continue };
@@ -148,18 +154,20 @@ impl Answer {
                 Ok(Merged::Nothing) => continue,
                 Ok(Merged::Read { .. }) => {
                     reader.rest.extend(appends.drain(..));
-                    if self.serve(number, share, &mut merge, outcome) == Full::Answer {
+                    if self.serve(number, quota, &mut merge, outcome) == Full::Answer {
                         return Full::Answer;
                     }
                     continue;
                 }
                 Ok(Merged::Trimmed { .. }) => Code::OffsetOutOfRange,
                 Err(RecordReadError::Bucket(ObjectFault::Pending)) => {
-                    (reader.is_full, reader.awaits_bucket) = (true, true);
+                    reader.is_full = true;
+                    reader.awaits_bucket = true;
                     continue;
                 }
                 Err(error) => code_of(reads, &error),
             };
+
             appends.clear();
             *outcome = Outcome::Ready;
             if reader.batch.len() == 0 {
@@ -167,7 +175,8 @@ impl Answer {
             } else {
                 // Send the records read so far. The next fetch opens a new reader, which hits the
                 // error again.
-                (reader.is_full, reader.is_broken) = (true, true);
+                reader.is_full = true;
+                reader.is_broken = true;
             }
         }
         Full::No
@@ -175,22 +184,27 @@ impl Answer {
 
     /// Moves the records that were read for partition `number` into that partition's batch. Adds
     /// the partition to `merge` if its batch has room for more records.
-    fn serve(&mut self, number: usize, share: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
+    fn serve(&mut self, number: usize, quota: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
         let Ok(reader) = &mut self.readers[number] else { return Full::No };
-        if reader.is_full || reader.round_bytes >= share {
+        if reader.is_full || reader.round_bytes >= quota {
             return Full::No;
         }
+
         let before = reader.batch.len();
         let full = reader.convert(self.max_bytes.saturating_sub(self.bytes), self.needs_one && self.bytes == 0);
         self.bytes += reader.batch.len() - before;
         reader.round_bytes += reader.batch.len() - before;
+
         match (&full, &reader.cursor) {
-            (Full::No, Some(cursor)) if reader.round_bytes < share => merge.add(number, cursor, &reader.stream),
+            (Full::No, Some(cursor)) if reader.round_bytes < quota => merge.add(number, cursor, &reader.stream),
             // A record that exceeds the partition's size limit can be sent only as the first record
             // of a response. Keep the current round open for that record, so that the other
             // partitions use up their quotas.
             (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
-            (Full::Partition, _) => (reader.is_full, *outcome) = (true, Outcome::Ready),
+            (Full::Partition, _) => {
+                reader.is_full = true;
+                *outcome = Outcome::Ready;
+            }
             _ => {}
         }
         full
@@ -201,13 +215,18 @@ fn code_of(reads: &StreamReads, error: &RecordReadError) -> Code {
     Error::of_read(reads.failure(error)).code
 }
 
+#[derive(Debug)]
+pub(crate) struct PartitionKey {
+    pub(crate) topic: Arc<str>,
+    pub(crate) number: i32,
+}
+
 /// A consumer's position in one partition.
 #[derive(Debug)]
 pub(crate) struct PartitionReader {
-    /// The topic's name and the partition number.
-    pub(crate) key: (Arc<str>, i32),
+    pub(crate) key: PartitionKey,
     /// The id of the topic's stream.
-    pub(crate) topic: u64,
+    pub(crate) topic_id: u64,
     followed: Following,
     stream: Arc<Stream>,
     /// The stream cursor; opened lazily by the first read.
@@ -220,9 +239,11 @@ pub(crate) struct PartitionReader {
     batch: BatchBuilder,
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
-    /// The first offsets of the log and of the partition when the cursor was opened. The
-    /// partition's first offset depends on the log's first offset.
-    first_offsets: (u64, u64),
+    /// The log's first offset when the cursor was opened, or when this reader last held no records.
+    log_first: u64,
+    /// The partition's first offset when the cursor was opened. It depends on the log's first
+    /// offset.
+    partition_first: u64,
     pub(crate) max_bytes: usize,
     /// The topic's compression codec at the time when this reader was opened.
     pub(crate) codec: i16,
@@ -247,15 +268,10 @@ pub(crate) struct PartitionReader {
 }
 
 impl PartitionReader {
-    pub(crate) fn new(
-        key: (Arc<str>, i32),
-        (stream, followed): (Arc<Stream>, Following),
-        offset: u64,
-        clock: Clock,
-    ) -> Self {
+    pub(crate) fn new(key: PartitionKey, stream: Arc<Stream>, followed: Following, offset: u64, clock: Clock) -> Self {
         PartitionReader {
             key,
-            topic: 0,
+            topic_id: 0,
             followed,
             stream,
             cursor: None,
@@ -263,7 +279,8 @@ impl PartitionReader {
             next: offset,
             batch: BatchBuilder::new(clock),
             rest: VecDeque::new(),
-            first_offsets: (0, 0),
+            log_first: 0,
+            partition_first: 0,
             max_bytes: 0,
             codec: 0,
             round_bytes: 0,
@@ -296,8 +313,7 @@ impl PartitionReader {
     /// Whether this reader can serve a fetch of up to `max_bytes` at `offset`. `log_first` is the
     /// log's first offset now.
     pub(crate) fn continues(&self, offset: u64, max_bytes: usize, log_first: u64) -> bool {
-        let may_be_trimmed =
-            offset < self.stream.first_offset() || log_first != self.first_offsets.0 && self.holds_records();
+        let may_be_trimmed = offset < self.stream.first_offset() || log_first != self.log_first && self.holds_records();
         offset == self.offset
             && self.batch.len() <= max_bytes
             && !may_be_trimmed
@@ -329,20 +345,21 @@ impl PartitionReader {
 
     /// The partition's first offset and its end offset.
     pub(crate) fn bounds(&self) -> (i64, i64) {
-        (self.stream.first_offset().max(self.first_offsets.1) as i64, self.stream.info.next_offset as i64)
+        (self.stream.first_offset().max(self.partition_first) as i64, self.stream.info.next_offset as i64)
     }
 
     /// Opens the cursor, unless that needs an answer from the bucket first.
     fn maybe_open(&mut self, reads: &StreamReads, entries: &mut Entries<'_>) -> Result<(), Code> {
         if self.cursor.is_some() {
             if !self.holds_records() {
-                self.first_offsets.0 = entries.first_offset();
+                self.log_first = entries.first_offset();
             }
             return Ok(());
         }
         if self.offset > self.stream.info.next_offset {
             return Err(Code::OffsetOutOfRange);
         }
+
         let log_first = entries.first_offset();
         let first = match StreamCursor::first_offset(entries, &self.stream) {
             // A lower bound is enough for the response's log start offset.
@@ -353,6 +370,7 @@ impl PartitionReader {
         if self.is_of_deleted_topic && self.offset > first {
             return Err(Code::OffsetOutOfRange);
         }
+
         let (cursor, begins) = match StreamCursor::open_in(entries, &self.stream, StreamStart::Offset(self.offset)) {
             Err(RecordReadError::Bucket(ObjectFault::Pending)) => return Ok(()),
             opened => opened.map_err(|error| code_of(reads, &error))?,
@@ -360,7 +378,10 @@ impl PartitionReader {
         if self.offset < begins {
             return Err(Code::OffsetOutOfRange);
         }
-        (self.cursor, self.first_offsets) = (Some(cursor), (log_first, first));
+
+        self.cursor = Some(cursor);
+        self.log_first = log_first;
+        self.partition_first = first;
         Ok(())
     }
 
@@ -371,8 +392,8 @@ impl PartitionReader {
         while let Some(append) = self.rest.front() {
             self.batch.reserve(limit.min(self.max_bytes).min(self.batch.len() + append.encoded_len()));
             for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(append.records_from(self.next)) {
-                let own = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
-                let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + own;
+                let record_bytes = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
+                let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + record_bytes;
                 if size > limit.min(self.max_bytes) && !(needs_one && self.batch.len() == 0) {
                     return if size > limit { Full::Answer } else { Full::Partition };
                 }

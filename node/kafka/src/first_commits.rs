@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::session::Session;
 
-/// Maximum number of remembered partitions. Beyond that, all are checked again.
+/// Maximum number of remembered partitions. At this limit, all of them are forgotten.
 const PARTITIONS_MAX: usize = 1 << 17;
 
 #[derive(Debug, Default)]

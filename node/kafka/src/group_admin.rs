@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, HashSet};
 use graven_net::tls::Role;
 use graven_replica::groups::table::GroupChange;
 
-use super::commits::{forget, partitions_of};
+use super::commits::{CommittedPartitions, forget, partitions_of};
+use super::coordinator::GroupSummary;
 use super::errors::Code;
 use super::metadata::NO_OPERATIONS;
 use super::session::Session;
@@ -20,7 +21,9 @@ const CLASSIC: &str = "classic";
 /// Answers `ListGroups`. Clients merge the lists of all brokers, so only the leader lists any
 /// groups.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (states, types) = (read_filter(from, 4)?, read_filter(from, 5)?);
+    let states = read_filter(from, 4)?;
+    let types = read_filter(from, 5)?;
+
     let list = async {
         let mut groups = match session.active_groups() {
             Err(Code::NotCoordinator) if session.port.node.view().borrow().leader.is_some() => {
@@ -28,16 +31,18 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
             }
             active => active.map_err(|_| Code::CoordinatorLoadInProgress)?,
         };
-        for (name, protocol_type) in session.port.node.groups().await.map_err(|it| Code::of_group(&it))? {
-            if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.0.is_empty() {
-                groups.entry(name).or_insert((protocol_type, "Empty"));
+        for (name, protocol_type) in session.port.node.groups().await.map_err(|failure| Code::of_group(&failure))? {
+            if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.topics.is_empty() {
+                groups.entry(name).or_insert(GroupSummary { protocol_type, state: "Empty" });
             }
         }
-        groups.retain(|_, (_, state)| passes(&states, state) && passes(&types, CLASSIC));
+        groups.retain(|_, group| passes(&states, group.state) && passes(&types, CLASSIC));
         Ok(groups)
     };
     let groups = list.await;
-    to.throttle_since(1).code(&groups).array(groups.unwrap_or_default(), |to, (name, (protocol_type, state))| {
+
+    to.throttle_since(1).code(&groups).array(groups.unwrap_or_default(), |to, (name, group)| {
+        let GroupSummary { protocol_type, state } = group;
         to.string(&name).string(&protocol_type).since(4, |to| to.string(state)).since(5, |to| to.string(CLASSIC))
     });
     Ok(())
@@ -59,13 +64,16 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     // Deduplicate the names, so that a request cannot repeat a large group in the response.
     let mut seen = HashSet::new();
     names.retain(|name| seen.insert(*name));
+
     let mut stored = Vec::new();
     for name in &names {
         stored.push(session.port.node.group_type((*name).to_owned()).await.unwrap_or_default());
     }
+
     to.throttle_since(1).array(names.into_iter().zip(stored), |to, (name, stored)| {
         let written = session.with_teams(name, |teams, _| {
-            let groups: Vec<&Group> = teams.groups().filter(|it| is_visible(it, &session.service.caller)).collect();
+            let groups: Vec<&Group> =
+                teams.groups().filter(|group| is_visible(group, &session.service.caller)).collect();
             if groups.is_empty() {
                 let state = if stored.is_some() { "Empty" } else { "Dead" };
                 to.i16(0).string(name).string(state).string(&stored.unwrap_or_default()).string("").len(0);
@@ -90,7 +98,9 @@ fn write_groups(to: &mut Writer, groups: &[&Group]) {
     fn protocol(group: &Group) -> &str {
         if group.is_stable() { &group.protocol } else { "" }
     }
-    let members: Vec<_> = groups.iter().flat_map(|group| group.members.iter().map(move |it| (group, it))).collect();
+
+    let members: Vec<_> =
+        groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member))).collect();
     to.string(groups[0].state_name()).string(&groups[0].protocol_type).string(protocol(groups[0]));
     to.array(members, |to, (group, member)| {
         to.string(&member.id).since(4, |to| to.nullable_string(member.instance.as_deref()));
@@ -111,14 +121,20 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
 /// Deletes a consumer group. If other teams have a group with the same name, a restricted caller
 /// deletes only its own offsets.
 async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
-    let (caller, (topics, may_see_all)) = (&session.service.caller, partitions_of(session, name).await?);
+    let caller = &session.service.caller;
+    let CommittedPartitions { topics, may_see_all } = partitions_of(session, name).await?;
     let rivals = session.with_teams(name, |teams, _| {
         let has_members = teams.groups().any(|group| is_visible(group, caller));
         if has_members { Err(Code::NonEmptyGroup) } else { Ok(teams.rivals(name, caller)) }
     })?;
-    caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
+    caller.check_role(Role::Admin).map_err(|failure| Code::of_group(&failure))?;
+
     if may_see_all && rivals.is_empty() {
-        return session.service.change_group(name, GroupChange::Delete).await.map_err(|it| Code::of_group(&it));
+        return session
+            .service
+            .change_group(name, GroupChange::Delete)
+            .await
+            .map_err(|failure| Code::of_group(&failure));
     }
     if topics.is_empty() {
         return Err(Code::GroupAuthorizationFailed);

@@ -14,7 +14,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use serde::{Deserialize, Serialize};
+use graven_replica::groups::stored::{CONSUMER, GroupOwner, Protocol, StoredGroup, StoredMember};
 use tokio::sync::oneshot;
 
 use super::errors::Code;
@@ -35,22 +35,18 @@ const OVERHEAD_BYTES: usize = 256;
 /// Delay before writing a group to the log again, after the write was refused because the disk or
 /// the replicated table of groups was full.
 const WRITE_AGAIN_MS: u64 = 5000;
-/// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
-const CONSUMER: &str = "consumer";
 
 /// The receiver of a response that may have to wait for other members' requests.
 pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
 type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 
-/// A consumer group. The serialized fields are stored in the log: see `snapshot/FORMAT.md`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// A consumer group. It is written to the log as a [`StoredGroup`].
+#[derive(Debug, Default)]
 pub(crate) struct Group {
     /// `kafka.group_initial_delay`, which the coordinator sets before each join.
-    #[serde(skip)]
     pub(crate) first_delay_ms: u64,
-    /// The group's owner: the caller name of the first member, and whether that caller has
-    /// restricted rights.
-    pub(crate) owner: (String, bool),
+    /// The caller of the first member.
+    pub(crate) owner: GroupOwner,
     generation: i32,
     pub(crate) protocol_type: String,
     /// The protocol of this generation; for consumers, the name of an assignor. It is empty during
@@ -58,12 +54,9 @@ pub(crate) struct Group {
     pub(crate) protocol: String,
     /// The members; the first is the group's leader.
     pub(crate) members: Vec<Member>,
-    #[serde(skip)]
     state: State,
     /// Member ids that were handed out but not yet used to join, each with its expiry time.
-    #[serde(skip)]
     promised: HashMap<String, u64>,
-    #[serde(skip)]
     writes: Writes,
 }
 
@@ -130,7 +123,7 @@ enum State {
     Stable,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default)]
 pub(crate) struct Member {
     pub(crate) id: String,
     /// The group instance id. Only a static member has one; such a member keeps its assignment
@@ -140,14 +133,13 @@ pub(crate) struct Member {
     pub(crate) host: String,
     pub(crate) session_ms: u64,
     pub(crate) rebalance_ms: u64,
-    /// The protocols that the member supports, in order of preference, each with its metadata.
-    pub(crate) protocols: Vec<(String, Vec<u8>)>,
+    /// The protocols that the member supports, in order of preference.
+    pub(crate) protocols: Vec<Protocol>,
     pub(crate) assignment: Vec<u8>,
     /// How long the member has been silent since its last request, summed over all Raft leaders and
     /// rounded down. Without this sum, frequent leader changes would keep a dead member from ever
     /// timing out.
     pub(crate) silent_ms: u64,
-    #[serde(skip)]
     pub(crate) session: MemberSession,
 }
 
@@ -178,12 +170,19 @@ pub(crate) struct Joined {
     pub(crate) protocol: String,
     pub(crate) leader: String,
     pub(crate) member: String,
-    /// The id, instance id and metadata of every member. This list is filled only in the response
-    /// to the group's leader.
-    pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
+    /// All members. This list is filled only in the response to the group's leader.
+    pub(crate) members: Vec<JoinedMember>,
     /// The previous member id of a static group leader that has restarted. If this is set, the
     /// leader must skip computing the assignment.
     pub(crate) predecessor: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct JoinedMember {
+    pub(crate) id: String,
+    pub(crate) instance: Option<String>,
+    /// The member's metadata for the elected protocol.
+    pub(crate) metadata: Vec<u8>,
 }
 
 /// Creates a member id. Ids can be ordered by age: they contain the Raft term and the time of
@@ -208,31 +207,42 @@ pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Optio
 impl Member {
     /// The metadata for the member's preferred protocol.
     pub(crate) fn first_metadata(&self) -> &[u8] {
-        self.protocols.first().map_or(&[], |(_, metadata)| metadata)
+        self.protocols.first().map_or(&[], |protocol| &protocol.metadata)
     }
 
-    fn to_stored(&self, detail: Detail) -> Member {
-        let protocol = |(name, metadata): &(String, Vec<u8>)| {
-            (name.clone(), if detail == Detail::Whole { metadata.clone() } else { Vec::new() })
+    fn to_stored(&self, detail: Detail) -> StoredMember {
+        let protocol = |Protocol { name, metadata }: &Protocol| Protocol {
+            name: name.clone(),
+            metadata: if detail == Detail::Whole { metadata.clone() } else { Vec::new() },
         };
-        Member {
+        StoredMember {
             id: self.id.clone(),
             instance: self.instance.clone(),
             client_id: self.client_id.clone(),
             host: self.host.clone(),
+            session_ms: self.session_ms,
+            rebalance_ms: self.rebalance_ms,
             protocols: self.protocols.iter().map(protocol).collect(),
             assignment: if detail == Detail::Members { Vec::new() } else { self.assignment.clone() },
-            session: MemberSession::default(),
-            ..*self
+            silent_ms: self.silent_ms,
         }
     }
 
+    fn resume(stored: StoredMember, now: u64) -> Member {
+        let StoredMember { id, instance, client_id, host, session_ms, rebalance_ms, protocols, assignment, silent_ms } =
+            stored;
+        let silent_before = Some(session_ms.saturating_sub(RESUMED_MS_MIN).min(silent_ms));
+        let session = MemberSession { heard: now, silent_before, ..MemberSession::default() };
+        Member { id, instance, client_id, host, session_ms, rebalance_ms, protocols, assignment, silent_ms, session }
+    }
+
     pub(crate) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
-        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| &metadata[..])
+        self.protocols.iter().find(|offered| offered.name == protocol).map(|offered| &offered.metadata[..])
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let protocols = self.protocols.iter().map(|(name, metadata)| OVERHEAD_BYTES / 4 + name.len() + metadata.len());
+        let protocols =
+            self.protocols.iter().map(|Protocol { name, metadata }| OVERHEAD_BYTES / 4 + name.len() + metadata.len());
         let texts = self.id.len() + self.client_id.len() + self.instance.as_ref().map_or(0, String::len);
         OVERHEAD_BYTES + texts + protocols.sum::<usize>() + self.assignment.len()
     }
@@ -264,31 +274,30 @@ fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
 impl Group {
     /// The copy of the group that is written to the log. It omits new members, because a new member
     /// that loses its connection may rejoin under another id.
-    pub(crate) fn to_stored(&self, detail: Detail) -> Group {
+    pub(crate) fn to_stored(&self, detail: Detail) -> StoredGroup {
         let has_assignments = matches!(self.state, State::Storing { .. } | State::Stable) && detail != Detail::Members;
         let established = self.members.iter().filter(|member| !member.session.is_new);
-        Group {
+        StoredGroup {
             owner: self.owner.clone(),
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),
             protocol: if has_assignments { self.protocol.clone() } else { String::new() },
             members: established.map(|member| member.to_stored(detail)).collect(),
-            ..Group::default()
         }
     }
 
     /// Restores a group from the log. Time without a Raft leader does not count towards session
     /// timeouts.
-    pub(crate) fn resume(mut self, now: u64) -> Group {
-        for Member { session, silent_ms, session_ms, .. } in &mut self.members {
-            let silent = session_ms.saturating_sub(RESUMED_MS_MIN).min(*silent_ms);
-            (session.heard, session.silent_before) = (now, Some(silent));
+    pub(crate) fn resume(stored: StoredGroup, now: u64) -> Group {
+        let StoredGroup { owner, generation, protocol_type, protocol, members } = stored;
+        let members = members.into_iter().map(|member| Member::resume(member, now)).collect();
+        let mut group =
+            Group { owner, generation, protocol_type, protocol, members, state: State::Stable, ..Group::default() };
+
+        if group.protocol.is_empty() {
+            group.rebalance(now);
         }
-        self.state = State::Stable;
-        if self.protocol.is_empty() {
-            self.rebalance(now);
-        }
-        self
+        group
     }
 
     /// Reserves the id of `member`, so that the client can join the group with that id later.
@@ -304,7 +313,7 @@ impl Group {
             if member.instance.is_some() { other.instance == member.instance } else { other.id == member.id }
         };
         let others = || self.members.iter().filter(|other| !is_same(other));
-        let is_common = |(name, _): &(String, _)| others().all(|other| other.metadata(name).is_some());
+        let is_common = |protocol: &Protocol| others().all(|other| other.metadata(&protocol.name).is_some());
         let is_same_type = others().next().is_none() || protocol_type == self.protocol_type;
 
         if protocol_type.is_empty() || !is_same_type || !member.protocols.iter().any(is_common) {
@@ -338,6 +347,7 @@ impl Group {
             }
             Some(_) => {}
         }
+
         protocol_type.clone_into(&mut self.protocol_type);
         member.session.heard = now;
         let joined = wait(&mut member.session.joining);
@@ -349,6 +359,7 @@ impl Group {
                 self.rebalance(now);
             }
         }
+
         self.tick(now);
         Ok(joined)
     }
@@ -359,9 +370,14 @@ impl Group {
         let member = &mut self.members[at];
         let is_restart = before.id != member.id;
         before.session.fail(if is_restart { Code::FencedInstanceId } else { Code::RebalanceInProgress });
-        (member.assignment, member.silent_ms) = (before.assignment, before.silent_ms);
-        (member.instance, member.session.is_new) = (before.instance, before.session.is_new);
-        self.writes.revision += u64::from(is_restart);
+        member.assignment = before.assignment;
+        member.silent_ms = before.silent_ms;
+        member.instance = before.instance;
+        member.session.is_new = before.session.is_new;
+        if is_restart {
+            self.writes.revision += 1;
+        }
+
         let member = &self.members[at];
         let needs_no_rebalance = match self.state {
             // Start a rebalance, because the group's leader needs all members' subscriptions, and
@@ -377,6 +393,7 @@ impl Group {
         if !needs_no_rebalance {
             return self.rebalance(now);
         }
+
         let joined = Joined { predecessor: (is_restart && at == 0).then_some(before.id), ..self.joined(at) };
         answer(&mut self.members[at].session.joining, Ok(joined));
     }
@@ -386,8 +403,10 @@ impl Group {
     }
 
     fn joined(&self, at: usize) -> Joined {
-        let describe = |it: &Member| {
-            (it.id.clone(), it.instance.clone(), it.metadata(&self.protocol).unwrap_or_default().to_vec())
+        let describe = |member: &Member| JoinedMember {
+            id: member.id.clone(),
+            instance: member.instance.clone(),
+            metadata: member.metadata(&self.protocol).unwrap_or_default().to_vec(),
         };
         Joined {
             generation: self.generation,
@@ -412,6 +431,7 @@ impl Group {
         self.heartbeat(claim, now)?;
         let at = self.find(claim)?;
         let assigned = wait(&mut self.members[at].session.syncing);
+
         match self.state {
             State::Syncing { .. } if at == 0 => {
                 let assignment = |member: &Member| assignments.get(&*member.id).copied().unwrap_or_default();
@@ -420,6 +440,7 @@ impl Group {
                     self.members[at].session.syncing = None;
                     return Err(Code::GroupMaxSizeReached);
                 }
+
                 for member in &mut self.members {
                     member.assignment = assignment(member).to_vec();
                 }
@@ -471,7 +492,8 @@ impl Group {
             return Err(Code::IllegalGeneration);
         }
         let session = &mut self.members[at].session;
-        (session.heard, session.silent_before) = (now, None);
+        session.heard = now;
+        session.silent_before = None;
         Ok(())
     }
 
@@ -484,6 +506,7 @@ impl Group {
             Some(at) => at,
             None => self.find(claim)?,
         };
+
         self.members.remove(at).session.fail(Code::UnknownMemberId);
         self.note_removal(now);
         self.tick(now);
@@ -496,15 +519,32 @@ impl Group {
         if self.writes.retry_at.take_if(|at| now >= *at).is_some() {
             self.writes.revision += 1;
         }
-        let is_late =
-            matches!(self.state, State::Joining { deadline, .. } | State::Syncing { deadline } if now >= deadline);
+
+        self.update_silence(now);
+        self.remove_timed_out(now);
+        self.maybe_begin_generation(now);
+    }
+
+    /// Updates each member's [`Member::silent_ms`]. A change must be written to the log.
+    fn update_silence(&mut self, now: u64) {
         for Member { session, silent_ms, .. } in &mut self.members {
             let silent = session.silent_before.map_or(0, |before| before + now.saturating_sub(session.heard));
             let rounded = silent - silent % SILENCE_STEP_MS;
-            self.writes.revision += u64::from(std::mem::replace(silent_ms, rounded) != rounded);
+            if *silent_ms != rounded {
+                *silent_ms = rounded;
+                self.writes.revision += 1;
+            }
         }
-        let (before, is_joining) = (self.members.len(), matches!(self.state, State::Joining { .. }));
+    }
+
+    /// Removes the members whose session has timed out, or who have missed a rebalance.
+    fn remove_timed_out(&mut self, now: u64) {
+        let is_late =
+            matches!(self.state, State::Joining { deadline, .. } | State::Syncing { deadline } if now >= deadline);
+        let is_joining = matches!(self.state, State::Joining { .. });
         let is_consumer = self.protocol_type == CONSUMER;
+
+        let before = self.members.len();
         self.members.retain(|member| {
             let session = &member.session;
             let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + member.session_ms;
@@ -517,7 +557,6 @@ impl Group {
         if self.members.len() < before {
             self.note_removal(now);
         }
-        self.maybe_begin_generation(now);
     }
 
     /// Ends the state `Joining` once all members have joined, or the rebalance timeout has expired.
@@ -561,6 +600,7 @@ impl Group {
                 State::Joining { not_before: 0, deadline: self.deadline(now) }
             }
         };
+
         for member in self.members.iter_mut().filter(|member| member.session.syncing.is_some()) {
             member.session.heard = now;
             answer(&mut member.session.syncing, Err(Code::RebalanceInProgress));
@@ -579,11 +619,14 @@ impl Group {
             self.writes.revision += 1;
             return;
         }
+
         self.state = State::Syncing { deadline: self.deadline(now) };
         for at in 0..self.members.len() {
-            let (joined, session) = (self.joined(at), &mut self.members[at].session);
+            let joined = self.joined(at);
+            let session = &mut self.members[at].session;
             if session.joining.is_some() {
-                (session.heard, session.is_new) = (now, false);
+                session.heard = now;
+                session.is_new = false;
                 answer(&mut session.joining, Ok(joined));
             }
         }
@@ -592,13 +635,15 @@ impl Group {
     /// Chooses the group's protocol. Each member votes for its most preferred protocol among those
     /// that all members support. The group leader's order of preference breaks ties.
     fn elect_protocol(&self) -> Option<String> {
-        let names = self.members.first()?.protocols.iter().map(|(name, _)| name);
+        let names = self.members.first()?.protocols.iter().map(|protocol| &protocol.name);
         let common: Vec<&String> =
-            names.filter(|name| self.members.iter().all(|it| it.metadata(name).is_some())).collect();
+            names.filter(|name| self.members.iter().all(|member| member.metadata(name).is_some())).collect();
         let votes: Vec<&String> = self
             .members
             .iter()
-            .filter_map(|it| it.protocols.iter().map(|(name, _)| name).find(|name| common.contains(name)))
+            .filter_map(|member| {
+                member.protocols.iter().map(|protocol| &protocol.name).find(|name| common.contains(name))
+            })
             .collect();
         common.into_iter().rev().max_by_key(|name| votes.iter().filter(|vote| *vote == name).count()).cloned()
     }
@@ -658,6 +703,7 @@ impl Group {
             return self.members.iter().position(|member| member.id == claim.member).ok_or(Code::UnknownMemberId);
         }
         let at = self.instance(claim.instance).ok_or(Code::UnknownMemberId)?;
+
         let id = &self.members[at].id;
         if id == claim.member {
             Ok(at)

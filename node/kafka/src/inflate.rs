@@ -76,10 +76,12 @@ fn zstd_frame(rest: &mut &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<(
     let len = zstd_safe::find_frame_compressed_size(rest).map_err(failed)?;
     let (frame, after) = rest.split_at_checked(len).ok_or(io::ErrorKind::UnexpectedEof)?;
     *rest = after;
+
     let start = out.len();
     let declared = zstd_safe::get_frame_content_size(frame).ok().flatten();
     let room = declared.map_or(Ok(limit - start), usize::try_from).ok().filter(|room| *room <= limit - start);
     out.reserve(room.ok_or(io::ErrorKind::FileTooLarge)?);
+
     let mut target = io::Cursor::new(&mut *out);
     target.set_position(start as u64);
     match ZSTD_CONTEXT.with_borrow_mut(|context| context.decompress(&mut target, frame)) {
@@ -104,7 +106,8 @@ fn snappy(bytes: &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
 }
 
 fn snappy_block(block: &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
-    let (start, len) = (out.len(), snap::raw::decompress_len(block)?);
+    let start = out.len();
+    let len = snap::raw::decompress_len(block)?;
     if len > limit - start {
         return Err(io::ErrorKind::FileTooLarge.into());
     }

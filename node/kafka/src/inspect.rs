@@ -37,13 +37,15 @@ struct DiskSpace {
 }
 
 pub(crate) async fn cluster(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (has_operations, endpoints) = (from.bool()?, from.since(1, Reader::i8)?.unwrap_or(BROKERS));
+    let has_operations = from.bool()?;
+    let endpoints = from.since(1, Reader::i8)?.unwrap_or(BROKERS);
     if endpoints != BROKERS {
         let code = if endpoints == CONTROLLERS { Code::MismatchedEndpointType } else { Code::UnsupportedEndpointType };
         to.throttle_since(0).error(&Err::<(), _>(code.because("graven has only the endpoints of brokers")));
         to.i8(BROKERS).string("").i32(-1).len(0).i32(NO_OPERATIONS);
         return Ok(());
     }
+
     let node = &session.port.node;
     let cluster = session.port.brokers.cluster(node).await;
     to.throttle_since(0).error(&Ok(())).since(1, |to| to.i8(BROKERS));
@@ -57,7 +59,11 @@ pub(crate) async fn cluster(session: &Session, from: &mut Reader<'_>, to: &mut W
 
 /// The caller's rights to the cluster, with one bit for each of Kafka's ACL operations.
 fn operations(session: &Session) -> i32 {
-    let (create, describe, describe_configs, idempotent_write) = (1 << 5, 1 << 8, 1 << 10, 1 << 12);
+    let create = 1 << 5;
+    let describe = 1 << 8;
+    let describe_configs = 1 << 10;
+    let idempotent_write = 1 << 12;
+
     let writes = match (session.service.may_write(), &session.service.caller.scope) {
         (Err(_), _) => 0,
         (Ok(()), Some(_)) => idempotent_write,
@@ -68,7 +74,8 @@ fn operations(session: &Session) -> i32 {
 
 /// Reports the Raft log as Kafka's metadata log: terms are epochs, and indexes are offsets.
 pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (topics, node) = (from.topics(|_| Ok(()))?, &session.port.node);
+    let topics = from.topics(|_| Ok(()))?;
+    let node = &session.port.node;
     // Only partition 0 of Kafka's metadata topic exists. A request for anything else gets errors,
     // so that a request cannot make the response repeat the list of nodes.
     if topics != [(METADATA_TOPIC, vec![(0, ())])] {
@@ -76,16 +83,19 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             .topics(topics, |to, ()| to.i16(Code::UnknownTopicOrPartition as i16).i32(0).i32(0).i64(0).len(0).len(0));
         return Ok(());
     }
+
     await_leader(node).await;
     let status = session.port.inspections.status.get((), FRESH, async { Arc::new(node.cluster_status().await) }).await;
-    let leader = status.nodes.iter().find(|it| Some(&it.name) == status.leader.as_ref());
+    let leader = status.nodes.iter().find(|member| Some(&member.name) == status.leader.as_ref());
     let number = |number: Option<u64>| number.map_or(-1, u64::cast_signed);
     let voters = voters(&node.members().borrow());
-    let replicas = status.nodes.iter().map(|it| (number(it.id) as i32, number(it.durable_index)));
+    let replicas = status.nodes.iter().map(|member| (number(member.id) as i32, number(member.durable_index)));
     let (voters, learners): (Vec<_>, Vec<_>) = replicas.partition(|(id, _)| voters.contains(id));
+
     to.i16(0).topics(topics, |to, ()| {
-        to.code(&leader.ok_or(Code::NotLeaderOrFollower)).i32(number(leader.and_then(|it| it.id)) as i32);
-        to.i32(number(leader.and_then(|it| it.term)) as i32).i64(number(leader.and_then(|it| it.commit_index)));
+        to.code(&leader.ok_or(Code::NotLeaderOrFollower)).i32(number(leader.and_then(|leader| leader.id)) as i32);
+        to.i32(number(leader.and_then(|leader| leader.term)) as i32)
+            .i64(number(leader.and_then(|leader| leader.commit_index)));
         for replicas in [&voters, &learners] {
             // The last fetch time and the last caught-up time of each replica are reported as
             // unknown.
@@ -100,10 +110,13 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
 /// is the total size of its retained records.
 pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let named = from.nullable_array(|from| Ok((from.string()?, from.values(Reader::i32)?)))?;
-    let (Session { port, service, .. }, mut topics) = (session, Vec::new());
+    let Session { port, service, .. } = session;
+    let mut topics = Vec::new();
     // Best effort: if this node cannot catch up, it answers with the sizes that it knows.
     let _ = session.lookup().catch_up().await;
-    let sizes = |partitions: Vec<Arc<Stream>>| (0..).zip(partitions).map(|(number, it)| (number, it.kept_bytes()));
+
+    let sizes =
+        |partitions: Vec<Arc<Stream>>| (0..).zip(partitions).map(|(number, stream)| (number, stream.kept_bytes()));
     if let Some(named) = named {
         let mut wanted: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
         for (name, numbers) in named.into_iter().filter(|(name, _)| is_topic_name(name)) {
@@ -124,14 +137,16 @@ pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut 
         }
     }
     topics.retain(|(_, partitions)| !partitions.is_empty());
+
     let space = if to.version >= 4 { disk_space(session).await } else { None };
     // Restricted callers do not see the real path of the data directory.
     let path =
         if service.caller.scope.is_some() { "data".into() } else { port.node.config().data_dir.to_string_lossy() };
     to.throttle_since(0).since(3, |to| to.i16(0)).array([topics], |to, topics| {
-        let (lag, is_future) = (0, false);
+        let lag = 0;
+        let is_future = false;
         to.i16(0).string(&path).topics(topics, |to, bytes| to.i64(bytes.cast_signed()).i64(lag).bool(is_future));
-        let [total, free] = space.map_or([-1; 2], |it| [it.total_bytes, it.free_bytes].map(u64::cast_signed));
+        let [total, free] = space.map_or([-1; 2], |space| [space.total_bytes, space.free_bytes].map(u64::cast_signed));
         to.since(4, |to| to.i64(total).i64(free))
     });
     Ok(())
@@ -149,7 +164,8 @@ async fn disk_space(session: &Session) -> Option<DiskSpace> {
 }
 
 pub(crate) async fn producers(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (mut topics, mut lookup): (ByTopic<'_, Result<u64, Code>>, _) = (Vec::new(), session.lookup());
+    let mut topics: ByTopic<'_, Result<u64, Code>> = Vec::new();
+    let mut lookup = session.lookup();
     for (name, numbers) in from.array(|from| Ok((from.string()?, from.values(Reader::i32)?)))? {
         let mut streams = Vec::new();
         for number in numbers {
@@ -158,12 +174,16 @@ pub(crate) async fn producers(session: &Session, from: &mut Reader<'_>, to: &mut
         }
         topics.push((name, streams));
     }
+
     let ids = topics.iter().flat_map(|(_, streams)| streams).filter_map(|(_, id)| id.ok()).collect();
     let mut all = session.port.node.kafka_producers(ids).await;
     to.throttle_since(0).topics(topics, |to, id| {
         // If the request lists a partition more than once, the repetitions get an empty list. This
         // bounds the response size.
-        let found = id.and_then(|id| all.as_mut().map(|all| all.remove(&id)).map_err(|_| Code::NotLeaderOrFollower));
+        let found = id.and_then(|id| match &mut all {
+            Ok(all) => Ok(all.remove(&id)),
+            Err(_) => Err(Code::NotLeaderOrFollower),
+        });
         to.code(&found).nullable_string(None).array(found.ok().flatten().unwrap_or_default(), |to, producer| {
             to.i64(producer.id.cast_signed()).i32(producer.epoch as i32).i32(producer.last_sequence as i32);
             // Write -1 (unknown) for the last batch's timestamp, the coordinator epoch, and the

@@ -80,7 +80,9 @@ impl KafkaServer {
     pub fn start(node: &NodeHandle) -> Result<Option<KafkaServer>, StartError> {
         let Some(address) = node.config().kafka.listen else { return Ok(None) };
         let listener = transport::listen(address).map_err(|cause| StartError::Kafka { address, cause })?;
-        let ((stop, stopping), (running, stopped)) = (oneshot::channel(), oneshot::channel());
+
+        let (stop, stopping) = oneshot::channel();
+        let (running, stopped) = oneshot::channel();
         let port = Arc::new(KafkaPort::new(node));
         let serve = async move {
             task::spawn(brokers::keep_current(Arc::clone(&port)));
@@ -89,6 +91,7 @@ impl KafkaServer {
             task::spawn(async move { port.coordinator.serially(Box::pin(coordinator::run(Arc::clone(&port)))).await });
             let _ = stopping.await;
         };
+
         let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads, 0);
         threads.start(Box::pin(serve), Box::new(running)).map_err(StartError::Thread)?;
         Ok(Some(KafkaServer { stop, stopped }))

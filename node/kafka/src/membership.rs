@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 
-use super::commits::partitions_of;
+use graven_replica::groups::stored::Protocol;
+
+use super::commits::{CommittedPartitions, partitions_of};
 use super::errors::Code;
 use super::session::Session;
 use super::teams::{TEAMS_LEVEL, is_visible};
 use super::wire::{Decoded, Reader, Writer};
-use crate::groups::{Answer, Claim, Joined, Member, Room, subscription};
+use crate::groups::{Answer, Claim, Joined, JoinedMember, Member, Room, subscription};
 
 /// The longest time that a rebalance waits for a member to rejoin: one day.
 const REBALANCE_MS_MAX: i32 = 86_400_000;
@@ -19,7 +21,8 @@ const ID_PREFIX_CHARS: usize = 48;
 /// Reads the generation and the member id. In API version `version` and later, also reads the
 /// instance id that follows them.
 pub(crate) fn read_claim<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<Claim<'a>> {
-    let (generation, member) = (from.i32()?, from.string()?);
+    let generation = from.i32()?;
+    let member = from.string()?;
     Ok(Claim { generation, member, instance: from.since(version, Reader::nullable_string)?.flatten() })
 }
 
@@ -33,9 +36,23 @@ async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
 #[derive(Debug)]
 pub(crate) enum Waiting {
     /// A waiting `JoinGroup`. `id` is the member id to put in the response if the request fails.
-    Join { id: String, answers: Result<(Answer<()>, Answer<Joined>), Code> },
-    /// A `SyncGroup`: the pending assignment, and the group's protocol type and protocol.
-    Sync(Result<(Answer<Vec<u8>>, [String; 2]), Code>),
+    Join { id: String, answers: Result<PendingJoin, Code> },
+    /// A waiting `SyncGroup`.
+    Sync(Result<PendingSync, Code>),
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingJoin {
+    /// Resolves when the group has been written to the log.
+    flushed: Answer<()>,
+    joined: Answer<Joined>,
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingSync {
+    assignment: Answer<Vec<u8>>,
+    protocol_type: String,
+    protocol: String,
 }
 
 impl Waiting {
@@ -43,7 +60,7 @@ impl Waiting {
         match self {
             Waiting::Join { id, answers } => {
                 let joined = async {
-                    let (flushed, joined) = answers?;
+                    let PendingJoin { flushed, joined } = answers?;
                     answered(Ok(flushed)).await?;
                     answered(Ok(joined)).await
                 };
@@ -51,7 +68,7 @@ impl Waiting {
             }
             Waiting::Sync(waiting) => {
                 let (answer, names) = match waiting {
-                    Ok((answer, names)) => (Ok(answer), names),
+                    Ok(pending) => (Ok(pending.assignment), [pending.protocol_type, pending.protocol]),
                     Err(code) => (Err(code), Default::default()),
                 };
                 let assigned = answered(answer).await;
@@ -71,23 +88,28 @@ fn write_joined(to: &mut Writer, joined: Result<Joined, Code>, id: String) {
     // Older API versions cannot tell the group's leader to skip the assignment, so the response
     // says that another member is the group's leader.
     if let Some(predecessor) = joined.predecessor.take_if(|_| to.version < 9) {
-        (joined.leader, joined.members) = (predecessor, Vec::new());
+        joined.leader = predecessor;
+        joined.members = Vec::new();
     }
+
     to.i32(joined.generation).since(7, |to| to.nullable_string(is_joined.then_some(&joined.protocol_type)));
     let protocol = (is_joined || to.version < 7).then_some(&*joined.protocol);
     to.nullable_string(protocol).string(&joined.leader).since(9, |to| to.bool(joined.predecessor.is_some()));
-    to.string(&joined.member).array(joined.members, |to, (id, instance, metadata)| {
+    to.string(&joined.member).array(joined.members, |to, JoinedMember { id, instance, metadata }| {
         to.string(&id).since(5, |to| to.nullable_string(instance.as_deref())).bytes(&metadata)
     });
 }
 
 pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'_>) -> Decoded<Waiting> {
-    let (name, session_ms) = (from.string()?, from.i32()?);
+    let name = from.string()?;
+    let session_ms = from.i32()?;
     let rebalance_ms = from.since(1, Reader::i32)?.filter(|ms| *ms > 0).unwrap_or(session_ms);
-    let (given, instance) = (from.string()?, from.since(5, Reader::nullable_string)?.flatten());
+    let given_id = from.string()?;
+    let instance = from.since(5, Reader::nullable_string)?.flatten();
     let protocol_type = from.string()?;
+
     let prefix: String = instance.unwrap_or(client_id).chars().take(ID_PREFIX_CHARS).collect();
-    let id = if given.is_empty() { session.new_member_id(&prefix) } else { given.to_owned() };
+    let id = if given_id.is_empty() { session.new_member_id(&prefix) } else { given_id.to_owned() };
     let member = Member {
         id: id.clone(),
         instance: instance.map(str::to_owned),
@@ -95,12 +117,14 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
         host: format!("/{}", session.address.to_canonical()),
         session_ms: session_ms.max(0) as u64,
         rebalance_ms: rebalance_ms.clamp(0, REBALANCE_MS_MAX) as u64,
-        protocols: from.array(|from| Ok((from.string()?.to_owned(), from.bytes()?.to_vec())))?,
+        protocols: from
+            .array(|from| Ok(Protocol { name: from.string()?.to_owned(), metadata: from.bytes()?.to_vec() }))?,
         ..Member::default()
     };
+
     // Newer clients first get a member id, and then join with it. Otherwise a client that times out
     // while joining, and joins again without an id, would leave an orphaned member in the group.
-    let needs_id = given.is_empty() && instance.is_none() && from.version >= 4;
+    let needs_id = given_id.is_empty() && instance.is_none() && from.version >= 4;
     let allowed = check_rivals(session, name, subscription(protocol_type, member.first_metadata())).await;
     let room = session.room(name);
     let answers = session.with_group(name, |group, now| {
@@ -120,12 +144,14 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
             group.promise(member, room, now)?;
             return Err(Code::MemberIdRequired);
         }
-        let joined = group.join(member, protocol_type, given.is_empty(), room, now)?;
+
+        let joined = group.join(member, protocol_type, given_id.is_empty(), room, now)?;
         // Wait until the group is written to the log, because the next Raft leader must know the id
         // of a restarted static member.
-        Ok((group.flushed(), joined))
+        Ok(PendingJoin { flushed: group.flushed(), joined })
     });
-    let id = if matches!(answers, Err(Code::MemberIdRequired)) { id } else { given.to_owned() };
+
+    let id = if matches!(answers, Err(Code::MemberIdRequired)) { id } else { given_id.to_owned() };
     Ok(Waiting::Join { id, answers })
 }
 
@@ -133,37 +159,46 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
 /// After this check, the join must happen without an intervening `await`.
 async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
     let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
-    let (committed, may_see_all) =
+    let CommittedPartitions { topics: committed, may_see_all } =
         if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
+
     // At older feature levels, a group name can have only one team. A restricted caller must then
     // not take over another caller's empty group.
     let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
     if !has_teams && (is_foreign || !rivals.is_empty()) {
         return Err(Code::GroupAuthorizationFailed);
     }
+
     let topics = topics.unwrap_or_else(|| committed.keys().map(String::as_str).collect());
     let mut allowed = topics.into_iter().filter(|topic| session.service.check_offsets(name, topic).is_ok());
     allowed.try_for_each(|topic| rivals.check(topic))
 }
 
 pub(crate) fn sync(session: &Session, from: &mut Reader<'_>) -> Decoded<Waiting> {
-    let (name, claim) = (from.string()?, read_claim(from, 3)?);
-    let expected = from.since(5, |from| Ok([from.nullable_string()?, from.nullable_string()?]))?.unwrap_or_default();
+    let name = from.string()?;
+    let claim = read_claim(from, 3)?;
+    let expected_type = from.since(5, Reader::nullable_string)?.flatten();
+    let expected_protocol = from.since(5, Reader::nullable_string)?.flatten();
     let assignments: HashMap<_, _> = from.array(|from| Ok((from.string()?, from.bytes()?)))?.into_iter().collect();
+
     let room = if assignments.is_empty() { Room { newcomer: 0, member: 0 } } else { session.room(name) };
     Ok(Waiting::Sync(session.with_group(name, |group, now| {
         group.heartbeat(claim, now)?;
-        let names = [group.protocol_type.clone(), group.protocol.clone()];
-        if expected.iter().zip(&names).any(|(expected, name)| expected.is_some_and(|it| it != name)) {
+        let protocol_type = group.protocol_type.clone();
+        let protocol = group.protocol.clone();
+        if expected_type.is_some_and(|name| name != protocol_type)
+            || expected_protocol.is_some_and(|name| name != protocol)
+        {
             return Err(Code::InconsistentGroupProtocol);
         }
-        Ok((group.sync(claim, &assignments, room, now)?, names))
+        Ok(PendingSync { assignment: group.sync(claim, &assignments, room, now)?, protocol_type, protocol })
     })))
 }
 
 pub(crate) fn heartbeat(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (name, claim) = (from.string()?, read_claim(from, 3)?);
+    let name = from.string()?;
+    let claim = read_claim(from, 3)?;
     to.throttle_since(1).code(&session.with_group(name, |group, now| group.heartbeat(claim, now)));
     Ok(())
 }
@@ -172,7 +207,8 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     let name = from.string()?;
     let members = from.since(3, |from| {
         from.array(|from| {
-            let (member, instance) = (from.string()?, from.nullable_string()?);
+            let member = from.string()?;
+            let instance = from.nullable_string()?;
             let _reason = from.since(5, Reader::nullable_string)?;
             Ok((member, instance))
         })
@@ -181,6 +217,7 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         Some(members) => members,
         None => vec![(from.string()?, None)],
     };
+
     let leave = async {
         let (left, flushes) = session.with_teams(name, |teams, now| {
             let mut left = vec![Err(Code::UnknownMemberId); leaving.len()];
@@ -188,10 +225,13 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
             // Always include the caller's own group, even if it is empty. A client with a reserved
             // member id may leave the group before the group has members.
             let own = teams.own(&session.service).owner.clone();
-            let mut groups: Vec<_> =
-                teams.groups_mut().filter(|it| it.owner == own || is_visible(it, &session.service.caller)).collect();
+            let mut groups: Vec<_> = teams
+                .groups_mut()
+                .filter(|group| group.owner == own || is_visible(group, &session.service.caller))
+                .collect();
             // Different teams may use the same instance id, so search the caller's own group first.
             groups.sort_by_key(|group| group.owner != own);
+
             for group in groups {
                 for (left, &(member, instance)) in left.iter_mut().zip(&leaving) {
                     if *left == Err(Code::UnknownMemberId) {
@@ -208,6 +248,7 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         Ok(left)
     };
     let left = leave.await;
+
     to.throttle_since(1);
     if to.version < 3 {
         to.code(&left.and_then(|left| left.into_iter().collect::<Result<(), _>>()));

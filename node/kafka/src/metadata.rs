@@ -45,7 +45,9 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     // topics.
     let asked = from.nullable_array(Asked::read)?.filter(|asked| from.version > 0 || !asked.is_empty());
     let may_create = from.since(4, Reader::bool)?.unwrap_or(true);
-    let (node, mut lookup) = (&session.port.node, session.lookup());
+
+    let node = &session.port.node;
+    let mut lookup = session.lookup();
     let cluster = session.port.brokers.cluster(node).await;
     if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
         // Best effort: if this node cannot catch up, it answers with the topics that it knows.
@@ -55,6 +57,7 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
         Some(asked) => find_all(session, &mut lookup, asked, may_create).await,
         None => session.service.cached_streams(is_topic_name).await.unwrap_or_default().into_iter().map(Ok).collect(),
     };
+
     to.throttle_since(3).array(&cluster.brokers, |to, broker| {
         to.i32(broker.id)
             .string(&broker.host)
@@ -63,6 +66,7 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     });
     to.since(2, |to| to.string(&format!("{:032x}", node.identity().cluster)));
     to.since(1, |to| to.i32(cluster.serving.unwrap_or(-1)));
+
     to.array(&topics, |to, topic| {
         let (name, id) = match topic {
             Ok(topic) => (Some(&*topic.info.name), session.topic_id(&topic.info.name, topic.info.id)),
@@ -88,10 +92,14 @@ async fn find_all<'a>(
 ) -> Vec<Listed<'a>> {
     asked.sort_unstable();
     asked.dedup();
-    let (mut topics, mut ids) = (Vec::new(), Vec::new());
+
+    let mut topics = Vec::new();
+    let mut ids = Vec::new();
     for asked in asked {
         match asked {
-            Asked::Name(name) => topics.push(find(session, lookup, name, may_create).await.map_err(|it| (asked, it))),
+            Asked::Name(name) => {
+                topics.push(find(session, lookup, name, may_create).await.map_err(|code| (asked, code)))
+            }
             Asked::Id(id) => ids.push(id),
         }
     }
@@ -106,6 +114,7 @@ async fn find(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create
     if !is_topic_name(name) {
         return Err(Code::InvalidTopic);
     }
+
     let rules = &session.port.node.config().kafka.rules;
     let may_create = may_create && rules.auto_create_topics && !is_internal_name(name);
     let found = match lookup.find(name, 0, Access::Read).await {
@@ -148,6 +157,7 @@ pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, t
     let _key = (from.version < 4).then(|| from.string()).transpose()?;
     let kind = from.since(1, Reader::i8)?.unwrap_or(GROUP);
     let keys = from.since(4, |from| from.values(Reader::string))?;
+
     let found = if kind == GROUP || kind == TRANSACTION && transactions::are_enabled(session) {
         let leader = session.port.brokers.cluster(&session.port.node).await.leader;
         leader.ok_or_else(|| Code::CoordinatorNotAvailable.because("no node with a Kafka port leads"))
@@ -156,7 +166,8 @@ pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, t
     } else {
         Err(Code::UnsupportedVersion.because("graven coordinates only consumer groups and transactions"))
     };
-    let (id, host, port) = found.as_ref().map_or((-1, "", -1), |it| (it.id, &*it.host, it.port.into()));
+
+    let (id, host, port) = found.as_ref().map_or((-1, "", -1), |broker| (broker.id, &*broker.host, broker.port.into()));
     to.throttle_since(1);
     match keys {
         Some(keys) => to.array(keys, |to, key| to.string(key).i32(id).string(host).i32(port).error(&found)),

@@ -9,7 +9,7 @@ use graven_node::handle::Partition;
 use graven_protocol::stream_retention::TrimStream;
 use graven_replica::streams::time_search::TimeQuery;
 
-use super::by_time;
+use super::by_time::{self, TimedOffset};
 use super::errors::{Code, Error};
 use super::session::Session;
 use super::settings::deletes;
@@ -28,8 +28,7 @@ const CHANGELOG_SUFFIX: &str = "-changelog";
 /// The `ListOffsets` result for one partition.
 #[derive(Debug, Clone, Copy)]
 enum Found {
-    /// A timestamp and an offset.
-    At((i64, i64)),
+    At(TimedOffset),
     /// The end offset of the stream with this id, once its open transactions have finished. In
     /// Kafka, the end offset includes the records of open transactions. An application that
     /// restores its state up to the end offset must therefore see the outcome of those
@@ -38,9 +37,13 @@ enum Found {
 }
 
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (_replica, reads_uncommitted) = (from.i32()?, from.since(2, Reader::i8)?.unwrap_or(0) == 0);
+    let _replica = from.i32()?;
+    let reads_uncommitted = from.since(2, Reader::i8)?.unwrap_or(0) == 0;
     let deadline = Instant::now() + by_time::SCAN_TIME_MAX;
-    let (mut topics, mut lookup, mut awaited) = (Vec::new(), session.lookup(), BTreeMap::new());
+
+    let mut topics = Vec::new();
+    let mut lookup = session.lookup();
+    let mut awaited = BTreeMap::new();
     for (name, partitions) in from.topics(|from| from.since(4, Reader::i32).and_then(|_leader_epoch| from.i64()))? {
         let mut found = Vec::new();
         for (number, timestamp) in partitions {
@@ -60,6 +63,7 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
         }
         topics.push((name, found));
     }
+
     let ends = if awaited.is_empty() {
         Ok(BTreeMap::new())
     } else {
@@ -69,15 +73,16 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
     let end = |id| {
         let end =
             ends.as_ref().map_err(|_| Code::NotLeaderOrFollower)?.get(&id).ok_or(Code::UnknownTopicOrPartition)?;
-        end.map(|end| (-1, end.cast_signed())).ok_or(unsettled)
+        end.map(TimedOffset::untimed).ok_or(unsettled)
     };
+
     to.throttle_since(2).topics(topics, |to, found| {
         let found = found.and_then(|found| match found {
             Found::At(found) => Ok(found),
             Found::End(id) => end(id),
         });
-        let (timestamp, offset) = found.unwrap_or((-1, -1));
-        to.code(&found).i64(timestamp).i64(offset).since(4, |to| to.i32(-1))
+        let TimedOffset { timestamp_ms, offset } = found.unwrap_or(TimedOffset::NONE);
+        to.code(&found).i64(timestamp_ms).i64(offset).since(4, |to| to.i32(-1))
     });
     Ok(())
 }
@@ -88,10 +93,13 @@ async fn offset_at(
     partition: &Partition,
     timestamp: i64,
     deadline: Instant,
-) -> Result<(i64, i64), Code> {
+) -> Result<TimedOffset, Code> {
     let query = match timestamp {
-        LATEST => return Ok((-1, partition.stream.info.next_offset as i64)),
-        EARLIEST => return Ok((-1, session.service.first_offset(partition).await.map_err(Error::of_read)? as i64)),
+        LATEST => return Ok(TimedOffset::untimed(partition.stream.info.next_offset)),
+        EARLIEST => {
+            let first = session.service.first_offset(partition).await.map_err(Error::of_read)?;
+            return Ok(TimedOffset::untimed(first));
+        }
         HIGHEST => TimeQuery::Highest,
         0.. => TimeQuery::Since(timestamp),
         _ => return Err(Code::UnsupportedVersion),
@@ -103,7 +111,8 @@ async fn offset_at(
 }
 
 pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (mut topics, mut lookup) = (Vec::new(), session.lookup());
+    let mut topics = Vec::new();
+    let mut lookup = session.lookup();
     for (name, partitions) in from.topics(Reader::i64)? {
         let mut trimmed = Vec::new();
         for (number, before) in partitions {
@@ -112,6 +121,7 @@ pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to:
         }
         topics.push((name, trimmed));
     }
+
     to.throttle_since(0).topics(topics, |to, first| to.i64(first.unwrap_or(-1)).code(&first));
     Ok(())
 }

@@ -88,30 +88,47 @@ struct Unit {
 /// their order is fixed.
 pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
-    let (transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
+    let transaction = from.nullable_string()?;
+    let acks = from.i16()?;
+    let timeout_ms = from.i32()?;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.clamp(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX) as u64);
-    let (topics, results, units) = Default::default();
-    let mut produced =
-        Produced { topics, results, units, to: (acks != 0).then_some(to), deadline, is_idempotent: false };
-    let (mut lookup, mut checked) = (session.lookup(), Vec::new());
+
+    let mut produced = Produced {
+        topics: Vec::new(),
+        results: Vec::new(),
+        units: VecDeque::new(),
+        to: (acks != 0).then_some(to),
+        deadline,
+        is_idempotent: false,
+    };
+    let mut lookup = session.lookup();
+    let mut checked = Vec::new();
     await_leader(&session.port.node).await;
+
     // Look up all partitions first, so that the request never waits for a partition lookup while it
     // holds reserved memory.
     for (name, partitions) in from.topics(Reader::bytes)? {
         let targets = if (-1..=1).contains(&acks) {
-            Ok(writers.targets((session, &mut lookup), name, partitions.iter().map(number_of)).await)
+            Ok(writers.targets(session, &mut lookup, name, partitions.iter().map(number_of)).await)
         } else {
             Err(Code::InvalidRequiredAcks.because("acks is -1, 0 or 1"))
         };
+
         let mut places = Vec::with_capacity(partitions.len());
         for (number, records) in partitions {
             places.push((number, produced.results.len()));
             let target = targets.as_ref().map_err(Error::clone).and_then(|targets| targets.get(name, number));
-            let batch = target.and_then(|target| produced.check(target, records, from.version));
-            produced.results.push(batch.map(|batch| checked.push(batch)).err().map(Err));
+            match target.and_then(|target| produced.check(target, records, from.version)) {
+                Ok(batch) => {
+                    checked.push(batch);
+                    produced.results.push(None);
+                }
+                Err(error) => produced.results.push(Some(Err(error))),
+            }
         }
         produced.topics.push((name.to_owned(), places));
     }
+
     produced.start(session, transaction, checked).await;
     Ok(produced)
 }
@@ -125,7 +142,11 @@ impl Unit {
     fn try_reserve(&mut self, Session { port, service, .. }: &Session, bytes: usize) -> bool {
         let Some(charge) = &mut self.charge else { return false };
         let missing = (self.bytes + bytes).saturating_sub(charge.amount());
-        missing == 0 || port.appends.try_charge(&service.caller.name, missing).map(|more| charge.merge(more)).is_some()
+        if missing > 0 {
+            let Some(more) = port.appends.try_charge(&service.caller.name, missing) else { return false };
+            charge.merge(more);
+        }
+        true
     }
 }
 
@@ -169,16 +190,21 @@ impl Produced {
             let why = format!("the batch has {} bytes, the limit is {limit} (max.message.bytes)", records.len());
             return Err(Code::MessageTooLarge.because(why));
         }
+
         let mut batch = Batch::parse(records)?;
         let sequence = batch.producer.as_ref().and_then(Sequence::of);
-        let is_oldest = sequence.is_some_and(|sequence| target.progress.receive(sequence));
-        self.is_idempotent |= sequence.is_some();
+        let mut is_oldest = false;
+        if let Some(sequence) = sequence {
+            is_oldest = target.progress.receive(sequence);
+            self.is_idempotent = true;
+        }
         if is_oldest && let Some(producer) = &mut batch.producer {
             producer.sequence |= OLDEST_BIT;
         }
         if batch.codec == ZSTD && version < 7 {
             return Err(Code::UnsupportedCompressionType.because("zstd needs version 7 of Produce"));
         }
+
         let sent = Sent {
             at: self.results.len(),
             first_offset: if topic.info.id == stream.info.id { topic.first_offset() } else { stream.first_offset() },
@@ -192,13 +218,16 @@ impl Produced {
     /// Decodes the batches and queues them for appending. They are submitted together, unless they
     /// are large or memory is short.
     async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked<'_>>) {
-        let (mut unit, level) = (Unit::default(), session.port.node.members().borrow().feature_level);
-        let transaction = transaction.filter(|_| checked.iter().any(|it| it.batch.is_transactional));
+        let mut unit = Unit::default();
+        let level = session.port.node.members().borrow().feature_level;
+        let transaction = transaction.filter(|_| checked.iter().any(|checked| checked.batch.is_transactional));
+
         for Checked { batch, stream, topic, sent } in checked {
             if batch.is_transactional != transaction.is_some() {
                 self.results[sent.at] = Some(Err(misplaced(transaction)));
                 continue;
             }
+
             let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
             if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
                 // Queue the batches decoded so far before waiting for memory, because those batches
@@ -206,6 +235,7 @@ impl Produced {
                 self.queue(session, transaction, std::mem::take(&mut unit)).await;
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
+
             match decode(session, batch, &stream, &topic) {
                 // Refuse this one batch here. Otherwise a follower that forwards it to the leader
                 // would refuse all batches that were submitted with it.
@@ -220,6 +250,7 @@ impl Produced {
                 }
                 Err(error) => self.results[sent.at] = Some(Err(error)),
             }
+
             // Yield, so that decoding a large request does not stall the other connections on this
             // thread.
             tokio::task::consume_budget().await;
@@ -257,24 +288,27 @@ impl Produced {
     /// Builds the response after [`Produced::finished`]. With `acks=0` there is no response, and an
     /// error closes the connection instead.
     pub(crate) fn response(mut self, failover: &mut Failover) -> io::Result<Option<Vec<u8>>> {
-        let mut result = |at: usize| match self.results[at].take().unwrap_or_else(|| Err(late())) {
+        let mut take_result = |at: usize| match self.results[at].take().unwrap_or_else(|| Err(late())) {
             Err(error) if self.is_idempotent => Err(failover.translate(error, Instant::now())),
             result => result,
         };
+
         let Some(mut to) = self.to else {
-            let mut results = self.topics.into_iter().flat_map(|(_, partitions)| partitions).map(|(_, it)| result(it));
-            return results
-                .try_for_each(|it| it.map(drop))
-                .map(|()| None)
-                .map_err(|error| io::Error::other(error.message));
+            for (_, at) in self.topics.into_iter().flat_map(|(_, partitions)| partitions) {
+                take_result(at).map_err(|error| io::Error::other(error.message))?;
+            }
+            return Ok(None);
         };
+
         to.topics(self.topics, |to, at| {
-            let result = result(at);
+            let result = take_result(at);
             // With `UNKNOWN_PRODUCER_ID`, report 0 as the partition's first offset. With -1, Java's
             // producer would repeat the batch instead of starting a new epoch.
             let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
-            let (offset, first) = result.as_ref().map_or_else(failed, |it| (it.offset as i64, it.first_offset as i64));
-            let appended_ms = result.as_ref().ok().and_then(|it| it.appended_ms).map_or(-1, u64::cast_signed);
+            let (offset, first) =
+                result.as_ref().map_or_else(failed, |stored| (stored.offset as i64, stored.first_offset as i64));
+            let appended_ms = result.as_ref().ok().and_then(|stored| stored.appended_ms).map_or(-1, u64::cast_signed);
+
             to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(appended_ms);
             to.since(5, |to| to.i64(first));
             to.since(8, |to| to.len(0).nullable_string(result.as_ref().err().map(|error| &*error.message)))

@@ -82,6 +82,7 @@ impl Login<'_> {
             self.authenticate(frame).await?.map_err(|error| io::Error::other(error.message))?;
             return Ok(Some(Step { response: vec![0; 4], is_last: true }));
         }
+
         let Request { api, mut from, mut to, .. } = Request::parse(frame)?;
         match api {
             Api::Versions => apis::versions(&mut to),
@@ -119,10 +120,14 @@ impl Login<'_> {
             self.caller = Some(Caller::new(PLAIN_CALLER, Role::Admin));
             return Ok(Ok(()));
         }
+
         let password = credentials.splitn(3, |byte| *byte == 0).nth(2).unwrap_or_default();
         let token = token_digest(&String::from_utf8_lossy(password));
         match self.port.tokens.caller(&self.port.node, &token, Resource::Data).await {
-            Ok(caller) => (self.caller, self.token) = (Some(caller), Some(token)),
+            Ok(caller) => {
+                self.caller = Some(caller);
+                self.token = Some(token);
+            }
             Err(failure) if failure.code == ErrorCode::Unavailable || self.port.brokers.is_unfit() => {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.message));
             }

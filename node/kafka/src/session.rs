@@ -75,11 +75,17 @@ pub(crate) struct Session {
 pub(crate) struct Lookup<'a> {
     service: &'a Admitted,
     caught_up: Option<Result<(), Error>>,
-    /// The topic and the kind of access of the latest partition lookup, and the number of
-    /// consecutive lookups with that same topic and access.
-    repeated: Option<(String, Access, usize)>,
+    repeated: Option<RepeatedLookup>,
     /// All partitions of the topic in `repeated`, cached after [`SINGLE_LOOKUPS`] lookups.
     partitions: Vec<Arc<Stream>>,
+}
+
+/// The latest run of consecutive lookups with the same topic and kind of access.
+#[derive(Debug)]
+struct RepeatedLookup {
+    topic: String,
+    access: Access,
+    count: usize,
 }
 
 impl Session {
@@ -108,6 +114,7 @@ impl Lookup<'_> {
         if let Some(partition) = self.find_among_many(topic, number, access).await {
             return Ok(partition);
         }
+
         let mut found = self.service.cached_partition(topic, number, access).await.map_err(Error::of_read);
         if found.as_ref().is_err_and(|error| error.code == Code::UnknownTopicOrPartition) {
             self.catch_up().await?;
@@ -119,21 +126,25 @@ impl Lookup<'_> {
     /// Finds a partition in the cached list of its topic, which saves a call to the protocol
     /// thread. The list is loaded once a request has named many partitions of that topic.
     async fn find_among_many(&mut self, topic: &str, number: u32, access: Access) -> Option<Partition> {
-        let Some((_, _, count)) = self.repeated.as_mut().filter(|last| (&*last.0, last.1) == (topic, access)) else {
-            (self.repeated, self.partitions) = (Some((topic.to_owned(), access, 1)), Vec::new());
+        let Some(repeated) = self.repeated.as_mut().filter(|last| last.topic == topic && last.access == access) else {
+            self.repeated = Some(RepeatedLookup { topic: topic.to_owned(), access, count: 1 });
+            self.partitions = Vec::new();
             return None;
         };
-        *count += 1;
-        if *count == SINGLE_LOOKUPS {
+
+        repeated.count += 1;
+        if repeated.count == SINGLE_LOOKUPS {
             self.partitions = self.service.all_partitions(topic, access).await.unwrap_or_default();
         }
-        let (topic, stream) = (self.partitions.first()?, self.partitions.get(number as usize)?);
+        let topic = self.partitions.first()?;
+        let stream = self.partitions.get(number as usize)?;
         Some(Partition { topic: Arc::clone(topic), stream: Arc::clone(stream) })
     }
 
     pub(crate) async fn catch_up(&mut self) -> Result<(), Error> {
         if self.caught_up.is_none() {
-            (self.repeated, self.partitions) = (None, Vec::new());
+            self.repeated = None;
+            self.partitions = Vec::new();
             self.caught_up = Some(self.service.catch_up().await.map_err(Error::of_read));
         }
         self.caught_up.clone().unwrap_or(Ok(()))

@@ -60,6 +60,7 @@ impl Kind {
     /// The type of the topic setting `name`; `None` if there is no such setting.
     pub(crate) fn of(name: &str) -> Option<Kind> {
         let int = |min| Kind::Int(min, i32::MAX);
+
         Some(match name {
             "cleanup.policy" => Kind::Policies,
             "compression.type" => Kind::Word(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]),
@@ -108,6 +109,7 @@ impl Kind {
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
         let is_replica = |item: &str| item.split_once(':').is_some_and(|(a, b)| is_number(a) && is_number(b));
         let is_policy = |item: &str| matches!(item.trim(), "delete" | "compact");
+
         let (is_valid, rule) = match self {
             Kind::Flag => (value.to_ascii_lowercase().parse::<bool>().is_ok(), "true or false".to_owned()),
             Kind::Text => return Ok(()),
@@ -115,9 +117,10 @@ impl Kind {
             Kind::Int(min, max) => (is_between(min.into(), max.into()), format!("a number from {min} to {max}")),
             Kind::Long(i64::MIN) => (is_between(i64::MIN, i64::MAX), "a number".to_owned()),
             Kind::Long(min) => (is_between(min, i64::MAX), format!("a number of at least {min}")),
-            Kind::Ratio => {
-                (value.parse::<f64>().is_ok_and(|it| (0.0..=1.0).contains(&it)), "a number from 0 to 1".to_owned())
-            }
+            Kind::Ratio => (
+                value.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio)),
+                "a number from 0 to 1".to_owned(),
+            ),
             Kind::GzipLevel => (is_between(1, 9) || is_between(-1, -1), "a number from 1 to 9, or -1".to_owned()),
             Kind::Policies => {
                 (value.is_empty() || value.split(',').all(is_policy), "a list of `delete` and `compact`".to_owned())

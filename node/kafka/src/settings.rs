@@ -61,7 +61,9 @@ impl Limits {
 
     fn check_one(self, name: &str, value: &str) -> Result<(), String> {
         Kind::of(name).ok_or("a topic has no such setting")?.check(value)?;
-        let (number, limit) = (value.parse::<u64>().unwrap_or(0), self.record_bytes as u64);
+        let number = value.parse::<u64>().unwrap_or(0);
+        let limit = self.record_bytes as u64;
+
         match name {
             // Kafka's limit includes the batch framing, and its default is 12 bytes above graven's
             // limit.
@@ -131,10 +133,12 @@ pub(crate) fn retention_of(settings: &Settings) -> Result<StreamRetention, Error
         let wrong = |value| Code::InvalidConfig.because(format!("{name} is {value:?}, it must be a number"));
         settings.get(name).map(|value| value.trim().parse::<i64>().map_err(|_| wrong(value))).transpose()
     };
-    let (ms, bytes) = (number(RETENTION_MS)?, number(RETENTION_BYTES)?);
+    let ms = number(RETENTION_MS)?;
+    let bytes = number(RETENTION_BYTES)?;
     if !deletes(settings) {
         return Ok(StreamRetention { keep: Keep::Forever, keep_bytes: None });
     }
+
     let limit = |number: i64| u64::try_from(number).ok().map(|number| number.max(1));
     let keep = ms.map_or(Keep::AsLog, |ms| limit(ms).map_or(Keep::Forever, |ms| Keep::For(Duration::from_millis(ms))));
     Ok(StreamRetention { keep, keep_bytes: bytes.and_then(limit) })

@@ -9,18 +9,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use graven_net::server::Caller;
-use graven_net::wire;
 use graven_node::handle::Admitted;
-use graven_replica::groups::table::MEMBERS_BYTES_MAX;
+use graven_replica::groups::stored::{self, GroupOwner};
 
 use super::errors::Code;
 use crate::groups::{Detail, Group};
 
 /// The lowest feature level at which several teams can have members under the same group name.
 pub(crate) const TEAMS_LEVEL: u32 = 9;
-/// Memory limit for decoding stored groups with bincode. bincode counts each number at its
-/// in-memory size instead of its encoded size.
-const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
 /// The teams that share one group name. Only [`Teams::remove_idle`] changes the teams' positions in
 /// the list.
@@ -36,8 +32,8 @@ struct Team {
 }
 
 fn is_own(group: &Group, caller: &Caller) -> bool {
-    let (owner, is_restricted) = &group.owner;
-    *is_restricted == caller.scope.is_some() && (!is_restricted || **owner == *caller.name)
+    let GroupOwner { name, is_restricted } = &group.owner;
+    *is_restricted == caller.scope.is_some() && (!is_restricted || **name == *caller.name)
 }
 
 /// Whether the caller may see the members of `group`, and may remove those members.
@@ -48,10 +44,8 @@ pub(crate) fn is_visible(group: &Group, caller: &Caller) -> bool {
 impl Teams {
     /// Restores the groups that [`Teams::encode`] has stored.
     pub(crate) fn resume(bytes: &[u8], now: u64) -> Option<Teams> {
-        let alone = wire::decode::<DECODED_BYTES_MAX, Group>(bytes).map(|first| (first, Vec::new()));
-        let (first, others) = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
-        let groups = std::iter::once(first).chain(others);
-        Some(Teams(groups.map(|group| Team { group: group.resume(now), caller: None }).collect()))
+        let groups = stored::decode(bytes)?.into_iter();
+        Some(Teams(groups.map(|group| Team { group: Group::resume(group, now), caller: None }).collect()))
     }
 
     /// Encodes the groups that have members, in as much detail as the size limit allows; `None` if
@@ -59,11 +53,8 @@ impl Teams {
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         [Detail::Whole, Detail::Assignments, Detail::Members].into_iter().find_map(|detail| {
             let active = self.groups().filter(|group| !group.members.is_empty());
-            match &active.map(|group| group.to_stored(detail)).collect::<Vec<_>>()[..] {
-                [] => Some(Vec::new()),
-                [first] => wire::encode::<MEMBERS_BYTES_MAX>(first).ok(),
-                [first, others @ ..] => wire::encode::<MEMBERS_BYTES_MAX>(&(first, others)).ok(),
-            }
+            let groups: Vec<_> = active.map(|group| group.to_stored(detail)).collect();
+            stored::encode(&groups)
         })
     }
 
@@ -82,10 +73,11 @@ impl Teams {
         if at == self.0.len() {
             self.0.push(Team { group: Group::default(), caller: None });
         }
+
         let team = &mut self.0[at];
         team.caller = Some(Arc::clone(service));
         if team.group.members.is_empty() {
-            team.group.owner = (caller.name.to_string(), caller.scope.is_some());
+            team.group.owner = GroupOwner { name: caller.name.to_string(), is_restricted: caller.scope.is_some() };
         }
         &mut team.group
     }
@@ -100,13 +92,13 @@ impl Teams {
     pub(crate) fn rivals<'a>(&self, name: &'a str, caller: &Caller) -> Rivals<'a> {
         let active = self.0.iter().filter(|team| !team.group.members.is_empty());
         let (own, others): (Vec<&Team>, Vec<&Team>) = active.partition(|team| is_own(&team.group, caller));
-        let reach = |team: &Team| Reach {
+        let subscriber = |team: &Team| Subscriber {
             topics: team.group.subscriptions(),
-            is_restricted: team.group.owner.1,
+            is_restricted: team.group.owner.is_restricted,
             caller: team.caller.clone(),
         };
-        let own = own.first().copied().filter(|_| !others.is_empty()).map(reach);
-        Rivals { name, own, others: others.into_iter().map(reach).collect() }
+        let own = own.first().copied().filter(|_| !others.is_empty()).map(subscriber);
+        Rivals { name, own, others: others.into_iter().map(subscriber).collect() }
     }
 
     /// Removes the teams whose state is completely stored in the log. Returns whether any team is
@@ -122,12 +114,13 @@ impl Teams {
 #[derive(Debug)]
 pub(crate) struct Rivals<'a> {
     name: &'a str,
-    own: Option<Reach>,
-    others: Vec<Reach>,
+    own: Option<Subscriber>,
+    others: Vec<Subscriber>,
 }
 
+/// One team's subscriptions and rights.
 #[derive(Debug)]
-struct Reach {
+struct Subscriber {
     /// The topics to which the team subscribes. `None` means that the subscriptions are unknown, so
     /// they may include any topic.
     topics: Option<HashSet<String>>,
@@ -143,7 +136,8 @@ impl Rivals<'_> {
     /// Fails if another team consumes `topic`. A subscription is ignored if the subscribing team
     /// may not read the topic. Otherwise that team could lock other teams out of their own topics.
     pub(crate) fn check(&self, topic: &str) -> Result<(), Code> {
-        let subscribes = |reach: &&Reach| reach.topics.as_ref().is_none_or(|topics| topics.contains(topic));
+        let subscribes =
+            |subscriber: &&Subscriber| subscriber.topics.as_ref().is_none_or(|topics| topics.contains(topic));
         if self.own.iter().any(|own| subscribes(&own)) {
             return Ok(());
         }
@@ -161,6 +155,9 @@ impl Rivals<'_> {
 mod tests {
     use std::collections::HashMap;
 
+    use graven_replica::groups::stored::Protocol;
+    use graven_replica::groups::table::MEMBERS_BYTES_MAX;
+
     use super::*;
     use crate::groups::{Claim, Member, Room, Written};
 
@@ -169,7 +166,7 @@ mod tests {
     /// A team whose only member has metadata and an assignment of these sizes.
     fn team(metadata_bytes: usize, assignment_bytes: usize) -> Team {
         let (mut group, room) = (Group::default(), Room { newcomer: 8 << 20, member: 8 << 20 });
-        let protocols = vec![("range".to_owned(), vec![1; metadata_bytes])];
+        let protocols = vec![Protocol { name: "range".to_owned(), metadata: vec![1; metadata_bytes] }];
         let member = Member { id: "a".to_owned(), session_ms: 10_000, protocols, ..Member::default() };
         group.join(member, "consumer", true, room, 0).expect("valid");
         group.sync(CLAIM, &HashMap::from([("a", &vec![2; assignment_bytes][..])]), room, 3000).expect("a member");

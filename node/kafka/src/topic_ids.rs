@@ -60,7 +60,8 @@ impl Session {
         lookup: &mut Lookup<'_>,
         ids: &[TopicId],
     ) -> Vec<Result<Arc<Stream>, Code>> {
-        let (mut found, mut missing) = (self.cached_topics(ids).await, Code::UnknownTopicId);
+        let mut found = self.cached_topics(ids).await;
+        let mut missing = Code::UnknownTopicId;
         if found.as_ref().is_ok_and(|found| found.iter().any(Option::is_none)) {
             match lookup.catch_up().await {
                 Ok(()) => found = self.cached_topics(ids).await,
@@ -77,7 +78,9 @@ impl Session {
     pub(crate) async fn cached_topics(&self, ids: &[TopicId]) -> Result<Vec<Option<Arc<Stream>>>, Error> {
         let streams = self.service.cached_streams_by_id(ids.iter().map(|id| id.stream).collect());
         let check = |(stream, id): (Option<Arc<Stream>>, &TopicId)| {
-            stream.filter(|it| is_topic_name(&it.info.name) && self.topic_id(&it.info.name, it.info.id) == *id)
+            stream.filter(|stream| {
+                is_topic_name(&stream.info.name) && self.topic_id(&stream.info.name, stream.info.id) == *id
+            })
         };
         Ok(streams.await.map_err(Error::of_read)?.into_iter().zip(ids).map(check).collect())
     }

@@ -10,7 +10,7 @@ use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
 
 use super::brokers::voters;
-use super::configs;
+use super::configs::{self, ConfigEntry};
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_internal_name, is_topic_name};
 use super::settings::{Limits, check_compaction_lags, retention_of};
@@ -19,7 +19,9 @@ use super::wire::{Decoded, Reader, Writer};
 
 pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let topics = from.array(|from| {
-        let (name, partitions, replicas) = (from.string()?, from.i32()?, from.i16()?);
+        let name = from.string()?;
+        let partitions = from.i32()?;
+        let replicas = from.i16()?;
         let assigned = from.array(|from| Ok((from.i32()?, from.values(Reader::i32)?)))?.len();
         let settings = from.array(|from| Ok((from.string()?, from.nullable_string()?)))?;
         let implied = if assigned > 0 {
@@ -29,8 +31,11 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         };
         Ok((name, if partitions == -1 { implied } else { partitions }, replicas, settings))
     })?;
-    let (_timeout, is_trial) = (from.i32()?, from.bool()?);
-    let (mut results, mut lookup) = (Vec::new(), session.lookup());
+    let _timeout = from.i32()?;
+    let validate_only = from.bool()?;
+
+    let mut results = Vec::new();
+    let mut lookup = session.lookup();
     let mut counts: HashMap<&str, usize> = HashMap::new();
     for (name, ..) in &topics {
         *counts.entry(name).or_default() += 1;
@@ -51,7 +56,7 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             }
 
             let checked = match validate(session, partitions, replicas, &settings) {
-                Ok(topic) if !is_trial => {
+                Ok(topic) if !validate_only => {
                     let id = create_one(session, name, topic.partitions, topic.settings.clone()).await?;
                     return Ok(Created { id, ..topic });
                 }
@@ -69,6 +74,7 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         };
         results.push((name, create.await));
     }
+
     to.throttle_since(2).array(results, |to, (name, result)| write_created(session, to.string(name), &result));
     Ok(())
 }
@@ -109,8 +115,9 @@ fn write_created<'a>(session: &Session, to: &'a mut Writer, result: &Result<Crea
     to.since(5, |to| {
         let Ok(created) = result else { return to.i32(-1).i16(-1).len(0) };
         to.i32(created.partitions as i32).i16(voters(&session.port.node.members().borrow()).len() as i16);
-        to.array(configs::of_new_topic(session, &created.settings), |to, (name, value, source)| {
-            let (is_read_only, is_secret) = (false, false);
+        to.array(configs::of_new_topic(session, &created.settings), |to, ConfigEntry { name, value, source }| {
+            let is_read_only = false;
+            let is_secret = false;
             to.string(&name).string(&value).bool(is_read_only).i8(source).bool(is_secret)
         })
     })
@@ -122,7 +129,8 @@ pub(crate) async fn create_one(
     partitions: u32,
     settings: Settings,
 ) -> Result<TopicId, Error> {
-    let (attributes, retention) = (StreamAttributes::default(), retention_of(&settings)?);
+    let attributes = StreamAttributes::default();
+    let retention = retention_of(&settings)?;
     let stream = CreateStream { name: name.to_owned(), attributes, is_closed: false, source: None, retention };
     let (id, is_new) =
         session.service.run(&CreateTopic { stream, partitions, settings }).await.map_err(Error::of_admin)?;
@@ -142,22 +150,27 @@ fn checked_partitions(count: i32) -> Result<u32, Error> {
 
 pub(crate) async fn grow(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let topics = from.array(|from| Ok((from.string()?, from.i32()?, from.array(|from| from.values(Reader::i32))?)))?;
-    let (_timeout, is_trial) = (from.i32()?, from.bool()?);
-    let (mut results, mut lookup) = (Vec::new(), session.lookup());
+    let _timeout = from.i32()?;
+    let validate_only = from.bool()?;
+
+    let mut results = Vec::new();
+    let mut lookup = session.lookup();
     for (name, count, _assignments) in topics {
         let grow = async {
             session.service.may_write().map_err(Error::of_admin)?;
-            let (topic, count) = (lookup.find_current(name, 0, Access::Write).await?.topic, checked_partitions(count)?);
+            let topic = lookup.find_current(name, 0, Access::Write).await?.topic;
+            let count = checked_partitions(count)?;
             if count <= topic.partitions() {
                 return Err(
                     Code::InvalidPartitions.because(format!("the topic has {} partitions already", topic.partitions()))
                 );
             }
             let change = ChangeTopic { id: topic.info.id, partitions: Some(count), ..ChangeTopic::default() };
-            if is_trial { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
+            if validate_only { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
         };
         results.push((name, grow.await));
     }
+
     to.throttle_since(0).array(results, |to, (name, result)| to.string(name).error(&result));
     Ok(())
 }
@@ -167,7 +180,9 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         Some(topics) => topics,
         None => from.values(|from| Ok((Some(from.string()?), TopicId::NONE)))?,
     };
-    let (mut results, mut lookup) = (Vec::new(), session.lookup());
+
+    let mut results = Vec::new();
+    let mut lookup = session.lookup();
     for (name, id) in topics {
         results.push(match find_deletable(session, &mut lookup, name, id).await {
             Ok((name, id)) => {
@@ -177,6 +192,7 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             Err(error) => (name.map(str::to_owned), id, Err(error)),
         });
     }
+
     to.throttle_since(1).array(results, |to, (name, id, result)| {
         to.nullable_string(name.as_deref()).since(6, |to| id.write(to));
         if to.version >= 5 { to.error(&result) } else { to.code(&result.map_err(Code::from)) }

@@ -111,7 +111,8 @@ impl<'a> Reader<'a> {
         let count = if self.is_flexible { self.varint()? } else { 0 };
         self.count_elements(count)?;
         for _ in 0..count {
-            let (_tag, len) = (self.varint()?, self.varint()?);
+            let _tag = self.varint()?;
+            let len = self.varint()?;
             self.take(len)?;
         }
         Ok(())

@@ -36,7 +36,7 @@ pub(crate) struct Target {
 
 impl Target {
     fn exists(&self) -> bool {
-        self.topic.stream.borrow().as_ref().is_some_and(|it| !it.info.is_dropped)
+        self.topic.stream.borrow().as_ref().is_some_and(|stream| !stream.info.is_dropped)
     }
 }
 
@@ -44,7 +44,7 @@ impl Target {
 #[derive(Debug)]
 pub(crate) struct Targets<'a> {
     kept: Option<&'a HashMap<i32, Target>>,
-    passing: HashMap<i32, Target>,
+    transient: HashMap<i32, Target>,
     /// The error for requested partitions that could not be opened; `None` if those partitions
     /// simply do not exist.
     error: Option<Error>,
@@ -54,7 +54,7 @@ impl Targets<'_> {
     pub(crate) fn get(&self, topic: &str, number: i32) -> Result<&Target, Error> {
         let missing =
             || Code::UnknownTopicOrPartition.because(format!("there is no partition {number} of a topic {topic:?}"));
-        let found = self.kept.and_then(|kept| kept.get(&number)).or_else(|| self.passing.get(&number));
+        let found = self.kept.and_then(|kept| kept.get(&number)).or_else(|| self.transient.get(&number));
         found.ok_or_else(|| self.error.clone().unwrap_or_else(missing))
     }
 }
@@ -64,18 +64,21 @@ impl Writers {
     /// are not open yet are looked up in a single call.
     pub(crate) async fn targets(
         &mut self,
-        (session, lookup): (&Session, &mut Lookup<'_>),
+        session: &Session,
+        lookup: &mut Lookup<'_>,
         topic: &str,
         numbers: impl Iterator<Item = i32> + Clone,
     ) -> Targets<'_> {
-        let (mut passing, mut error, open) = (HashMap::new(), None, self.open.get(topic));
+        let mut transient = HashMap::new();
+        let mut error = None;
+        let open = self.open.get(topic);
         if !numbers.clone().all(|number| open.and_then(|open| open.get(&number)).is_some_and(Target::exists)) {
             self.close_deleted();
             let open = self.open.get(topic);
             let missing = numbers.filter(|number| open.is_none_or(|open| !open.contains_key(number))).collect();
-            error = Box::pin(self.open((session, lookup), topic, missing, &mut passing)).await.err();
+            error = Box::pin(self.open(session, lookup, topic, missing, &mut transient)).await.err();
         }
-        Targets { kept: self.open.get(topic), passing, error }
+        Targets { kept: self.open.get(topic), transient, error }
     }
 
     fn close_deleted(&mut self) {
@@ -91,18 +94,20 @@ impl Writers {
     }
 
     /// Opens the `missing` partitions. Partitions beyond the port's limit on open partitions go
-    /// into `passing`, and stay open only for this request.
+    /// into `transient`, and stay open only for this request.
     async fn open(
         &mut self,
-        (Session { port, service, .. }, lookup): (&Session, &mut Lookup<'_>),
+        Session { port, service, .. }: &Session,
+        lookup: &mut Lookup<'_>,
         name: &str,
         mut missing: BTreeSet<i32>,
-        passing: &mut HashMap<i32, Target>,
+        transient: &mut HashMap<i32, Target>,
     ) -> Result<(), Error> {
         service.may_write().map_err(Error::of_append)?;
         if !is_topic_name(name) {
             return Err(Code::UnknownTopicOrPartition.because("no topic can have that name or partition"));
         }
+
         // This node may lag, so catch up and retry before reporting a partition as missing.
         for is_retry in [false, true] {
             if missing.is_empty() {
@@ -111,6 +116,7 @@ impl Writers {
             if is_retry {
                 lookup.catch_up().await?;
             }
+
             let numbers = missing.iter().filter_map(|number| u32::try_from(*number).ok()).collect();
             let found = service.cached_partitions(name, numbers, Access::Write).await.map_err(Error::of_read)?;
             let Some((_, any)) = found.first() else { continue };
@@ -121,7 +127,7 @@ impl Writers {
                 let progress = self.deleted.remove(&(name.to_owned(), number)).unwrap_or_default();
                 let kept = port.open_partitions.try_one(&service.caller.name);
                 let targets =
-                    if kept.is_some() { self.open.entry(name.to_owned()).or_default() } else { &mut *passing };
+                    if kept.is_some() { self.open.entry(name.to_owned()).or_default() } else { &mut *transient };
                 targets.insert(number, Target { partition, topic: Arc::clone(&topic), kept, progress });
             }
         }
@@ -166,7 +172,8 @@ impl Progress {
     /// also the case if this batch is a resend, because clients resend in order.
     pub(crate) fn receive(&self, batch: Sequence) -> bool {
         let mut sequences = self.lock();
-        let has_gone_back = sequences.received.replace(batch).is_some_and(|previous| {
+        let previous = sequences.received.replace(batch);
+        let has_gone_back = previous.is_some_and(|previous| {
             // Sequence numbers wrap at `OLDEST_BIT`.
             let behind = previous.number.wrapping_sub(batch.number) % OLDEST_BIT;
             (previous.producer, previous.epoch) == (batch.producer, batch.epoch) && behind < OLDEST_BIT / 2

@@ -57,14 +57,18 @@ impl Command for GroupCommand {
                 "a group's name has 1 to 255 bytes without control characters",
             ));
         }
+
         let fits = match &self.change {
             GroupChange::Members(_, members) => members.len() <= MEMBERS_BYTES_MAX,
-            GroupChange::Commit(offsets) => offsets.iter().all(|(_, it)| it.text.len() <= COMMIT_TEXT_BYTES_MAX),
+            GroupChange::Commit(offsets) => {
+                offsets.iter().all(|(_, committed)| committed.text.len() <= COMMIT_TEXT_BYTES_MAX)
+            }
             GroupChange::Forget(_) | GroupChange::Delete => true,
         };
         if !fits || size(&self) > COMMAND_BYTES_MAX {
             return Err(Rejection::refused(ErrorCode::TooLarge, "the group's members or offsets are too large"));
         }
+
         self.owner = by.owner;
         queue.waiting.push(request, (by, self), "groups")
     }
@@ -91,33 +95,51 @@ impl Queue for GroupQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let (latest, time_ms) = (leader.tables.stream_cursors.latest(), leader.time_ms);
-        let (mut draft, mut batch) = (Draft::default(), GroupBatch { time_ms, commands: Vec::new() });
-        let (mut room, mut changed, mut bytes) = (Room::new(latest), HashSet::new(), 0);
+        let latest = leader.tables.stream_cursors.latest();
+        let time_ms = leader.time_ms;
+
+        let mut draft = Draft::default();
+        let mut batch = GroupBatch { time_ms, commands: Vec::new() };
+        let mut room = Room::new(latest);
+        let mut changed = HashSet::new();
+        let mut bytes = 0;
+
         let has_staged = |group: &str| !leader.tables.transactional_ids.latest().unstable_offsets(group).is_empty();
         let level = leader.ctx.feature_level();
+
         while bytes < ENTRY_BYTES
             && let Some((request, (by, mut command))) = self.waiting.pop()
         {
             place_cursors(leader.tables, &mut command, level);
             let group = latest.groups().get(&command.name);
-            let is_recent = group.is_some_and(|it| !it.members.is_empty() || it.used_ms + REFRESH_MS > time_ms);
-            match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
-                Ok(None) if is_recent && !changed.contains(&command.name) && !has_staged(&command.name) => {
-                    draft.judged.push((request, Ok(Answer::of(()))))
-                }
-                Ok(growth) => match room.take(&by, group.map_or(by.owner, |it| it.owner), growth.unwrap_or(0)) {
-                    Ok(()) => {
-                        bytes += size(&command);
-                        changed.insert(command.name.clone());
-                        draft.replies.push((request, Answer::of(())));
-                        batch.commands.push(command);
+            let is_recent =
+                group.is_some_and(|group| !group.members.is_empty() || group.used_ms + REFRESH_MS > time_ms);
+
+            let growth =
+                match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
+                    Ok(growth) => growth,
+                    Err(rejection) => {
+                        draft.judged.push((request, Err(rejection)));
+                        continue;
                     }
-                    Err(rejection) => draft.judged.push((request, Err(rejection))),
-                },
-                Err(rejection) => draft.judged.push((request, Err(rejection))),
+                };
+            if growth.is_none() && is_recent && !changed.contains(&command.name) && !has_staged(&command.name) {
+                draft.judged.push((request, Ok(Answer::of(()))));
+                continue;
             }
+
+            let owner = group.map_or(by.owner, |group| group.owner);
+            if let Err(rejection) = room.take(&by, owner, growth.unwrap_or(0)) {
+                draft.judged.push((request, Err(rejection)));
+                continue;
+            }
+
+            bytes += size(&command);
+            changed.insert(command.name.clone());
+            draft.replies.push((request, Answer::of(())));
+            batch.commands.push(command);
         }
+
         // Do not expire groups while the feature level is below `OUTAGE_LEVEL`, because their idle
         // time may then include time in which the cluster was down.
         let may_expire =
@@ -125,6 +147,7 @@ impl Queue for GroupQueue {
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }
+
         draft.sequel = leader.tables.transactional_ids.latest().overtake(&batch);
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
@@ -145,7 +168,7 @@ pub(crate) fn check_commit(
 ) -> Result<(), Rejection> {
     let latest = tables.stream_cursors.latest();
     let growth = growth(tables, &mut GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
-    Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |it| it.owner), growth.unwrap_or(0))
+    Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |group| group.owner), growth.unwrap_or(0))
 }
 
 /// Builds the commit command for offsets that passed [`check_commit`] earlier and must no longer be
@@ -160,7 +183,8 @@ pub(crate) fn commit_unchecked(
     let tables = leader.tables;
     let kept = |(&id, committed): (&u64, &Committed)| {
         tables.streams.latest(id).filter(|stream| !stream.info.is_dropped)?;
-        let is_queue = tables.stream_cursors.latest().get(&(id, name.to_owned())).is_some_and(|it| it.has_workers);
+        let is_queue =
+            tables.stream_cursors.latest().get(&(id, name.to_owned())).is_some_and(|cursor| cursor.has_workers);
         (!is_queue).then(|| (id, committed.clone()))
     };
 
@@ -183,10 +207,12 @@ fn place_cursors(tables: &Tables, command: &mut GroupCommand, level: u32) {
 /// Validates a group command. Returns the number of bytes by which the cursor table grows; `None`
 /// if the command changes nothing.
 fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
-    let (name, cursors) = (&command.name, tables.stream_cursors.latest());
+    let name = &command.name;
+    let cursors = tables.stream_cursors.latest();
     let group = cursors.groups().get(name);
     let mut growth = group.is_none().then(|| ConsumerGroup::default().cost(name));
     let mut add = |bytes: usize| growth = Some(growth.unwrap_or(0) + bytes);
+
     match &mut command.change {
         GroupChange::Members(protocol_type, members) => {
             let before = group.map_or(0, |group| group.protocol_type.len() + group.members.len());
@@ -203,9 +229,10 @@ fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, 
                         "the cursor with the group's name is a work queue",
                     ));
                 }
+
                 let before = group.and_then(|group| group.offsets.get(id));
                 if before != Some(committed) || cursor.is_none_or(|cursor| cursor.offset() != committed.cursor) {
-                    let own = committed.cost(name).saturating_sub(before.map_or(0, |it| it.cost(name)));
+                    let own = committed.cost(name).saturating_sub(before.map_or(0, |before| before.cost(name)));
                     add(own + if cursor.is_none() { CURSOR_BYTES } else { 0 });
                 }
             }

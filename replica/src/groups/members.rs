@@ -6,7 +6,8 @@ use std::sync::Arc;
 use graven_protocol::topic_info::Assignment;
 use graven_protocol::topics::PARTITIONS_MAX;
 
-use super::subscriptions::{teams_in, topics_in};
+use super::stored::{self, CONSUMER, StoredMember};
+use super::subscriptions::subscribed_topics;
 
 /// Maximum number of topics decoded for one team of a consumer group. Each restricted client is a
 /// team, and all other clients form one team. The limit bounds the memory that a client can waste
@@ -32,29 +33,31 @@ pub struct Consumers {
 /// fail `is_wanted`.
 pub fn consumers(stored: &[u8], is_wanted: &dyn Fn(&str) -> bool) -> Vec<Consumers> {
     let mut all = Vec::new();
-    for ((owner, is_restricted), _, kind, protocol, members) in teams_in(stored) {
-        let is_rebalancing = protocol.is_empty();
+    for group in stored::decode(stored).unwrap_or_default() {
+        let is_rebalancing = group.protocol.is_empty();
         let mut by_topic = BTreeMap::<Option<String>, Vec<_>>::new();
-        for (member, instance, client_id, host, _, _, protocols, assignment, _) in members {
+        for member in group.members {
             let mut topics = BTreeMap::<Option<String>, Vec<u32>>::new();
-            if kind == "consumer" {
-                let subscribed = protocols.first().and_then(|(_, metadata)| topics_in(metadata)).unwrap_or_default();
-                topics.extend(subscribed.into_iter().map(|topic| (Some(topic), Vec::new())));
-                for (topic, partitions) in assigned_in(&assignment).unwrap_or_default() {
+            if group.protocol_type == CONSUMER {
+                topics.extend(subscribed_topics(&member).into_iter().map(|topic| (Some(topic), Vec::new())));
+                for (topic, partitions) in assigned_in(&member.assignment).unwrap_or_default() {
                     topics.insert(Some(topic), if is_rebalancing { Vec::new() } else { partitions });
                 }
             }
             if topics.is_empty() {
                 topics.insert(None, Vec::new());
             }
-            let member = Arc::new(Assignment { member, instance, client_id, host, partitions: Vec::new() });
+
+            let StoredMember { id, instance, client_id, host, .. } = member;
+            let member = Arc::new(Assignment { member: id, instance, client_id, host, partitions: Vec::new() });
             for (topic, partitions) in topics.into_iter().filter(|(topic, _)| topic.as_deref().is_none_or(is_wanted)) {
                 if by_topic.len() < TOPICS_MAX || by_topic.contains_key(&topic) {
                     by_topic.entry(topic).or_default().push((Arc::clone(&member), partitions));
                 }
             }
         }
-        let restricted = is_restricted.then_some(owner);
+
+        let restricted = group.owner.is_restricted.then_some(group.owner.name);
         all.extend(by_topic.into_iter().map(|(topic, members)| Consumers {
             topic,
             restricted: restricted.clone(),
@@ -76,6 +79,7 @@ fn assigned_in(assignment: &[u8]) -> Option<Vec<(String, Vec<u32>)>> {
         let (count, after_count) = after_name.split_first_chunk::<4>()?;
         let bytes = usize::try_from(i32::from_be_bytes(*count)).ok()?.checked_mul(4)?;
         let (numbers, after_numbers) = after_count.split_at_checked(bytes)?;
+
         let numbers = numbers.as_chunks::<4>().0.iter().map(|number| u32::from_be_bytes(*number));
         let mut partitions: Vec<u32> = numbers.filter(|number| *number < PARTITIONS_MAX).collect();
         partitions.sort_unstable();

@@ -2,5 +2,6 @@
 
 pub mod commands;
 pub mod members;
+pub mod stored;
 mod subscriptions;
 pub mod table;

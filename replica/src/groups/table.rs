@@ -36,7 +36,8 @@ pub struct ConsumerGroup {
     /// The protocol type of the group's last members, such as `consumer`; empty if it never had
     /// any.
     pub protocol_type: String,
-    /// Generation, members and assignments in the coordinator's encoding; empty without members.
+    /// Generation, members and assignments in their [stored form](super::stored); empty without
+    /// members.
     pub members: Vec<u8>,
     /// When the group was last changed, in milliseconds since 1970.
     pub(crate) used_ms: u64,
@@ -99,7 +100,7 @@ impl ConsumerGroup {
     /// Whether the group has committed an offset for `stream`, and no other consumer has taken over
     /// the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
-        self.offsets.get(&stream).is_some_and(|it| it.cursor != CLAIMED)
+        self.offsets.get(&stream).is_some_and(|committed| committed.cursor != CLAIMED)
     }
 
     /// Whether the group is due for deletion at `time_ms`.
@@ -189,7 +190,9 @@ impl ConsumerGroups {
     }
 
     pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
-        self.idle.extend(group.members.is_empty().then(|| (group.used_ms, name.clone())));
+        if group.members.is_empty() {
+            self.idle.insert((group.used_ms, name.clone()));
+        }
         self.rows.insert(name, group);
     }
 }

@@ -1,12 +1,15 @@
 //! Tests of the rules of a group.
 
+use graven_replica::groups::stored::{decode, encode};
+
 use super::*;
 
 const ROOM: Room = Room { newcomer: 1 << 20, member: 1 << 20 };
 const FULL: Room = Room { newcomer: 0, member: 0 };
 
 fn member(id: &str, instance: Option<&str>) -> Member {
-    let (protocols, instance) = (vec![("range".to_owned(), id.as_bytes().to_vec())], instance.map(str::to_owned));
+    let protocols = vec![Protocol { name: "range".to_owned(), metadata: id.as_bytes().to_vec() }];
+    let instance = instance.map(str::to_owned);
     Member { id: id.to_owned(), instance, session_ms: 10_000, rebalance_ms: 60_000, protocols, ..Member::default() }
 }
 
@@ -28,7 +31,8 @@ fn claim(member: &str, generation: i32) -> Claim<'_> {
 /// assignments for generation 1 at the time 4 s.
 fn stable() -> Group {
     let mut group = Group { first_delay_ms: 3000, ..Group::default() };
-    let (mut a, _b) = (join(&mut group, "a", Some("one"), 0), join(&mut group, "b", None, 1000));
+    let mut a = join(&mut group, "a", Some("one"), 0);
+    let _b = join(&mut group, "b", None, 1000);
     group.tick(3999);
     assert!(a.try_recv().is_err(), "a new member prolongs the first rebalance");
     group.tick(4000);
@@ -45,12 +49,12 @@ fn stable() -> Group {
 
 #[test]
 fn a_stored_group_continues_its_generation() {
-    let stored = graven_net::wire::encode::<1024>(&stable().to_stored(Detail::Whole)).expect("small");
+    let stored = encode(&[stable().to_stored(Detail::Whole)]).expect("small");
     let expected =
         b"\0\0\x02\x08consumer\x05range\x02\x01a\x01\x03one\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01a\x010\0\
                      \x01b\0\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01b\x011\0";
     assert_eq!(stored, expected);
-    let mut group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(50_000);
+    let mut group = Group::resume(decode(&stored).expect("valid").remove(0), 50_000);
     group.tick(59_000);
     assert_eq!(group.check_commit(claim("b", 1), 59_000), Ok(()));
     assert_eq!(group.check_commit(claim("b", 0), 59_000), Err(Code::IllegalGeneration));
@@ -62,7 +66,7 @@ fn the_next_leader_knows_that_a_member_has_left() {
     let mut group = stable();
     group.leave(claim("a", 1), 5000).expect("a member");
     assert!(group.flushed().try_recv().is_err(), "the answer waits for the log");
-    let mut group = group.to_stored(Detail::Whole).resume(6000);
+    let mut group = Group::resume(group.to_stored(Detail::Whole), 6000);
     assert_eq!(group.heartbeat(claim("b", 1), 6000), Err(Code::RebalanceInProgress));
     let joined = join(&mut group, "b", None, 6000).try_recv().expect("answered").expect("joined");
     assert_eq!((joined.generation, joined.members.len()), (2, 1));
@@ -72,7 +76,7 @@ fn the_next_leader_knows_that_a_member_has_left() {
 fn dead_members_are_removed_although_no_leader_lasts_as_long_as_their_sessions() {
     let mut group = stable();
     for term in 0..3 {
-        group = group.to_stored(Detail::Whole).resume(0);
+        group = Group::resume(group.to_stored(Detail::Whole), 0);
         let mut joined = join(&mut group, &format!("c{term}"), None, 0);
         group.tick(4500);
         let members = joined.try_recv().ok().map(|joined| joined.expect("joined").members.len());
@@ -102,7 +106,8 @@ fn a_silent_member_is_removed_and_the_last_one_leaves_an_empty_group() {
 #[test]
 fn a_member_that_only_sends_heartbeats_cannot_hold_up_a_rebalance() {
     let mut group = stable();
-    let (mut c, _a) = (join(&mut group, "c", None, 5000), join(&mut group, "a", Some("one"), 5000));
+    let mut c = join(&mut group, "c", None, 5000);
+    let _a = join(&mut group, "a", Some("one"), 5000);
     for now in (5000..=65_000).step_by(5000) {
         assert!(c.try_recv().is_err());
         assert_eq!(group.heartbeat(claim("b", 1), now), Err(Code::RebalanceInProgress));
@@ -127,7 +132,7 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
 
 #[test]
 fn a_restarted_static_leader_rebalances_if_the_subscriptions_were_not_stored() {
-    let mut group = stable().to_stored(Detail::Assignments).resume(5000);
+    let mut group = Group::resume(stable().to_stored(Detail::Assignments), 5000);
     assert!(join(&mut group, "a2", Some("one"), 5000).try_recv().is_err());
     assert_eq!(group.heartbeat(claim("b", 1), 5000), Err(Code::RebalanceInProgress));
 }
@@ -147,7 +152,8 @@ fn only_an_earlier_process_of_a_static_member_is_fenced() {
 fn an_absent_static_member_outlasts_a_rebalance_but_does_not_lead_it() {
     let mut group = stable();
     group.members[0].session_ms = 100_000;
-    let (mut b, _c) = (join(&mut group, "b", None, 5000), join(&mut group, "c", None, 5000));
+    let mut b = join(&mut group, "b", None, 5000);
+    let _c = join(&mut group, "c", None, 5000);
     assert!(b.try_recv().is_ok(), "no rebalance had begun");
     let mut b = join(&mut group, "b", None, 5000);
     group.tick(65_000);
@@ -165,7 +171,7 @@ fn a_restart_that_changes_the_elected_protocol_rebalances() {
     group.sync(claim("a", 2), &HashMap::new(), ROOM, 5000).expect("a member");
     write(&mut group, Written::Stored, 5000);
     let mut restarted = member("a2", Some("one"));
-    restarted.protocols.insert(0, ("sticky".to_owned(), Vec::new()));
+    restarted.protocols.insert(0, Protocol { name: "sticky".to_owned(), metadata: Vec::new() });
     let mut joined = group.join(restarted, "consumer", true, ROOM, 5000).expect("valid");
     assert_eq!(joined.try_recv().expect("answered").map(|it| (it.generation, it.protocol)), Ok((3, "sticky".into())));
     assert!(group.is_dirty() && group.to_stored(Detail::Whole).protocol.is_empty(), "nothing is assigned yet");
@@ -184,9 +190,9 @@ fn a_full_group_refuses_only_newcomers() {
 #[test]
 fn retention_finds_the_subscriptions_in_a_stored_group() {
     let mut group = stable();
-    group.members[1].protocols[0].1 = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff".to_vec();
-    let (alone, second) = (graven_net::wire::encode::<1024>(&group), (stable(), vec![group]));
-    for members in [alone, graven_net::wire::encode::<1024>(&second)] {
+    group.members[1].protocols[0].metadata = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff".to_vec();
+    let groups = [stable(), group].map(|group| group.to_stored(Detail::Whole));
+    for members in [encode(&groups[1..]), encode(&groups)] {
         let mut stored = graven_replica::groups::table::ConsumerGroup::default();
         stored.members = members.expect("small");
         assert_eq!(stored.subscriptions(), ["orders"]);

@@ -1,0 +1,96 @@
+//! The stored form of a consumer group's members: the bytes of
+//! [`ConsumerGroup::members`](super::table::ConsumerGroup::members).
+//!
+//! The coordinator in the Kafka port stores one [`StoredGroup`] for each team that uses the group's
+//! name. Each restricted client is a team, and all other clients form one team. The order of the
+//! fields is part of the format; see `snapshot/FORMAT.md`, tag 8.
+
+use graven_protocol::wire;
+use serde::{Deserialize, Serialize};
+
+use super::table::MEMBERS_BYTES_MAX;
+
+/// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
+pub const CONSUMER: &str = "consumer";
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
+const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
+
+/// One team's generation and members.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredGroup {
+    /// The caller of the first member.
+    pub owner: GroupOwner,
+    /// Kafka's generation id, which each rebalance increments.
+    pub generation: i32,
+    /// The protocol type that all members share, such as [`CONSUMER`].
+    pub protocol_type: String,
+    /// The protocol of this generation; for consumers, the name of an assignor. An empty value
+    /// tells a new Raft leader to continue a rebalance.
+    pub protocol: String,
+    /// The members; the first is the group's leader.
+    pub members: Vec<StoredMember>,
+}
+
+/// The caller that owns a team's group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupOwner {
+    /// The caller's name.
+    pub name: String,
+    /// Whether the caller has restricted permissions.
+    pub is_restricted: bool,
+}
+
+/// A member of a [`StoredGroup`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredMember {
+    /// The member id that the coordinator issued.
+    pub id: String,
+    /// The group instance id, which only a static member has.
+    pub instance: Option<String>,
+    /// The client's `client.id`.
+    pub client_id: String,
+    /// The client's IP address, after a slash.
+    pub host: String,
+    /// The session timeout.
+    pub session_ms: u64,
+    /// How long a rebalance waits for this member to rejoin.
+    pub rebalance_ms: u64,
+    /// The protocols that the member supports, in order of preference.
+    pub protocols: Vec<Protocol>,
+    /// The assignment, as the group's leader encoded it.
+    pub assignment: Vec<u8>,
+    /// The time since the member's last request, summed over all Raft leaders and rounded down.
+    pub silent_ms: u64,
+}
+
+/// A protocol that a member supports.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protocol {
+    /// The protocol's name; for consumers, the name of an assignor.
+    pub name: String,
+    /// The member's metadata for this protocol; for consumers, the subscription.
+    pub metadata: Vec<u8>,
+}
+
+/// Encodes the groups that share a name: the first group, then a list of the others if there are
+/// any. Returns `None` if the result would exceed [`MEMBERS_BYTES_MAX`].
+#[must_use]
+pub fn encode(groups: &[StoredGroup]) -> Option<Vec<u8>> {
+    match groups {
+        [] => Some(Vec::new()),
+        [only] => wire::encode::<MEMBERS_BYTES_MAX>(only).ok(),
+        [first, others @ ..] => wire::encode::<MEMBERS_BYTES_MAX>(&(first, others)).ok(),
+    }
+}
+
+/// Decodes the result of [`encode`]. Returns `None` if `bytes` is empty or invalid.
+#[must_use]
+pub fn decode(bytes: &[u8]) -> Option<Vec<StoredGroup>> {
+    if let Ok(only) = wire::decode::<DECODED_BYTES_MAX, StoredGroup>(bytes) {
+        return Some(vec![only]);
+    }
+
+    let (first, mut groups) = wire::decode::<DECODED_BYTES_MAX, (StoredGroup, Vec<StoredGroup>)>(bytes).ok()?;
+    groups.insert(0, first);
+    Some(groups)
+}
