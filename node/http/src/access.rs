@@ -39,6 +39,7 @@ pub(crate) fn origin(config: &HttpSection, parts: &Parts) -> Origin {
     if config.origins.iter().any(|listed| listed.eq_ignore_ascii_case(text)) {
         return Origin::Listed(value.clone());
     }
+
     let scheme = if config.plain { "http://" } else { "https://" };
     let page = text.strip_prefix(scheme).filter(|page| !page.is_empty());
     match (page, host(parts)) {
@@ -97,6 +98,7 @@ pub(crate) async fn caller(
     if let Some(header) = parts.headers.get(header::AUTHORIZATION) {
         return Ok(port.tokens.caller(port.node()?, &digest_of(header)?, resource).await?);
     }
+
     let refused = |message: String| HttpError::from(Failure::refused(ErrorCode::Unauthenticated, message));
     match peer.certificate.as_ref().map(|certificate| &certificate.identity) {
         Some(Identity::Client(client)) => {

@@ -39,8 +39,10 @@ pub(crate) async fn answer(
 ) -> Result<Response<Body>, HttpError> {
     by.may_write()?;
     let (mut query, key) = Query::with_bytes(parts, "key")?;
-    let (target, request) = (Target::of(&mut query)?, LogAppend::of(by, parts, &mut query, key)?);
+    let target = Target::of(&mut query)?;
+    let request = LogAppend::of(by, parts, &mut query, key)?;
     query.finish()?;
+
     if let Some(target) = &target {
         target.check(by, &request)?;
     } else if request.when.is_some() {
@@ -51,6 +53,7 @@ pub(crate) async fn answer(
     if is_empty && !parts.headers.contains_key(CONTENT_LENGTH) {
         return Err(HttpError::usage("the request has no body, so there is no record to append"));
     }
+
     let one_record = BodyLimit { bytes: request.record_bytes, of: RECORD_LIMIT_OF };
     let limit = if request.is_lines { REQUEST_LIMIT } else { one_record };
     let received = port.bodies.receive(by, parts, body, limit).await?;
@@ -63,15 +66,17 @@ pub(crate) async fn answer(
         };
         return Ok(with_warning(response, warning));
     }
+
     let fence = match request.lock {
         Some(fence) => Some(by.node.under_lock(fence).await?),
         None => None,
     };
     let spec = GroupHeaderSpec { fence, ..request.spec(by, None, &received.bytes) };
-    let group = request.records(&received.bytes, false, (1, 0))?.builders[0].finish(spec);
+    let group = request.undivided_records(&received.bytes, false)?.finish(spec);
     if request.wants_receipt {
         check_receipt_size(&group)?;
     }
+
     let ack = append(by, &group, false).await?;
     if request.wants_receipt { receipt(by, None, &ack).await } else { Ok(offsets(&ack)) }
 }
@@ -100,6 +105,7 @@ impl<'a> LogAppend<'a> {
             (Some("json"), Some(_)) => return Err(HttpError::usage("with format=json each line has its own key")),
             (Some(other), _) => return Err(HttpError::usage(format!("format is {other:?}, it must be raw or json"))),
         };
+
         Ok(LogAppend {
             expected_offset: query.number("expect")?,
             lock: query.number("lock")?,
@@ -119,8 +125,10 @@ impl<'a> LogAppend<'a> {
         if let Some(Sequenced { session, sequence }) = self.sequenced {
             return GroupHeaderSpec { session: Some(session), sequence: Some(sequence), ..spec };
         }
+
         let Some(key) = self.idempotency_key else { return spec };
         set_idempotency_key(&mut spec, &by.caller, key, stream, body, self.is_lines);
+
         // Include the record key and format in the hash, because they change the records that a
         // body yields.
         let (name, value): (&[u8], &[u8]) = match &self.format {
@@ -132,29 +140,42 @@ impl<'a> LogAppend<'a> {
         spec
     }
 
+    /// Like [`LogAppend::records`], for a target without partitions.
+    pub(crate) fn undivided_records(&self, body: &[u8], is_json: bool) -> Result<GroupBuilder, HttpError> {
+        Ok(self.records(body, is_json, 1, 0)?.builders.remove(0))
+    }
+
     /// Encodes the records of `body` into one append builder per partition. Records without a key
     /// go to the partition `keyless`. With `is_json`, blank lines are skipped.
     pub(crate) fn records(
         &self,
         body: &[u8],
         is_json: bool,
-        (partitions, keyless): (u32, u32),
+        partitions: u32,
+        keyless: u32,
     ) -> Result<DividedRecords, HttpError> {
         let is_json = is_json || matches!(self.format, InputFormat::Json);
-        let (mut builders, mut count, mut bytes) = (vec![GroupBuilder::new(); partitions as usize], 0, 0);
+        let mut builders = vec![GroupBuilder::new(); partitions as usize];
+        let mut count = 0;
+        let mut bytes = 0;
         let mut placements = Vec::new();
+
         let inputs = lines(if self.is_lines { body } else { &[] }).chain((!self.is_lines).then_some(body));
         for (line, input) in (1..).zip(inputs) {
             let Some(input) = (if is_json { text_file::json_line(input) } else { Some(input) }) else { continue };
             let invalid = |why| Failure::refused(ErrorCode::Usage, format!("line {line} {why}")).with("line", line);
             let Some((meta, payload)) = self.format.record(input).map_err(invalid)? else { continue };
+
             let key = if partitions > 1 { RecordFields::of(&meta).key } else { None };
             let partition = key.map_or(keyless, |key| partition_for_key(&key, partitions));
-            push(&mut builders[partition as usize], count, (&meta, &payload), self.record_bytes)?;
+            push(&mut builders[partition as usize], count, &meta, &payload, self.record_bytes)?;
             placements.push(partition);
-            (count, bytes) = (count + 1, bytes + RECORD_HEADER_BYTES + meta.len() + payload.len());
+
+            count += 1;
+            bytes += RECORD_HEADER_BYTES + meta.len() + payload.len();
             check_group_size(bytes)?;
         }
+
         if count == 0 { Err(no_records()) } else { Ok(DividedRecords { builders, placements }) }
     }
 }
@@ -203,8 +224,10 @@ pub(crate) async fn receipt(by: &Admitted, stream: Option<&str>, ack: &Ack) -> R
         );
         Failure::unknown(ErrorCode::Unavailable, message).with("first", ack.first).with("last", ack.last)
     })?;
+
     let mut answer = serde_json::json!(receipt);
-    (answer["first"], answer["last"]) = (ack.first.into(), ack.last.into());
+    answer["first"] = ack.first.into();
+    answer["last"] = ack.last.into();
     Ok(json_response(&answer))
 }
 
@@ -287,11 +310,11 @@ fn lines(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = (!body.is_empty()).then_some(whole);
     std::iter::from_fn(move || {
         let bytes = rest?;
-        let (line, behind) = match memchr::memchr(b'\n', bytes) {
+        let (line, after) = match memchr::memchr(b'\n', bytes) {
             Some(at) => (&bytes[..at], Some(&bytes[at + 1..])),
             None => (bytes, None),
         };
-        rest = behind;
+        rest = after;
         Some(line)
     })
 }
@@ -303,13 +326,13 @@ pub(crate) fn group<'a>(
 ) -> Result<Group, HttpError> {
     let mut builder = GroupBuilder::new();
     for (at, record) in records.enumerate() {
-        push(&mut builder, at, (&[], record), record_bytes)?;
+        push(&mut builder, at, &[], record, record_bytes)?;
     }
     if builder.count() == 0 { Err(no_records()) } else { Ok(builder.finish(spec)) }
 }
 
 /// Adds the request's record number `at` to `builder`. Fails if the record exceeds the size limits.
-fn push(builder: &mut GroupBuilder, at: usize, (meta, payload): (&[u8], &[u8]), limit: usize) -> Result<(), Failure> {
+fn push(builder: &mut GroupBuilder, at: usize, meta: &[u8], payload: &[u8], limit: usize) -> Result<(), Failure> {
     let size = limited_bytes(meta.len(), payload.len());
     if size > limit {
         return Err(too_large(format!("record {at} has {size} bytes, the limit is {limit} (max_record_bytes)"), limit));

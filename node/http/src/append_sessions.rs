@@ -1,8 +1,8 @@
 //! Append sessions: `POST /v1/append-sessions`, and the parameters `session` and `sequence`.
 //!
 //! The leader recognises a retry by its sequence number alone. A caller may therefore reuse a
-//! number only if no attempt with that number can still arrive. So that the caller knows of all
-//! such attempts, the node never repeats one whose outcome is unknown.
+//! number only if no attempt with that number can still arrive. The node never repeats an attempt
+//! whose outcome is unknown, so the caller knows of every attempt that can still arrive.
 
 use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
 use graven_node::handle::Admitted;
@@ -76,7 +76,8 @@ impl Sequenced {
     }
 }
 
-/// The refusal of one attempt. Only the caller knows whether an earlier attempt may be stored.
+/// The error for an expired session. It refuses only this attempt: the caller alone knows whether
+/// an earlier attempt may be stored.
 pub(crate) fn expired() -> Failure {
     Failure::refused(ErrorCode::SessionExpired, "the session has expired; open a new one")
 }

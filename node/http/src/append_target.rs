@@ -21,6 +21,7 @@ use super::append_sessions::Sequenced;
 use super::body::{Body, json_response};
 use super::errors::HttpError;
 use super::query::Query;
+use super::schedule::Destination;
 
 /// The stream or topic of an append.
 pub(crate) struct Target {
@@ -37,10 +38,15 @@ enum Kind {
 
 /// The streams among which a request's records are divided.
 struct Streams {
-    /// Pairs of partition number and stream id. A topic has one pair for each partition; any other
-    /// target has a single pair.
-    ids: Vec<(u32, u64)>,
+    /// All partitions of a topic, or the single stream of any other target.
+    partitions: Vec<Partition>,
     is_json: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Partition {
+    number: u32,
+    stream_id: u64,
 }
 
 /// The records of a request for one partition.
@@ -95,20 +101,24 @@ impl Target {
             && request.when.is_none()
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
         {
-            let streams = Streams { ids: vec![(0, info.id)], is_json: is_json_type(&info.attributes.content_type) };
+            let streams = Streams {
+                partitions: vec![Partition { number: 0, stream_id: info.id }],
+                is_json: is_json_type(&info.attributes.content_type),
+            };
             match self.append_to(by, &streams, request, body).await {
                 Err(error) if error.is_not_found() && error.is_refused() => {}
                 answered => return answered,
             }
         }
+
         let mut streams = match self.find(by).await? {
             Some(streams) => streams,
             None => self.create(by, request, body).await?,
         };
         match self.append_to(by, &streams, request, body).await {
-            Err(error) if error.is_conflict() && streams.ids.len() > 1 => {
+            Err(error) if error.is_conflict() && streams.partitions.len() > 1 => {
                 let Some(count) = earlier_count(by, &streams, request, body).await else { return Err(error) };
-                streams.ids.truncate(count as usize);
+                streams.partitions.truncate(count as usize);
                 self.append_to(by, &streams, request, body).await
             }
             answered => answered,
@@ -119,15 +129,15 @@ impl Target {
     /// used immediately.
     async fn find(&self, by: &Admitted) -> Result<Option<Streams>, Failure> {
         let Some(found) = by.run(&FindPartitions { topic: self.name.clone(), skip: 0 }).await? else { return Ok(None) };
-        let ids = match self.kind {
-            Kind::Stream => vec![(0, found.id)],
+        let partitions = match self.kind {
+            Kind::Stream => vec![Partition { number: 0, stream_id: found.id }],
             Kind::Partition(number) => {
                 let missing = || missing_partition(&self.name, number, found.ids.len());
-                vec![(number, *found.ids.get(number as usize).ok_or_else(missing)?)]
+                vec![Partition { number, stream_id: *found.ids.get(number as usize).ok_or_else(missing)? }]
             }
-            Kind::Topic => (0..).zip(found.ids).collect(),
+            Kind::Topic => (0..).zip(found.ids).map(|(number, stream_id)| Partition { number, stream_id }).collect(),
         };
-        Ok(Some(Streams { ids, is_json: is_json_type(&found.content_type) }))
+        Ok(Some(Streams { partitions, is_json: is_json_type(&found.content_type) }))
     }
 
     /// Creates a stream without partitions, unless the request is invalid.
@@ -135,8 +145,10 @@ impl Target {
         if let Kind::Partition(number @ 1..) = self.kind {
             return Err(missing_partition(&self.name, number, 0).into());
         }
-        request.records(body, false, (1, 0))?;
-        let (name, attributes) = (self.name.clone(), StreamAttributes::default());
+        request.undivided_records(body, false)?;
+
+        let name = self.name.clone();
+        let attributes = StreamAttributes::default();
         // Report a failure here as refused, even if the stream may have been created, because no
         // records were sent.
         let created = by.request(&Request::CreateStream { name, attributes, is_closed: false, source: None }).await;
@@ -156,19 +168,40 @@ impl Target {
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
         if let Some(when) = &request.when {
-            let (partition, id) = streams.ids[0];
+            let Partition { number, stream_id } = streams.partitions[0];
             let placement = if self.kind == Kind::Topic { Placement::ByKey } else { Placement::Stream };
-            let target = (partition_name(&self.name, partition), id, placement);
-            return Box::pin(when.schedule(by, target, request, (body, streams.is_json))).await;
+            let destination = Destination { name: partition_name(&self.name, number), stream_id, placement };
+            return Box::pin(when.schedule(by, destination, request, body, streams.is_json)).await;
         }
         if let Some(sequenced) = request.sequenced.filter(|_| self.kind == Kind::Topic) {
             return Box::pin(self.append_atomically(by, streams, request, sequenced, body)).await;
         }
+
         let parts = self.parts(by, streams, request, body)?;
         if streams.is_json {
             parts.iter().try_for_each(|part| check_json(&part.group))?;
         }
 
+        let stored = self.append_parts(by, request, &parts).await?;
+        match &stored[..] {
+            [(partition, ack)] if request.wants_receipt => {
+                receipt(by, Some(&partition_name(&self.name, *partition)), ack).await
+            }
+            [(_, ack)] if self.kind == Kind::Stream => Ok(offsets(ack)),
+            _ => {
+                let ranges = stored.iter().map(|(partition, ack)| json_range(*partition, ack.first, ack.last));
+                Ok(json_response(&topic_answer(ranges.collect())))
+            }
+        }
+    }
+
+    /// Makes one append for each part. Returns the acknowledgement of each partition.
+    async fn append_parts(
+        &self,
+        by: &Admitted,
+        request: &LogAppend<'_>,
+        parts: &[Part],
+    ) -> Result<Vec<(u32, Ack)>, HttpError> {
         // With an idempotency key, send the first partition's records before the others. That
         // append fails if the key was used for a different request, and then nothing must be
         // stored.
@@ -183,6 +216,7 @@ impl Target {
                     Err(error) => errors.push(error),
                 }
             }
+
             let is_refused = stored.is_empty() && errors.iter().all(HttpError::is_refused);
             match errors.into_iter().next() {
                 Some(error) if self.kind == Kind::Topic && request.idempotency_key.is_some() && error.is_conflict() => {
@@ -193,16 +227,7 @@ impl Target {
                 None => {}
             }
         }
-        match &stored[..] {
-            [(partition, ack)] if request.wants_receipt => {
-                receipt(by, Some(&partition_name(&self.name, *partition)), ack).await
-            }
-            [(_, ack)] if self.kind == Kind::Stream => Ok(offsets(ack)),
-            _ => {
-                let ranges = stored.iter().map(|(partition, ack)| json_range(*partition, ack.first, ack.last));
-                Ok(json_response(&topic_answer(ranges.collect())))
-            }
-        }
+        Ok(stored)
     }
 
     /// Appends to all partitions in one log entry, which takes one sequence number.
@@ -214,10 +239,10 @@ impl Target {
         sequenced: Sequenced,
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
-        let count = streams.ids.len() as u32;
+        let count = streams.partitions.len() as u32;
         // A retry must report the same partition for the records without a key.
         let keyless = digest(&[&sequenced.session.to_le_bytes(), &sequenced.sequence.to_le_bytes()]) as u32 % count;
-        let divided = request.records(body, streams.is_json, (count, keyless))?;
+        let divided = request.records(body, streams.is_json, count, keyless)?;
 
         let mut lines = Vec::from_iter(request.lock.map(Line::Lock));
         for (partition, mut builder) in (0..).zip(divided.builders).filter(|(_, builder)| builder.count() > 0) {
@@ -248,17 +273,26 @@ impl Target {
         request: &LogAppend<'_>,
         body: &[u8],
     ) -> Result<Vec<Part>, HttpError> {
-        let (count, spec) = (streams.ids.len() as u32, request.spec(by, Some(streams.ids[0].1), body));
+        let count = streams.partitions.len() as u32;
+        let spec = request.spec(by, Some(streams.partitions[0].stream_id), body);
         // A retry must choose the same partition for the records without a key.
         let keyless = spec.session.map_or_else(|| by.node.uptime().subsec_micros(), |session| session as u32);
-        let builders = request.records(body, streams.is_json, (count, keyless % count))?.builders;
+        let builders = request.records(body, streams.is_json, count, keyless % count)?.builders;
+
         let mut parts = Vec::new();
-        for (&(partition, id), mut builder) in streams.ids.iter().zip(builders).filter(|(_, it)| it.count() > 0) {
+        for (&Partition { number: partition, stream_id }, mut builder) in streams.partitions.iter().zip(builders) {
+            if builder.count() == 0 {
+                continue;
+            }
+
             let spec = if self.kind == Kind::Topic { spec_of_part(spec, parts.len(), count) } else { spec };
-            let (name, lock) = (partition_name(&self.name, partition), request.lock.unwrap_or_default());
-            let (group, mut meta) = (builder.finish(spec), StreamHead { name, lock, ..StreamHead::default() }.encode());
+            let name = partition_name(&self.name, partition);
+            let lock = request.lock.unwrap_or_default();
+            let group = builder.finish(spec);
+            let mut meta = StreamHead { name, lock, ..StreamHead::default() }.encode();
             meta.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
-            let group = group.with_first_meta(&meta, Some(id | STREAM_BIT));
+            let group = group.with_first_meta(&meta, Some(stream_id | STREAM_BIT));
+
             check_group_size(group.body().len())?;
             if request.wants_receipt {
                 check_receipt_size(&group)?;
@@ -272,10 +306,10 @@ impl Target {
 /// The number of partitions that an earlier attempt of `request` has used, if the topic has grown
 /// since. The retry must divide its records in the same way.
 async fn earlier_count(by: &Admitted, streams: &Streams, request: &LogAppend<'_>, body: &[u8]) -> Option<u32> {
-    let spec = request.spec(by, Some(streams.ids[0].1), body);
+    let spec = request.spec(by, Some(streams.partitions[0].stream_id), body);
     let key = spec_of_part(spec, 0, 1).session?;
     let stored = by.keyed_digest(key).await.ok()??;
-    (1..streams.ids.len() as u32).find(|count| spec_of_part(spec, 0, *count).sequence == Some(stored))
+    (1..streams.partitions.len() as u32).find(|count| spec_of_part(spec, 0, *count).sequence == Some(stored))
 }
 
 /// Derives the idempotency key for one part of an append that is split across a topic's partitions.

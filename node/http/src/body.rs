@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::{Admitted, Budget, Charge};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::{Body as _, Incoming};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -34,6 +35,27 @@ pub(crate) struct BodyError(pub(super) String);
 
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// A producer of a response body's chunks. It is polled while the response is being sent.
+pub(crate) trait ChunkSource: Sized + Send + 'static {
+    /// Waits for the next chunk. `None` ends the body.
+    fn next_chunk(&mut self) -> impl Future<Output = Option<Result<Bytes, BodyError>>> + Send;
+
+    /// Makes a body of `first`, followed by this source's chunks up to the first error.
+    fn into_body_after(self, first: Option<Bytes>) -> Body {
+        let rest = stream::unfold(Some(self), |source| async move {
+            let mut source = source?;
+            let chunk = source.next_chunk().await?;
+            let source = chunk.is_ok().then_some(source);
+            Some((chunk, source))
+        });
+        streamed(stream::iter(first.map(Ok)).chain(rest))
+    }
+}
+
+pub(crate) fn streamed(chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static) -> Body {
+    StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync()
 }
 
 pub(crate) fn typed(content_type: &'static str, body: Body) -> Response<Body> {
@@ -107,11 +129,11 @@ pub(crate) struct BodyBudget(Budget);
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    _room: Option<Charge>,
+    _reservation: Option<Charge>,
 }
 
 /// The memory that a body has reserved so far.
-struct Room<'a> {
+struct Reservation<'a> {
     caller: &'a Arc<str>,
     charge: Option<Charge>,
 }
@@ -120,8 +142,8 @@ impl BodyBudget {
     /// Creates a budget of `bytes`. A single caller may use three quarters of the budget, but
     /// always enough to hold the largest body twice: once compressed and once decompressed.
     pub(crate) fn new(bytes: usize) -> BodyBudget {
-        let least = 2 * graven_frame::MAX_GROUP_BYTES;
-        BodyBudget(Budget::with_share(bytes.max(least), (bytes / 4 * 3).max(least)))
+        let min_bytes = 2 * graven_frame::MAX_GROUP_BYTES;
+        BodyBudget(Budget::with_share(bytes.max(min_bytes), (bytes / 4 * 3).max(min_bytes)))
     }
 
     /// Receives and decompresses a body of at most `limit` bytes. After an error, the unread part
@@ -138,24 +160,26 @@ impl BodyBudget {
     ) -> Result<Received, HttpError> {
         let body = incoming.as_mut().ok_or_else(|| HttpError::usage("the request has no body"))?;
         let is_gzip = is_gzip(parts)?;
-        let mut room = Room { caller: &by.caller.name, charge: None };
-        let bytes = self.receive_encoded(body, limit, &mut room).await?;
-        let bytes = if is_gzip && !bytes.is_empty() { self.decompress(&bytes, limit, &mut room).await? } else { bytes };
-        Ok(Received { bytes, _room: room.charge })
+        let mut reservation = Reservation { caller: &by.caller.name, charge: None };
+        let bytes = self.receive_encoded(body, limit, &mut reservation).await?;
+        let bytes =
+            if is_gzip && !bytes.is_empty() { self.decompress(&bytes, limit, &mut reservation).await? } else { bytes };
+        Ok(Received { bytes, _reservation: reservation.charge })
     }
 
-    /// Receives a body without decompressing it, and reserves memory for it in `room`.
+    /// Receives a body without decompressing it, and reserves memory for it in `reservation`.
     async fn receive_encoded(
         &self,
         body: &mut Incoming,
         limit: BodyLimit,
-        room: &mut Room<'_>,
+        reservation: &mut Reservation<'_>,
     ) -> Result<Bytes, HttpError> {
         let declared = body.size_hint().lower();
         if declared > limit.bytes as u64 {
             return Err(limit.exceeded());
         }
-        self.reserve(room, declared as usize).await?;
+        self.reserve(reservation, declared as usize).await?;
+
         let mut first = Bytes::new();
         let mut more = BytesMut::new();
         let began = Instant::now();
@@ -176,12 +200,14 @@ impl BodyBudget {
                     return Err(Failure::refused(ErrorCode::Timeout, message).into());
                 }
             };
+
             let Ok(data) = frame.into_data() else { continue };
             let received = first.len() + more.len() + data.len();
             if received > limit.bytes {
                 return Err(limit.exceeded());
             }
-            self.reserve(room, received).await?;
+            self.reserve(reservation, received).await?;
+
             // Most request bodies arrive in a single chunk, which can be used without copying.
             if first.is_empty() && more.is_empty() {
                 first = data;
@@ -194,7 +220,12 @@ impl BodyBudget {
     }
 
     /// Decompresses all members of a gzip body, up to `limit` bytes in total.
-    async fn decompress(&self, compressed: &[u8], limit: BodyLimit, room: &mut Room<'_>) -> Result<Bytes, HttpError> {
+    async fn decompress(
+        &self,
+        compressed: &[u8],
+        limit: BodyLimit,
+        reservation: &mut Reservation<'_>,
+    ) -> Result<Bytes, HttpError> {
         let mut out = BytesMut::new();
         let mut piece = vec![0; DECOMPRESSED_AT_ONCE];
         let mut rest = compressed;
@@ -207,10 +238,11 @@ impl BodyBudget {
                 if read == 0 {
                     break;
                 }
+
                 if out.len() + read > limit.bytes {
                     return Err(limit.exceeded());
                 }
-                self.reserve(room, compressed.len() + out.len() + read).await?;
+                self.reserve(reservation, compressed.len() + out.len() + read).await?;
                 out.extend_from_slice(&piece[..read]);
                 // Yields, so that a long decompression does not stall the other requests on this
                 // thread.
@@ -222,16 +254,16 @@ impl BodyBudget {
         Ok(out.freeze())
     }
 
-    /// Grows the memory reservation `room` to cover `bytes`, waiting for free memory if necessary.
-    async fn reserve(&self, room: &mut Room<'_>, bytes: usize) -> Result<(), HttpError> {
-        let has = room.charge.as_ref().map_or(0, Charge::amount);
-        let missing = bytes.next_multiple_of(UNIT_BYTES).saturating_sub(has);
+    /// Grows `reservation` to cover `bytes`, waiting for free memory if necessary.
+    async fn reserve(&self, reservation: &mut Reservation<'_>, bytes: usize) -> Result<(), HttpError> {
+        let reserved = reservation.charge.as_ref().map_or(0, Charge::amount);
+        let missing = bytes.next_multiple_of(UNIT_BYTES).saturating_sub(reserved);
         if missing == 0 {
             return Ok(());
         }
-        match (timeout(STALL_MAX, self.0.charge(room.caller, missing)).await, &mut room.charge) {
+        match (timeout(STALL_MAX, self.0.charge(reservation.caller, missing)).await, &mut reservation.charge) {
             (Ok(Some(more)), Some(charge)) => charge.merge(more),
-            (Ok(Some(more)), None) => room.charge = Some(more),
+            (Ok(Some(more)), None) => reservation.charge = Some(more),
             _ => return Err(HttpError::too_many("the node's memory for request bodies is in use; try again soon", 1)),
         }
         Ok(())

@@ -14,7 +14,7 @@ use super::errors::HttpError;
 
 #[derive(Debug)]
 pub(crate) struct CallerLimits {
-    /// The most connections, and the most concurrent requests over HTTP/2.
+    /// Maximum number of connections, and of concurrent requests over HTTP/2.
     limit: usize,
     /// The setting from which `limit` follows.
     cause: &'static str,
@@ -45,7 +45,8 @@ impl CallerLimits {
     pub(crate) fn admit(&self, peer: &Peer, caller: &Arc<str>, version: Version) -> Result<Option<Charge>, HttpError> {
         let CallerLimits { limit, cause, .. } = self;
 
-        // Connections that have named no caller yet must not keep out one that is within its share.
+        // With credentials, only the caller's share counts. Otherwise unauthenticated connections
+        // could keep out a caller that is within its share.
         if peer.is_beyond_limit && !self.has_names {
             return Err(closing(
                 format!("the node has reached its limit of {limit} HTTP connections ({cause})"),
@@ -71,7 +72,7 @@ impl CallerLimits {
         self.http2_requests.try_one(caller).map(Some).ok_or_else(refusal)
     }
 
-    /// Admits a request for a lock. At a follower, it holds a stream to the leader while it waits.
+    /// Admits a request for a lock. At a follower, a waiting request holds a stream to the leader.
     pub(crate) fn admit_lock_waiter(&self, node: &NodeHandle, caller: &Arc<str>) -> Result<Option<Charge>, HttpError> {
         if node.view().borrow().leader.is_some_and(|leader| leader.0 == node.identity().node) {
             return Ok(None);

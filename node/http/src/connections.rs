@@ -62,6 +62,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     if let Ok(address) = listener.local_addr() {
         info!(%address, plain = port.config.plain, "HTTP port open");
     }
+
     let limit = connections_max(&port.config);
     let connections = Arc::new(Semaphore::new(limit));
     let mut reserved = VecDeque::new();
@@ -82,6 +83,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
                 continue;
             }
         };
+
         let permit = Arc::clone(&connections).try_acquire_owned().ok().filter(|_| !open_files::is_reserved(&stream));
         let is_beyond_limit = permit.is_none();
         let _ = stream.set_nodelay(true);
@@ -121,7 +123,10 @@ async fn make_room(reserved: &mut VecDeque<task::JoinHandle<()>>) {
 #[derive(Clone, Default)]
 struct Acceptor(Arc<Mutex<Option<CachedAcceptor>>>);
 
-type CachedAcceptor = (Arc<Credentials>, TlsAcceptor);
+struct CachedAcceptor {
+    credentials: Arc<Credentials>,
+    acceptor: TlsAcceptor,
+}
 
 impl Acceptor {
     async fn serve(
@@ -136,6 +141,7 @@ impl Acceptor {
         if port.tls().is_none() {
             return serve_http(port, stream, peer, stop).await;
         }
+
         let Some(acceptor) = self.with_certificate_of(&port) else { return };
         let stream = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
@@ -150,10 +156,13 @@ impl Acceptor {
             }
             Err(_) => return,
         };
-        let chain = stream.get_ref().1.peer_certificates();
+
+        let (_, connection) = stream.get_ref();
+        let chain = connection.peer_certificates();
         peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
         let leaf = chain.and_then(|chain| chain.first()).cloned();
         peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
+
         // Wait for the node to start, and use the node's TLS identity. That identity picks up
         // renewed certificates, unlike the identity that the HTTP port loaded at its own start.
         let lapse = async {
@@ -169,15 +178,16 @@ impl Acceptor {
     fn with_certificate_of(&self, port: &HttpPort) -> Option<TlsAcceptor> {
         let credentials = port.tls()?.current();
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((of, acceptor)) = &*cached
-            && Arc::ptr_eq(of, &credentials)
+        if let Some(cached) = &*cached
+            && Arc::ptr_eq(&cached.credentials, &credentials)
         {
-            return Some(acceptor.clone());
+            return Some(cached.acceptor.clone());
         }
+
         match credentials.https_server() {
             Ok(config) => {
                 let acceptor = TlsAcceptor::from(config);
-                *cached = Some((credentials, acceptor.clone()));
+                *cached = Some(CachedAcceptor { credentials, acceptor: acceptor.clone() });
                 Some(acceptor)
             }
             Err(cause) => {
@@ -195,7 +205,9 @@ where
     let peer = Arc::new(peer);
     let requests = Arc::new(Requests::default());
     let service = service_fn(|request| {
-        let (port, peer, requests) = (Arc::clone(&port), Arc::clone(&peer), Arc::clone(&requests));
+        let port = Arc::clone(&port);
+        let peer = Arc::clone(&peer);
+        let requests = Arc::clone(&requests);
         async move {
             let active = ActiveRequest::begin(requests);
             let version = request.version();
@@ -207,6 +219,7 @@ where
             Ok::<_, Infallible>(response.map(|body| keeping(body, active)))
         }
     });
+
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES);
     builder
@@ -219,8 +232,9 @@ where
         .keep_alive_timeout(HANDSHAKE_TIMEOUT);
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
+
     let authority_changed = async { port.node.wait().await.tls().authority_changed().await };
-    let over = async {
+    let should_close = async {
         tokio::select! {
             () = authority_changed, if !port.config.plain => {}
             _ = stop.wait_for(|stop| *stop) => {}
@@ -230,7 +244,7 @@ where
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
         () = peer.eviction.notified() => return debug!("closed an HTTP connection that reads too slowly"),
-        () = over => {
+        () = should_close => {
             connection.as_mut().graceful_shutdown();
             timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
         }

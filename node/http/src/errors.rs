@@ -144,7 +144,8 @@ impl HttpError {
             Outcome::Refused => "refused",
             Outcome::Unknown => "unknown",
         };
-        let (message, details) = (&self.failure.message, self.failure.json_details());
+        let message = &self.failure.message;
+        let details = self.failure.json_details();
         let error = json!({"code": self.code, "message": message, "outcome": outcome, "details": details});
         format!("{}\n", json!({"error": error}))
     }

@@ -60,6 +60,7 @@ pub(crate) fn refusal(parts: &Parts, error: HttpError) -> Response<Body> {
     if !is_temporary || !wants_events(parts) {
         return response;
     }
+
     let text = format!("retry: {}\n\n: {}\n\n", PAUSE.as_millis(), comment.trim_end());
     let first = futures_util::stream::iter([Ok(BodyFrame::data(Bytes::from(text)))]);
     let end = futures_util::stream::once(async { tokio::time::sleep(PAUSE).await }).filter_map(async |()| None);
@@ -79,7 +80,7 @@ fn wants_events(parts: &Parts) -> bool {
 }
 
 fn has_events(response: &Response<Body>) -> bool {
-    response.headers().get(CONTENT_TYPE).is_some_and(|of| of == EVENTS)
+    response.headers().get(CONTENT_TYPE).is_some_and(|content_type| content_type == EVENTS)
 }
 
 /// Disables proxy buffering for event streams.

@@ -39,6 +39,7 @@ pub(crate) async fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
     };
     let is_ready = checks.iter().all(|(_, result)| result.is_ok());
     let is_verbose = parts.uri.query().is_some_and(|query| query.split('&').any(|part| part.starts_with("verbose")));
+
     let mut lines = String::new();
     for (name, result) in &checks {
         match result {
@@ -47,6 +48,7 @@ pub(crate) async fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
             Ok(()) => {}
         }
     }
+
     if !is_ready {
         text(StatusCode::SERVICE_UNAVAILABLE, lines + "not ready\n")
     } else if is_verbose {
@@ -72,6 +74,7 @@ async fn checks(node: &NodeHandle) -> Vec<Check> {
     } else {
         Ok(())
     };
+
     let stalled_ms = node.stalled_ms();
     let disk = if view.disk_full {
         Err("the disk is full".to_owned())
@@ -80,12 +83,14 @@ async fn checks(node: &NodeHandle) -> Vec<Check> {
     } else {
         Ok(())
     };
+
     let has_leader = node.leader().borrow().leader.is_some();
     let leader = match node.peers().commit_stall {
         _ if !has_leader => Err(node.no_leader()),
         Some(stall) => Err(stall.to_string()),
         None => Ok(()),
     };
+
     let ends = node.tls().current().not_after();
     let certificate = if ends > UnixTime::now() {
         Ok(())

@@ -14,15 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _};
 use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use graven_node::handle::{Admitted, client_error};
 use graven_node::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 use graven_protocol::keys::ApplyChanges;
 use graven_replica::Rejection;
 use graven_replica::keys::table::VALUE_BYTES_MAX;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::{Frame as BodyFrame, Incoming};
+use hyper::body::Incoming;
 use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -30,7 +28,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::HttpPort;
-use super::body::{Body, BodyError, BodyLimit, LINES, full, json_response, typed};
+use super::body::{Body, BodyError, BodyLimit, ChunkSource, LINES, full, json_response, streamed, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
@@ -53,28 +51,9 @@ pub(crate) async fn answer(
     let name = path_name(name)?;
     let mut query = Query::of(parts)?;
     let conditions = Preconditions::of(&parts.headers)?;
+
     match parts.method {
-        Method::GET | Method::HEAD => {
-            let (lists, watch) = (query.take("list").is_some(), query.number("watch")?);
-            let resumes = watch.is_some() || parts.headers.contains_key("last-event-id");
-            let after = if resumes { last_revision(parts, &mut query)?.or(watch) } else { None };
-            if after.is_none() && !lists && !name.is_empty() {
-                query.finish()?;
-                return get(by, name, &conditions).await;
-            }
-            if parts.headers.contains_key(IF_MATCH) {
-                return Err(HttpError::usage("If-Match needs a single key: lists and watches have no entity tag"));
-            }
-            match after {
-                Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
-                Some(after) => {
-                    query.finish()?;
-                    by.node.check_remembered(after).await?;
-                    Ok(watch_events(port, by, name, after))
-                }
-                None => list(by, name, query).await,
-            }
-        }
+        Method::GET | Method::HEAD => read(port, by, parts, name, query, &conditions).await,
         Method::PUT | Method::DELETE => {
             by.may_write()?;
             let is_put = parts.method == Method::PUT;
@@ -84,6 +63,7 @@ pub(crate) async fn answer(
             let expected = query.number("if")?;
             let lease = if is_put { query.number("session")? } else { None };
             query.finish()?;
+
             let value = if is_put {
                 check_storable(parts)?;
                 Some(port.bodies.receive(by, parts, body, VALUE_LIMIT).await?)
@@ -93,6 +73,7 @@ pub(crate) async fn answer(
             let value_bytes = value.as_ref().map(|value| value.bytes.clone());
             let write = KeyWrite { key: name, value: value_bytes, expected, lease };
             let revision = change_if(by, write, &conditions).await?;
+
             let mut response = json_response(&json!({"revision": revision}));
             // RFC 9110, 9.3.4: no entity tag if the stored value differs from the body that was
             // sent.
@@ -107,6 +88,7 @@ pub(crate) async fn answer(
             if !conditions.is_empty() {
                 return Err(HttpError::usage("If-Match and If-None-Match need a single key; use \"if\" in each line"));
             }
+
             let limit = BodyLimit { bytes: CHANGES_BYTES_MAX, of: "changes of keys may have" };
             let received = port.bodies.receive(by, parts, body, limit).await?;
             let changes = ApplyChanges(parse_changes(&received.bytes).map_err(HttpError::usage)?);
@@ -114,6 +96,38 @@ pub(crate) async fn answer(
         }
         _ if name.is_empty() => Err(HttpError::method("GET, HEAD, POST")),
         _ => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
+    }
+}
+
+/// Answers a `GET` or `HEAD` with one key, a list or a watch.
+async fn read(
+    port: &Arc<HttpPort>,
+    by: &Admitted,
+    parts: &Parts,
+    name: String,
+    mut query: Query,
+    conditions: &Preconditions,
+) -> Result<Response<Body>, HttpError> {
+    let lists = query.take("list").is_some();
+    let watch = query.number("watch")?;
+    let resumes = watch.is_some() || parts.headers.contains_key("last-event-id");
+    let after = if resumes { last_revision(parts, &mut query)?.or(watch) } else { None };
+    if after.is_none() && !lists && !name.is_empty() {
+        query.finish()?;
+        return get(by, name, conditions).await;
+    }
+
+    if parts.headers.contains_key(IF_MATCH) {
+        return Err(HttpError::usage("If-Match needs a single key: lists and watches have no entity tag"));
+    }
+    match after {
+        Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
+        Some(after) => {
+            query.finish()?;
+            by.node.check_remembered(after).await?;
+            Ok(watch_events(port, by, name, after))
+        }
+        None => list(by, name, query).await,
     }
 }
 
@@ -133,6 +147,7 @@ async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -
         if write.expected.is_some_and(|expected| expected != revision) {
             return Err(client_error(Rejection::KeyConflict { revision }).into());
         }
+
         // Compare-and-swap: the leader refuses the change if the key's revision has changed since
         // it was read.
         let write = KeyWrite { expected: Some(revision), ..write.clone() };
@@ -141,6 +156,7 @@ async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -
             changed => return Ok(changed?),
         }
     }
+
     let message = format!("the key {:?} was changed by others during every attempt; try again", write.key);
     Err(Failure::refused(ErrorCode::Unavailable, message).into())
 }
@@ -155,6 +171,7 @@ async fn get(by: &Admitted, key: String, conditions: &Preconditions) -> Result<R
     if !conditions.matches(revision) {
         return Err(HttpError::precondition(&key, revision));
     }
+
     let mut response = Response::new(full(""));
     if conditions.none_match(revision) {
         *response.body_mut() = full(value.unwrap_or_default());
@@ -176,11 +193,13 @@ fn tag_value(revision: u64) -> HeaderValue {
 /// Lists the keys with a prefix. The response header gives a revision, and a watch that starts at
 /// this revision sees every later change.
 async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<Body>, HttpError> {
-    let (Selection { prefix, after, count }, preview) = (query.selection()?, query.preview()?);
+    let Selection { prefix, after, count } = query.selection()?;
+    let preview = query.preview()?;
     query.finish()?;
     if !path.is_empty() && !prefix.is_empty() {
         return Err(HttpError::usage("the prefix is in the path already; leave out the parameter prefix"));
     }
+
     let first = by.keys(&KeyRange::Prefix { prefix: path + &prefix, after }).await?;
     let revision = first.revision;
     let by = by.clone();
@@ -197,6 +216,7 @@ async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<
                 .take(left)
                 .flat_map(|key| json_line(&JsonKey::shortened(key, preview), ""))
                 .collect::<Vec<u8>>();
+
             let left = left.saturating_sub(page.items.len());
             let next = match page.next.filter(|_| left > 0) {
                 Some(range) => Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message))),
@@ -205,6 +225,7 @@ async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<
             Some((Ok(Bytes::from(lines)), (next, left)))
         }
     });
+
     let mut response = typed(LINES, streamed(lines));
     response.headers_mut().insert(REVISION, HeaderValue::from(revision));
     Ok(response)
@@ -225,17 +246,18 @@ struct Watch {
     sent: Instant,
 }
 
-impl Watch {
+impl ChunkSource for Watch {
     /// Waits for the next key changes and encodes them as server-sent events. `None` ends the
     /// response, and the client reconnects. A client that has missed changes gets its error on that
     /// reconnect.
-    async fn next(&mut self) -> Option<Bytes> {
+    async fn next_chunk(&mut self) -> Option<Result<Bytes, BodyError>> {
         loop {
             if self.live.is_stopped() {
                 return None;
             }
             // This call is a long poll. If no key changes, it returns an empty page after a second.
-            // Watchers share locks, so it runs in a task, which goes on if this body is not polled.
+            // Watchers share locks, so the call must go on even while this body is not polled. It
+            // therefore runs in its own task.
             let by = self.by.clone();
             let range = self.range.clone();
             let page = graven_net::task::spawn(async move { by.keys(&range).await }).await.ok()?.ok()?;
@@ -254,7 +276,7 @@ impl Watch {
                 continue;
             };
             self.sent = Instant::now();
-            return Some(events);
+            return Some(Ok(events));
         }
     }
 }
@@ -273,16 +295,7 @@ fn position(revision: u64) -> Bytes {
 fn watch_events(port: &Arc<HttpPort>, by: &Admitted, prefix: String, after: u64) -> Response<Body> {
     let range = KeyRange::Changes { prefix, after };
     let watch = Watch { live: Arc::clone(&port.live), by: by.clone(), range, last_id: after, sent: Instant::now() };
-    let events = futures_util::stream::unfold(watch, |mut watch| async move {
-        let events = watch.next().await?;
-        Some((Ok(events), watch))
-    });
-    let begin = futures_util::stream::iter([Ok(Bytes::from_static(BEGIN))]);
-    typed(EVENTS, streamed(begin.chain(events)))
-}
-
-fn streamed(chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static) -> Body {
-    StreamBody::new(chunks.map(|chunk| chunk.map(BodyFrame::data))).boxed_unsync()
+    typed(EVENTS, watch.into_body_after(Some(Bytes::from_static(BEGIN))))
 }
 
 fn event(change: &KeyChange) -> Vec<u8> {

@@ -122,6 +122,7 @@ impl HttpServer {
         let Some(address) = config.http.listen else { return Ok(None) };
         let tls = if config.http.plain { None } else { Some(load_tls(config)?) };
         let listener = transport::listen(address).map_err(|cause| StartError::Http { address, cause })?;
+
         let (stop, stopped) = watch::channel(false);
         let port = Arc::new(HttpPort {
             config: config.http.clone(),
@@ -136,6 +137,7 @@ impl HttpServer {
             requests: RequestCounts::default(),
             started: *STARTED.get_or_init(SystemTime::now),
         });
+
         let threads = PortThreads::new("graven-http", config.limits.port_threads, NICE);
         let accept = Box::pin(connections::accept(listener, Arc::clone(&port), stopped));
         let thread = threads.start(accept, Box::new(())).map_err(StartError::Thread)?;

@@ -18,12 +18,10 @@ use graven_net::server::{Feed as _, FeedItem};
 use graven_net::task;
 use graven_node::handle::{NodeFeed, NodeHandle};
 use graven_node::render::Preview;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame as BodyFrame;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::body::{Body, BodyError};
+use super::body::{Body, BodyError, ChunkSource};
 use super::events::position;
 use super::read::{READ_BYTES, each_record, event, trimmed_event};
 
@@ -73,8 +71,12 @@ struct Chunk {
 
 impl Default for LiveEvents {
     fn default() -> LiveEvents {
-        let (ring, changed) = (Mutex::default(), watch::Sender::new(()));
-        LiveEvents { ring, changed, followers: AtomicUsize::new(0), is_stopped: AtomicBool::new(false) }
+        LiveEvents {
+            ring: Mutex::default(),
+            changed: watch::Sender::new(()),
+            followers: AtomicUsize::new(0),
+            is_stopped: AtomicBool::new(false),
+        }
     }
 }
 
@@ -117,6 +119,7 @@ impl LiveEvents {
                     return;
                 }
             }
+
             let mut events = Vec::new();
             let from = next;
             match feed.next(READ_BYTES).await {
@@ -133,6 +136,7 @@ impl LiveEvents {
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                 FeedItem::Done | FeedItem::End(_) => break,
             }
+
             if node.check_up_to_date().await.is_err() {
                 break;
             }
@@ -143,6 +147,7 @@ impl LiveEvents {
                 tokio::time::sleep(PAUSE_PER_FOLLOWER.saturating_mul(followers)).await;
             }
         }
+
         *self.ring() = Ring::default();
         self.changed.send_replace(());
     }
@@ -191,7 +196,6 @@ pub(crate) struct Follower {
     /// This client's own reader of the log, used until it has caught up with the shared event
     /// buffer.
     catch_up: Option<NodeFeed>,
-    has_begun: bool,
     /// Whether this client has been sent an event id, from which it can resume after a reconnect.
     has_id: bool,
     tells_gaps: bool,
@@ -203,6 +207,7 @@ impl Follower {
     pub(crate) fn new(live: &Arc<LiveEvents>, node: &NodeHandle, next: u64) -> Follower {
         let changed = live.changed.subscribe();
         live.followers.fetch_add(1, Ordering::AcqRel);
+
         let mut ring = live.ring();
         if ring.next.is_none() {
             let end = node.view().borrow().next_offset;
@@ -210,8 +215,10 @@ impl Follower {
             task::spawn(Arc::clone(live).run(node.clone(), end));
         }
         drop(ring);
-        let (live, node) = (Arc::clone(live), node.clone());
-        Follower { live, node, changed, next, catch_up: None, has_begun: false, has_id: false, tells_gaps: true }
+
+        let live = Arc::clone(live);
+        let node = node.clone();
+        Follower { live, node, changed, next, catch_up: None, has_id: false, tells_gaps: true }
     }
 
     /// Sets whether the client gets events about gaps in the log. Such gaps appear where streams
@@ -222,23 +229,17 @@ impl Follower {
     }
 
     pub(crate) fn into_body(self) -> Body {
-        let stream = futures_util::stream::unfold(self, |mut follower| async move {
-            let events = follower.events().await?;
-            Some((events.map(BodyFrame::data), follower))
-        });
-        StreamBody::new(stream).boxed_unsync()
+        self.into_body_after(Some(Bytes::from_static(BEGIN)))
     }
+}
 
-    /// Waits for the next events. `None` ends the response.
-    async fn events(&mut self) -> Option<Result<Bytes, BodyError>> {
-        if !self.has_begun {
-            self.has_begun = true;
-            return Some(Ok(Bytes::from_static(BEGIN)));
-        }
+impl ChunkSource for Follower {
+    async fn next_chunk(&mut self) -> Option<Result<Bytes, BodyError>> {
         loop {
             if self.live.is_stopped() && self.has_id {
                 return None;
             }
+
             if let Some(feed) = &mut self.catch_up {
                 match feed.next(READ_BYTES).await {
                     FeedItem::Frames(frames) => {
@@ -262,6 +263,7 @@ impl Follower {
                 }
                 continue;
             }
+
             self.changed.mark_unchanged();
             let step = self.live.ring().step(self.next);
             match step {

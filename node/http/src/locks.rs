@@ -61,6 +61,7 @@ pub(crate) async fn answer(
         by.may_write()?;
         query.add_form(port, by, parts, body).await?;
     }
+
     match place {
         LockPath::Lock(kind, "") if reads => {
             let selection = query.selection()?;
@@ -76,6 +77,7 @@ pub(crate) async fn answer(
                     None => Err(HttpError::not_held(&lock.name)),
                 };
             }
+
             let ttl = query.parsed("ttl", parse_ttl)?;
             let wait = query.parsed("wait", parse_duration)?.unwrap_or_default();
             let value = query.take("value").unwrap_or_default();
@@ -169,7 +171,8 @@ async fn take(
 ) -> Result<Response<Body>, HttpError> {
     let until = Instant::now() + wait;
     let lease = begin(by, ttl).await?;
-    let mut unused = UnsentSession { by: by.clone(), lease: Some(lease) };
+    let mut session = UnsentSession { by: by.clone(), lease: Some(lease) };
+
     let claim = Request::ClaimLock(LockClaim { lease, number: 1, lock: lock.clone(), value });
     let claimed = async {
         let mut fence = match by.request(&claim).await? {
@@ -191,13 +194,15 @@ async fn take(
     };
     let claimed: Result<_, HttpError> = claimed.await;
     if let Ok(Some(fence)) = claimed {
-        unused.lease = None;
+        session.lease = None;
         return Ok(json_response(&json!({"session": lease, "fence": fence})));
     }
+
     // Ends the session before the error is sent, so that a refused client cannot be granted the
     // lock afterwards.
-    unused.end().await;
+    session.end().await;
     claimed?;
+
     let holder = holder(by, &lock).await?;
     let by = holder.map(|holder| format!(" by {}", holder.owner)).unwrap_or_default();
     let message = format!("{:?} is held{by}; wait longer with ?wait=1m", lock.name);
@@ -243,7 +248,8 @@ async fn holder(by: &Admitted, lock: &LockName) -> Result<Option<LockHolder>, Ht
 /// Lists locks or elections, one line of JSON each.
 async fn list(by: &Admitted, kind: LockKind, selection: Selection) -> Result<Response<Body>, HttpError> {
     let Selection { prefix, after, count: mut left } = selection;
-    let (mut lines, mut after) = (String::new(), after.max(just_before(&prefix)));
+    let mut lines = String::new();
+    let mut after = after.max(just_before(&prefix));
     loop {
         let (holders, more) = match by.query(&Request::Locks { kind, after }).await? {
             Answer::Locks { holders, more } => (holders, more),
@@ -253,6 +259,7 @@ async fn list(by: &Admitted, kind: LockKind, selection: Selection) -> Result<Res
             lines += &format!("{}\n", json!(JsonLock::of(holder)));
             left -= 1;
         }
+
         after = holders.last().map(|last| last.name.clone()).unwrap_or_default();
         let is_past_prefix = after > prefix && !after.starts_with(&prefix);
         if !more || left == 0 || is_past_prefix {

@@ -33,10 +33,11 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     // Queries the disk space on another thread, with a timeout: metrics must still be served when
     // the disk hangs.
     let disk = task::spawn_blocking(move || {
-        let place = for_disk.storage();
-        DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
+        let storage = for_disk.storage();
+        DiskSpace { total_bytes: storage.total_bytes, free_bytes: storage.free_bytes }
     });
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
+
     // Only the leader reports cursors, groups and topics, so that the cluster exports only one time
     // series for each of them.
     let (cursors, groups, topics) = if node.view().borrow().role == Role::Leader {
@@ -45,6 +46,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         Default::default()
     };
     let tables = in_time(node.table_usage()).await;
+
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
         node: node.clone(),
@@ -58,6 +60,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     }));
     let mut of_process = Registry::with_prefix("process");
     of_process.register_collector(Box::new(ProcessMetrics { started: port.started }));
+
     let mut text = String::new();
     for registry in [&of_node, &of_process] {
         prometheus_text::encode(&mut text, registry).map_err(|_| HttpError::usage("the metrics cannot be encoded"))?;
@@ -105,18 +108,21 @@ impl Collector for NodeMetrics {
         self.position(&mut out)?;
         self.host(&mut out)?;
         self.peers(&mut out)?;
+
         let cursors = &self.cursors;
-        out.of_cursors("cursor_lag_records", "Records that the cursor has not acknowledged.", cursors, |it| {
-            it.lag as f64
+        out.of_cursors("cursor_lag_records", "Records that the cursor has not acknowledged.", cursors, |cursor| {
+            cursor.lag as f64
         })?;
-        out.of_cursors("cursor_lag_seconds", "Age of the oldest of those records.", cursors, |it| {
-            it.lag_ms as f64 / 1e3
+        out.of_cursors("cursor_lag_seconds", "Age of the oldest of those records.", cursors, |cursor| {
+            cursor.lag_ms as f64 / 1e3
         })?;
-        out.of_cursors("cursor_still_seconds", "Time since the cursor last moved.", cursors, |it| {
-            it.still_ms as f64 / 1e3
+        out.of_cursors("cursor_still_seconds", "Time since the cursor last moved.", cursors, |cursor| {
+            cursor.still_ms as f64 / 1e3
         })?;
+
         self.topics(&mut out)?;
         self.tables(&mut out)?;
+
         for stat in self.node.stats() {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
@@ -125,6 +131,7 @@ impl Collector for NodeMetrics {
                 NodeValue::Text(_) | NodeValue::Flag(_) => {}
             }
         }
+
         let commit = self.node.stages().of(Stage::Commit);
         out.durations(
             "commit_duration",
@@ -140,8 +147,10 @@ impl NodeMetrics {
         let view = *self.node.view().borrow();
         let has_leader = self.node.leader().borrow().leader.is_some();
         let files = self.node.files();
+
         out.labelled("build_info", "The version of the software.", &[("version", env!("CARGO_PKG_VERSION"), 1.0)])?;
         out.labelled("node_info", "The name of the node.", &[("node", &self.node.config().name, 1.0)])?;
+
         out.gauge("server_has_leader", "Whether the node knows a leader.", u64::from(has_leader))?;
         out.gauge("server_is_leader", "Whether the node leads.", u64::from(view.role == Role::Leader))?;
         out.gauge("server_term", "The node's term.", view.term.0)?;
@@ -157,16 +166,19 @@ impl NodeMetrics {
         )?;
         let pending = view.last_index.saturating_sub(view.commit_index);
         out.gauge("server_proposals_pending", "Entries in the log that are not committed yet.", pending)?;
+
         out.gauge("log_first_offset", "The offset of the first record.", view.first_offset)?;
         out.gauge("log_next_offset", "The offset after the last committed record.", view.next_offset)?;
         out.gauge("log_segments", "Number of segments of the log.", files.segments)?;
         out.gauge("log_size_bytes", "Bytes in the segments of the log.", files.log_bytes)?;
+
         out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive.bytes)?;
         out.gauge("archive_raw_bytes", "Bytes of the archived records without compression.", files.archive.raw_bytes)?;
         out.gauge("archive_front_offset", "The offset before which the records are archived.", files.archive.front)?;
         out.gauge("archive_compacting", "Whether this node is compacting.", u64::from(files.archive.is_compacting))?;
         let missing = files.archive.missing_files;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
+
         if let Some(uploads) = self.node.uploads() {
             out.gauge("bucket_lag_seconds", "Age of the bucket's recovery point.", uploads.lag_ms as f64 / 1000.0)?;
             out.gauge("bucket_waiting_bytes", "Bytes that are not in the bucket yet.", uploads.waiting_bytes)?;
@@ -176,11 +188,13 @@ impl NodeMetrics {
                 u64::from(uploads.problem.is_some()),
             )?;
         }
+
         let open = self.node.open_transactions();
         out.gauge("open_transactions", "Kafka transactions that are not finished.", open.count)?;
         let oldest = open.oldest_ms as f64 / 1000.0;
         out.gauge("oldest_transaction_seconds", "Age of the oldest one, which keeps the log after it.", oldest)?;
         out.gauge("staged_bytes", "Bytes that open transactions have yet to copy to their topics.", open.staged_bytes)?;
+
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
     }
@@ -197,26 +211,30 @@ impl NodeMetrics {
     /// Writes the metrics of whole topics and of their groups.
     fn topics(&self, out: &mut Out<'_>) -> fmt::Result {
         let mut of_topics = |name, help, kind, value: fn(&TopicInfo) -> u64| {
-            let labelled = |it: &TopicInfo| (vec![("topic", escaped(&it.first.name))], value(it) as f64);
+            let labelled = |topic: &TopicInfo| (vec![("topic", escaped(&topic.first.name))], value(topic) as f64);
             out.series(name, help, kind, self.topics.iter().map(labelled).collect())
         };
-        of_topics("topic_partitions", "Partitions of the topic.", MetricType::Gauge, |it| it.partitions.into())?;
-        of_topics("topic_appended_records", "Records appended to all partitions.", MetricType::Counter, |it| {
-            it.appended
+        of_topics("topic_partitions", "Partitions of the topic.", MetricType::Gauge, |topic| topic.partitions.into())?;
+        of_topics("topic_appended_records", "Records appended to all partitions.", MetricType::Counter, |topic| {
+            topic.appended
         })?;
-        of_topics("topic_kept_bytes", "Bytes that the partitions have not trimmed.", MetricType::Gauge, |it| {
-            it.kept_bytes
+        of_topics("topic_kept_bytes", "Bytes that the partitions have not trimmed.", MetricType::Gauge, |topic| {
+            topic.kept_bytes
         })?;
+
         let mut of_groups = |name, help, value: fn(&GroupInfo) -> f64| {
-            let labelled =
-                |it: &GroupInfo| (vec![("topic", escaped(&it.topic)), ("group", escaped(&it.name))], value(it));
+            let labelled = |group: &GroupInfo| {
+                (vec![("topic", escaped(&group.topic)), ("group", escaped(&group.name))], value(group))
+            };
             out.series(name, help, MetricType::Gauge, self.groups.iter().map(labelled).collect())
         };
-        of_groups("group_members", "Kafka's members, or workers that hold records.", |it| it.members as f64)?;
-        of_groups("group_lag_records", "Records of all partitions that are not acknowledged.", |it| it.lag as f64)?;
-        of_groups("group_lag_seconds", "Age of the oldest of those records.", |it| it.lag_ms as f64 / 1e3)?;
-        of_groups("group_stalled_seconds", "Longest wait of records at a cursor that does not move.", |it| {
-            it.stalled_ms as f64 / 1e3
+        of_groups("group_members", "Kafka's members, or workers that hold records.", |group| group.members as f64)?;
+        of_groups("group_lag_records", "Records of all partitions that are not acknowledged.", |group| {
+            group.lag as f64
+        })?;
+        of_groups("group_lag_seconds", "Age of the oldest of those records.", |group| group.lag_ms as f64 / 1e3)?;
+        of_groups("group_stalled_seconds", "Longest wait of records at a cursor that does not move.", |group| {
+            group.stalled_ms as f64 / 1e3
         })
     }
 
@@ -232,6 +250,7 @@ impl NodeMetrics {
             "Whether the log is being recovered. Until then the node does not vote.",
             u64::from(is_recovering),
         )?;
+
         out.gauge("disk_full", "Whether the disk is too full for new records.", u64::from(view.disk_full))?;
         if let Some(balance) = self.node.balance() {
             out.gauge("disk_owed_bytes", "Free space that is set aside for accepted work.", balance.owed_bytes)?;
@@ -243,6 +262,7 @@ impl NodeMetrics {
         }
         let stalled = self.node.stalled_ms() as f64 / 1e3;
         out.gauge("disk_stalled_seconds", "How long the oldest write has been waiting for the disk.", stalled)?;
+
         let ends = self.node.tls().current().not_after().0 as f64;
         out.gauge(
             "certificate_expiry_timestamp_seconds",
@@ -253,7 +273,8 @@ impl NodeMetrics {
 
     /// Writes the metrics for peer connectivity and replication lag.
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
-        let (seen, members) = (self.node.peers(), self.node.members().borrow().clone());
+        let seen = self.node.peers();
+        let members = self.node.members().borrow().clone();
         let name = |id: u64| members.by_id(id).map_or("", |member| &member.name);
         let up: Vec<_> =
             seen.peers.iter().map(|peer| (PEER_LABEL, name(peer.id), f64::from(u8::from(peer.up)))).collect();
@@ -326,8 +347,8 @@ impl Out<'_> {
     fn counters(&mut self, name: &str, help: &str, label: &str, values: &[(&str, u64)]) -> fmt::Result {
         let name = name.strip_suffix("_total").unwrap_or(name);
         let mut metric = self.describe(name, help, MetricType::Counter)?;
-        for (of, value) in values {
-            metric.encode_family(&[(label, *of)])?.encode_counter::<NoLabelSet, _, f64>(value, None)?;
+        for (label_value, value) in values {
+            metric.encode_family(&[(label, *label_value)])?.encode_counter::<NoLabelSet, _, f64>(value, None)?;
         }
         Ok(())
     }
@@ -339,8 +360,8 @@ impl Out<'_> {
             return Ok(());
         }
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
-        for (label, of, value) in values {
-            metric.encode_family(&[(*label, *of)])?.encode_gauge(value)?;
+        for (label, label_value, value) in values {
+            metric.encode_family(&[(*label, *label_value)])?.encode_gauge(value)?;
         }
         Ok(())
     }
@@ -352,8 +373,9 @@ impl Out<'_> {
         cursors: &[CursorInfo],
         value: fn(&CursorInfo) -> f64,
     ) -> fmt::Result {
-        let labelled =
-            |it: &CursorInfo| (vec![("stream", escaped(&it.stream)), ("cursor", escaped(&it.name))], value(it));
+        let labelled = |cursor: &CursorInfo| {
+            (vec![("stream", escaped(&cursor.stream)), ("cursor", escaped(&cursor.name))], value(cursor))
+        };
         self.series(name, help, MetricType::Gauge, cursors.iter().map(labelled).collect())
     }
 
@@ -377,7 +399,8 @@ impl Out<'_> {
     fn durations(&mut self, name: &str, help: &str, durations: &LatencyHistogram) -> fmt::Result {
         let name = format!("{name}_seconds");
         let mut metric = self.describe(&name, help, MetricType::Histogram)?;
-        let (sum, buckets) = (durations.sum_us as f64 / 1e6, buckets(durations));
+        let sum = durations.sum_us as f64 / 1e6;
+        let buckets = buckets(durations);
         metric.encode_histogram(sum, durations.count(), &buckets, None::<&Exemplars>)
     }
 

@@ -24,9 +24,13 @@ impl Query {
     /// UTF-8.
     pub(crate) fn with_bytes(parts: &Parts, name: &str) -> Result<(Query, Option<Vec<u8>>), HttpError> {
         let mut pairs: Vec<&str> = parts.uri.query().unwrap_or_default().split('&').collect();
-        let found = pairs.iter().position(|pair| pair.split('=').next() == Some(name)).map(|at| pairs.remove(at));
-        let value = found.map(|pair| pair.get(name.len() + 1..).unwrap_or_default().replace('+', " "));
-        Ok((Query(parse_pairs(&pairs.join("&"))?), value.map(|value| percent_decode_str(&value).collect())))
+        let found = pairs.iter().position(|pair| pair.split('=').next() == Some(name));
+        let mut value = None;
+        if let Some(at) = found {
+            let encoded = pairs.remove(at).get(name.len() + 1..).unwrap_or_default().replace('+', " ");
+            value = Some(percent_decode_str(&encoded).collect());
+        }
+        Ok((Query(parse_pairs(&pairs.join("&"))?), value))
     }
 
     /// Adds the parameters of a form in the body, as `curl -d ttl=1m` sends them.
@@ -83,7 +87,8 @@ impl Query {
 
     /// Removes and parses the parameters `prefix`, `after` and `count`.
     pub(crate) fn selection(&mut self) -> Result<Selection, HttpError> {
-        let (prefix, after) = (self.take("prefix").unwrap_or_default(), self.take("after").unwrap_or_default());
+        let prefix = self.take("prefix").unwrap_or_default();
+        let after = self.take("after").unwrap_or_default();
         Ok(Selection { prefix, after, count: self.size("count")?.unwrap_or(usize::MAX) })
     }
 

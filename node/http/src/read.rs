@@ -3,7 +3,6 @@
 //! Reads are linearizable: each begins with a read index.
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use graven_frame::Frame;
 use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
@@ -13,14 +12,12 @@ use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{Preview, RecordId};
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame as BodyFrame;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use tokio::time::Instant;
 
 use super::HttpPort;
-use super::body::{Body, BodyError, LINES, empty, full, typed};
+use super::body::{Body, BodyError, ChunkSource, LINES, empty, full, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
@@ -53,27 +50,34 @@ struct Range {
 impl Range {
     fn of(parts: &Parts) -> Result<Range, HttpError> {
         let mut query = Query::of(parts)?;
-        let (from, after) = (query.parsed("from", parse_from)?, query.parsed("after", RecordId::parse)?);
+        let from = query.parsed("from", parse_from)?;
+        let after = query.parsed("after", RecordId::parse)?;
         if from.is_some() && after.is_some() {
             return Err(HttpError::usage("the parameters from and after exclude each other"));
         }
         let mut from = after.map(|id| From::Offset(id.offset.saturating_add(1))).or(from).unwrap_or(From::Start);
-        let (until, count) = (query.parsed("until", parse_until)?, query.number("count")?);
+
+        let until = query.parsed("until", parse_until)?;
+        let count = query.number("count")?;
         let is_live = query.parsed("live", |text| match text {
             "sse" => Ok(true),
             _ => Err(format!("{text:?} is not sse")),
         })?;
-        let (source, preview) = (Source::of(&mut query)?, query.preview()?);
+        let source = Source::of(&mut query)?;
+        let preview = query.preview()?;
         let is_live = is_live.unwrap_or(false);
         let is_strict = query.parsed("strict", flag)?.unwrap_or(false);
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
+
         let mut resumed = None;
         if let Some(last) = last {
-            let position = Position::after_event(&last).filter(|it| it.stream == 0 || source.is_stream());
+            let position = Position::after_event(&last).filter(|position| position.stream == 0 || source.is_stream());
             let position = position.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?;
-            (from, resumed) = (From::Offset(position.next), Some(position));
+            from = From::Offset(position.next);
+            resumed = Some(position);
         }
+
         Ok(Range {
             from,
             after: after.filter(|_| resumed.is_none()),
@@ -85,6 +89,17 @@ impl Range {
             resumed,
             source,
         })
+    }
+
+    /// The limits of this read, in a log or stream that currently ends at `next`.
+    fn limits(&self, next: u64, tells_gaps: bool) -> Limits {
+        let until = match self.until {
+            Some(Until::Offset(until)) => Some(if self.is_live { until } else { until.min(next) }),
+            Some(Until::End) => Some(next),
+            Some(Until::Time(_)) | None => (!self.is_live).then_some(next),
+        };
+        let until_ms = if let Some(Until::Time(ms)) = self.until { Some(ms) } else { None };
+        Limits { until, until_ms, left: self.count.unwrap_or(u64::MAX), tells_gaps }
     }
 }
 
@@ -100,27 +115,20 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         let stream = stream.as_ref().map(|stream| stream.id);
         if id.offset < next { check_id(by, stream, id).await? } else { id.check(None)? }
     }
-    let (left, tells_gaps) = (range.count.unwrap_or(u64::MAX), range.from != From::Start);
-    let mut limits = Limits { until: None, until_ms: None, left, tells_gaps };
-    match range.until {
-        Some(Until::Offset(until)) => limits.until = Some(if range.is_live { until } else { until.min(next) }),
-        Some(Until::Time(ms)) => {
-            limits.until_ms = Some(ms);
-            limits.until = (!range.is_live).then_some(next);
-        }
-        Some(Until::End) => limits.until = Some(next),
-        None => limits.until = (!range.is_live).then_some(next),
-    }
+
+    let tells_gaps = range.from != From::Start;
+    let mut limits = range.limits(next, tells_gaps);
     let source_id = set.as_ref().and_then(|set| source_id(by, set));
     let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.clone().map(Streams::Set));
     let (from, feed) = match (&stream, set) {
         (Some(stream), _) => stream_feed(by, &range, stream.id, limits.until).await?,
-        (None, Some(set)) => set_feed(by, &range, set, (limits.until, next)).await?,
+        (None, Some(set)) => set_feed(by, &range, set, limits.until, next).await?,
         (None, None) => {
             let from = first_offset(node, &range, next).await?;
             (from, ClientFeed::Log(Box::new(node.log_feed(from, limits.until))))
         }
     };
+
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
     let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;
     if range.is_live && is_done {
@@ -157,15 +165,16 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, Position::bare(from), limits, (Format::Lines(range.preview), selection), replay))
+        (LINES, body(node, feed, Position::bare(from), limits, Format::Lines(range.preview), selection, replay))
     } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
         // Use the shared event buffer only if the client asked for no preview, because the shared
         // events contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
-        (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection), None))
+        (EVENTS, body(node, feed, position, limits, Format::Events(range.preview), selection, None))
     };
+
     let mut response = typed(kind, body);
     if let Some(removed) = removed {
         removed.describe(response.headers_mut());
@@ -190,10 +199,11 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
         }
         None => ClientFeed::Log(Box::new(by.node.log_feed(offset, request.until))),
     };
+
     loop {
         match feed.next(1).await {
             FeedItem::Frames(frames) => {
-                if let Some(frame) = frames.iter().find(|it| it.next_offset() > offset) {
+                if let Some(frame) = frames.iter().find(|frame| frame.next_offset() > offset) {
                     return id.check(Some(frame.header().timestamp_ms));
                 }
             }
@@ -244,7 +254,8 @@ async fn set_feed(
     by: &Admitted,
     range: &Range,
     set: StreamSet,
-    (until, next): (Option<u64>, u64),
+    until: Option<u64>,
+    next: u64,
 ) -> Result<(u64, ClientFeed), Failure> {
     if let Some(position) = range.resumed {
         check_not_beyond(position.next, next)?;
@@ -382,9 +393,13 @@ pub(crate) fn each_record(
         let Some(mut records) = records.as_ref().map(Records::iter) else { continue };
         while let Some(record) = records.next() {
             from = record.offset + 1;
-            let (stream, meta, payload) =
-                (records.stream().zip(records.stream_offset()), &record.meta[..], &record.payload[..]);
-            write(&RecordRef { offset: record.offset, timestamp: record.timestamp, stream, meta, payload });
+            write(&RecordRef {
+                offset: record.offset,
+                timestamp: record.timestamp,
+                stream: records.stream().zip(records.stream_offset()),
+                meta: &record.meta,
+                payload: &record.payload,
+            });
         }
     }
     Ok(from)
@@ -420,24 +435,19 @@ fn body(
     feed: ClientFeed,
     position: Position,
     limits: Limits,
-    (format, selection): (Format, Selection),
+    format: Format,
+    selection: Selection,
     replay: Option<Replay>,
 ) -> Body {
     let node = node.clone();
-    let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
+    let begin = matches!(format, Format::Events(_)).then(|| Bytes::from_static(BEGIN));
     let records =
         RangeBody { node, feed, position, limits, format, selection, sent: Instant::now(), has_id: false, replay };
-    let records = futures_util::stream::unfold(Some(records), |records| async move {
-        let mut records = records?;
-        let next = records.next().await?;
-        let goes_on = next.is_ok();
-        Some((next.map(BodyFrame::data), goes_on.then_some(records)))
-    });
-    StreamBody::new(futures_util::stream::iter(begin).chain(records)).boxed_unsync()
+    records.into_body_after(begin)
 }
 
-impl RangeBody {
-    async fn next(&mut self) -> Option<Result<Bytes, BodyError>> {
+impl ChunkSource for RangeBody {
+    async fn next_chunk(&mut self) -> Option<Result<Bytes, BodyError>> {
         let mut out = Vec::new();
         while out.is_empty() {
             if self.limits.left == 0 {
@@ -460,9 +470,11 @@ impl RangeBody {
                 self.position.next = next_offset;
                 self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
             }
+
             match item {
                 FeedItem::Frames(frames) => {
-                    let (limits, format) = (&mut self.limits, self.format);
+                    let limits = &mut self.limits;
+                    let format = self.format;
                     let written = each_record(frames, self.position.next, |record| {
                         if limits.take(record.offset, record.timestamp) {
                             format.write(record, &self.selection, &mut out);
@@ -472,6 +484,7 @@ impl RangeBody {
                     if let Err(cause) = written {
                         return Some(Err(cause));
                     }
+
                     // Yield to other tasks explicitly. Shortened previews of large records never
                     // fill the socket's buffer, so without a yield this read would starve other
                     // requests.
@@ -483,17 +496,22 @@ impl RangeBody {
                     self.position.next = to
                 }
                 FeedItem::Trimmed { from, to } => match (self.feed.trimmed_stream(), self.format) {
-                    (None, format) => (out, self.position.next) = (format.trimmed(from, to), to),
+                    (None, format) => {
+                        out = format.trimmed(from, to);
+                        self.position.next = to;
+                    }
                     (Some(name), Format::Lines(_)) => out = (self.selection.json_trimmed(name, to) + "\n").into(),
                     (Some(name), Format::Events(_)) => {
-                        let (id, data) = (i128::from(self.position.next) - 1, self.selection.json_trimmed(name, to));
+                        let id = i128::from(self.position.next) - 1;
+                        let data = self.selection.json_trimmed(name, to);
                         out = format!("id: {id}\ndata: {data}\n\n").into();
                     }
                 },
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
                     if matches!(self.format, Format::Events(_)) && !self.has_id =>
                 {
-                    (self.sent, self.has_id) = (Instant::now(), true);
+                    self.sent = Instant::now();
+                    self.has_id = true;
                     return Some(Ok(self.position.event().into()));
                 }
                 FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
@@ -511,12 +529,14 @@ impl RangeBody {
                 FeedItem::End(failure) => return Some(Err(BodyError(failure.message))),
             }
         }
+
         // The event of a record has only an offset as its id. Send one more event whose id also
         // contains the stream's id.
         if self.position.stream != 0 {
             out.extend_from_slice(self.position.event().as_bytes());
         }
-        (self.sent, self.has_id) = (Instant::now(), true);
+        self.sent = Instant::now();
+        self.has_id = true;
         Some(Ok(out.into()))
     }
 }

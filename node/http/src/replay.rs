@@ -14,6 +14,7 @@ pub(crate) struct Replay {
     pub(crate) by: Admitted,
     pub(crate) streams: Streams,
     pub(crate) end: u64,
+    /// How often `end` has moved.
     pub(crate) moves: u32,
 }
 
@@ -33,8 +34,8 @@ impl Streams {
 }
 
 impl Replay {
-    /// Call this when the read has reached `end`. Returns the feed of the records that it needs
-    /// too.
+    /// Moves `end` forward if compaction requires that, and returns a feed of the added records.
+    /// Call this when the read has reached `end`.
     pub(crate) async fn extend(&mut self) -> Result<Option<ClientFeed>, Failure> {
         let compacted = self.by.compacted(self.streams.question()).await?.unwrap_or_default();
         let Some(end) = compacted.next_end(self.end, self.moves)? else { return Ok(None) };
@@ -72,14 +73,15 @@ pub(crate) struct Removed {
 }
 
 impl Removed {
-    /// Call this after the read's feed is open. Returns `None` if no stream is compacted.
+    /// Looks up what compaction has removed; `None` if no stream is compacted. Call this after the
+    /// read's feed is open.
     pub(crate) async fn find(by: &Admitted, streams: &Streams, from: u64) -> Result<Option<Removed>, Failure> {
         let Some(compacted) = by.compacted(streams.question()).await? else { return Ok(None) };
         let tombstones = by.removed_tombstones(streams.question()).await?;
         Ok(Some(Removed { compacted, tombstones, from }))
     }
 
-    /// Fails if a reader that has the records before the read's start may keep a deleted key.
+    /// Fails if a resuming reader may have missed a tombstone, and would keep the deleted key.
     pub(crate) fn check_resume(&self) -> Result<(), Failure> {
         self.tombstones.check_since(RemovedTombstones::default(), self.from)
     }

@@ -54,6 +54,7 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
     if path.starts_with(keys::PATH) {
         return &["if-match", "if-none-match"];
     }
+
     if path.starts_with(streams::PATH) {
         return match *method {
             // `idempotency-key` is accepted but unused, because creating a stream is idempotent
@@ -77,6 +78,7 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
             _ => &[],
         };
     }
+
     match LockPath::of(path) {
         // `idempotency-key` is accepted but unused, because renewing or ending a session is
         // idempotent anyway.
@@ -90,6 +92,7 @@ pub(crate) fn check(parts: &Parts) -> Result<(), HttpError> {
     let Parts { method, headers, .. } = parts;
     let path = parts.uri.path();
     let is_read = matches!(*method, Method::GET | Method::HEAD);
+
     let changing = if is_read { &OF_READS[..] } else { &OF_WRITES[..] };
     for name in changing {
         if headers.contains_key(*name) && !honoured(method, path).contains(name) {
@@ -99,19 +102,21 @@ pub(crate) fn check(parts: &Parts) -> Result<(), HttpError> {
         check_value(headers, name)?;
     }
     check_value(headers, CONTENT_TYPE.as_str())?;
+
     if is_read && headers.get(CONTENT_LENGTH).is_some_and(|len| len != "0") {
         return Err(HttpError::usage(format!(
             "a {method} takes no body; put the parameters into the URL, as `curl -G` does"
         )));
     }
-    let others = |name, known: &str| {
+
+    let has_other_value = |name, known: &str| {
         headers.get_all(name).iter().any(|value| !value.as_bytes().trim_ascii().eq_ignore_ascii_case(known.as_bytes()))
     };
-    if others(EXPECT, "100-continue") {
+    if has_other_value(EXPECT, "100-continue") {
         let error = HttpError::usage("the only supported Expect is 100-continue");
         return Err(error.status(StatusCode::EXPECTATION_FAILED));
     }
-    if others(TRANSFER_ENCODING, "chunked") {
+    if has_other_value(TRANSFER_ENCODING, "chunked") {
         let error = HttpError::usage(
             "the only supported Transfer-Encoding is chunked; compressed bodies need Content-Encoding",
         );

@@ -40,7 +40,7 @@ pub(crate) struct ResponseMemory {
 struct State {
     chunks: BTreeMap<u64, Unread>,
     last_id: u64,
-    /// A queue of waiting bodies for each caller. Only the first of each watches for free memory.
+    /// A queue of waiting bodies for each caller. Only a queue's head watches for free memory.
     queues: HashMap<Arc<str>, Arc<tokio::sync::Mutex<()>>>,
 }
 
@@ -96,7 +96,7 @@ impl ResponseMemory {
         Ok(Response::from_parts(head, body.boxed_unsync()))
     }
 
-    /// The error for a request whose response has a large chunk, if that does not fit.
+    /// The error for a request whose response has a large chunk, if the chunk does not fit.
     fn refusal(&self, method: &Method, caller: &Arc<str>) -> Option<HttpError> {
         let message = "the node's memory for unread responses is in use; try again soon";
         if self.has_room(caller) {
@@ -139,7 +139,7 @@ impl ResponseMemory {
         let state = self.state();
         let own = state.chunks.values().filter(|chunk| chunk.recipient.caller == *caller);
         let own_bytes: usize = own.map(|chunk| chunk.bytes).sum();
-        // Another caller's last chunk may have exceeded the limit, but takes nobody's first.
+        // A caller without chunks gets one even if another caller's chunk has exceeded the limit.
         (used < self.limit && own_bytes < share) || (used < 2 * self.limit && own_bytes == 0)
     }
 
@@ -268,10 +268,11 @@ impl hyper::body::Body for Metered {
     }
 }
 
-/// The opening of an event stream, and its first messages.
+/// Maximum number of chunks taken in advance: an event stream's opening, and its first messages.
 const READY_CHUNKS_MAX: usize = 2;
 
-/// Chunks up to this size, as of ordinary records, are bounded by the number of connections.
+/// Chunks up to this size, which ordinary records yield, are not counted. The limit on connections
+/// bounds their memory.
 const SMALL_BYTES: usize = 128 << 10;
 /// Enough for the largest entry in base64.
 const LIMIT_MIN: usize = 32 << 20;

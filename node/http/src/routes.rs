@@ -29,6 +29,7 @@ use super::{
 pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let mut body = Some(body);
+
     let origin = access::origin(&port.config, &parts);
     let mut response = if parts.method == Method::OPTIONS {
         preflight()
@@ -40,12 +41,14 @@ pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<I
         };
         answered.map_or_else(|error| events::refusal(&parts, error), |response| until_revoked(port, &parts, response))
     };
+
     // With `Expect: 100-continue` the caller sends the body only after the server's `100 Continue`,
     // so there is no body to drain.
     if let Some(unread) = body.filter(|_| !parts.headers.contains_key(header::EXPECT)) {
         drain(unread).await;
     }
     port.requests.note(response.status());
+
     let headers = response.headers_mut();
     for (name, value) in DEFAULT_HEADERS {
         headers.entry(name).or_insert(HeaderValue::from_static(value));
@@ -61,19 +64,21 @@ pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<I
 /// Truncates a streamed response when the caller's token is revoked.
 fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) -> Response<Body> {
     let token = parts.headers.get(header::AUTHORIZATION).and_then(|header| digest_of(header).ok());
-    let (Some(token), Ok(node)) = (token.filter(|_| !port.config.plain), port.node().cloned()) else { return response };
+    let Some(token) = token.filter(|_| !port.config.plain) else { return response };
+    let Ok(node) = port.node().cloned() else { return response };
     if response.body().size_hint().exact().is_some() {
         return response;
     }
+
     let port = Arc::clone(port);
-    let (mut tell, revoked) = oneshot::channel::<()>();
+    let (mut sender, revoked) = oneshot::channel::<()>();
     // Watch for the token's revocation in a separate task. A response body is not polled while its
     // client does not read, so a token cache refresh inside the body could stall and block all
     // other requests.
     task::spawn(async move {
         tokio::select! {
             () = port.tokens.revoked(&node, &token) => {}
-            () = tell.closed() => {}
+            () = sender.closed() => {}
         }
     });
     events::cut_off(response, async { drop(revoked.await) })
@@ -124,11 +129,13 @@ async fn route(
         "/readyz" => return Ok(health::readyz(port, parts).await),
         _ => {}
     }
+
     let is_data = path.starts_with("/v1/") && !matches!(path, "/v1/status" | "/v1/openapi.json");
     let resource = if is_data { Resource::Data } else { Resource::Status };
     if resource == Resource::Data {
         port.started().await;
     }
+
     let caller = access::caller(port, peer, parts, resource).await?;
     request_headers::check(parts)?;
     if path == "/metrics" {
@@ -159,6 +166,7 @@ async fn dispatch(
     let path = parts.uri.path();
     let reads = matches!(parts.method, Method::GET | Method::HEAD);
     let by = || port.node().map(|node| node.admit(caller));
+
     match path {
         "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,
@@ -190,7 +198,7 @@ async fn dispatch(
         _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
         _ if let Some(rest) = path.strip_prefix("/v1/work/") => {
             let by = by()?;
-            // A take waits for memory first, so that it leases no records that it cannot send.
+            // Wait for memory before leasing records, so that the leased records can be sent.
             let is_take = !rest.contains('/');
             if is_take {
                 Arc::clone(&port.responses).wait_for_room(Arc::clone(&by.caller.name)).await;

@@ -24,6 +24,13 @@ pub(crate) struct When {
     text: String,
 }
 
+/// The stream or topic for which records are scheduled.
+pub(crate) struct Destination {
+    pub(crate) name: String,
+    pub(crate) stream_id: u64,
+    pub(crate) placement: Placement,
+}
+
 impl When {
     /// Parses and removes the query parameters `at` and `in`; `None` for an ordinary append.
     pub(crate) fn of(query: &mut Query) -> Result<Option<When>, HttpError> {
@@ -35,16 +42,19 @@ impl When {
         }
     }
 
-    /// Schedules the records of `body` for the stream with the given `name` and `id`.
+    /// Schedules the records of `body` for `destination`.
     pub(crate) async fn schedule(
         &self,
         by: &Admitted,
-        (name, id, placement): (String, u64, Placement),
+        destination: Destination,
         request: &LogAppend<'_>,
-        (body, is_json): (&[u8], bool),
+        body: &[u8],
+        is_json: bool,
     ) -> Result<Response<Body>, HttpError> {
-        let group = request.records(body, is_json, (1, 0))?.builders[0].finish(GroupHeaderSpec::default());
-        let spec = request.spec(by, Some(id), body);
+        let Destination { name, stream_id, placement } = destination;
+        let group = request.undivided_records(body, is_json)?.finish(GroupHeaderSpec::default());
+
+        let spec = request.spec(by, Some(stream_id), body);
         let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
             let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
             // Start the idempotency key with a zero byte, which cannot occur in an HTTP header. The
@@ -52,9 +62,11 @@ impl When {
             Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
         });
         let retry = request.sequenced.map_or(retry, Sequenced::retry);
+
         let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
         let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
         by.transact(Transact { retry, lines }).await.map_err(Failure::without_line).map_err(not_stored)?;
+
         let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
         *response.status_mut() = StatusCode::ACCEPTED;
         Ok(response)

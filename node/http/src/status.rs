@@ -43,6 +43,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
         Arc::<str>::from(serde_json::to_string(&status).unwrap_or_default())
     };
     let text = port.last_status.get((), FRESH, ask).await;
+
     // Add the caller's rights to a copy of the status, because all callers share the cached object.
     let Caller { name, role, scope } = &by.caller;
     let caller = json!({"name": &**name, "role": role.as_str(), "scope": scope.as_deref()});
@@ -65,6 +66,7 @@ pub(crate) fn page() -> Response<Body> {
         let page = page.replacen("<script>", &format!("<script>{SCRIPT}"), 1);
         (page, HeaderValue::from_str(&policy).unwrap_or(HeaderValue::from_static("default-src 'none'")))
     });
+
     let mut response = Response::new(full(page.as_str()));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, policy.clone());

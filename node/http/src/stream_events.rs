@@ -16,12 +16,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_node::handle::StreamFeed;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame as BodyFrame;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::body::{Body, BodyError};
+use super::body::{Body, BodyError, streamed};
 use super::live::{COMMENT, LiveEvents};
 use super::read::READ_BYTES;
 use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
@@ -109,7 +107,8 @@ impl Events {
         reader: Reader,
         live: &Arc<LiveEvents>,
         kind: Kind,
-        (feed, next): (StreamFeed, u64),
+        feed: StreamFeed,
+        next: u64,
         cursor: Option<u64>,
     ) -> Result<Events, Failure> {
         let mut events = Events {
@@ -148,6 +147,7 @@ impl Events {
                 FeedItem::End(failure) => return Err(failure),
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } | FeedItem::Done => {}
             }
+
             match Text::of(&self.waiting.bytes) {
                 _ if self.encoding == Encoding::Base64 => break,
                 Text::Whole if self.waiting.next > self.next => break,
@@ -168,9 +168,9 @@ impl Events {
     pub(crate) fn into_body(self) -> Body {
         let events = futures_util::stream::unfold(self, |mut events| async move {
             let event = events.next().await?;
-            Some((event.map(BodyFrame::data), events))
+            Some((event, events))
         });
-        StreamBody::new(events).boxed_unsync()
+        streamed(events)
     }
 
     /// Waits for the next server-sent events. `None` ends the response, and the client reconnects.
@@ -181,6 +181,7 @@ impl Events {
             if has_ended || self.live.is_stopped() || Instant::now() >= self.until {
                 return None;
             }
+
             let mut out = Vec::new();
             if self.waiting.next > self.next {
                 match Text::of(&self.waiting.bytes) {
@@ -190,6 +191,7 @@ impl Events {
                     Text::Split | Text::Invalid => return None,
                 }
             }
+
             if out.is_empty() {
                 let live = Arc::clone(&self.live);
                 let item = tokio::select! {
@@ -224,12 +226,14 @@ impl Events {
                     FeedItem::Trimmed { .. } | FeedItem::Done | FeedItem::End(_) => return None,
                 }
             }
+
             let (end, is_closed) = self.feed.end()?;
             let is_at_end = self.next >= end;
             let position = Position { next: self.next, is_at_end, is_closed: is_closed && is_at_end };
             if out.is_empty() && (self.last_control == Some(position) || self.waiting.next > self.next) {
                 continue;
             }
+
             self.last_control = Some(position);
             self.control_event(position, &mut out);
             return Some(Ok(out.into()));
@@ -244,6 +248,7 @@ impl Events {
             Some(rest) if self.after_cr && self.encoding == Encoding::Plain => rest,
             _ => &messages,
         };
+
         self.after_cr = messages.last() == Some(&b'\r');
         self.next = next;
         id_line(&self.reader.position(next).offset_text(), out);
@@ -261,6 +266,7 @@ impl Events {
         if is_at_end {
             control["upToDate"] = true.into();
         }
+
         id_line(&offset, out);
         out.extend(format!("event: control\ndata:{control}\n\n").into_bytes());
     }

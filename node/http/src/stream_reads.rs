@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, StreamFeed, json_element};
@@ -17,15 +16,13 @@ use graven_node::range::now_ms;
 use graven_protocol::access::Access;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_protocol::topics::split_partition;
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame as BodyFrame;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, timeout_at};
 
 use super::HttpPort;
-use super::body::{Body, BodyError, empty, full};
+use super::body::{Body, BodyError, ChunkSource, empty, full};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
 use super::live::LiveEvents;
@@ -57,10 +54,10 @@ pub(crate) enum Kind {
 
 impl Kind {
     fn of(info: &StreamInfo) -> Kind {
-        let of = essence(&info.attributes.content_type).to_ascii_lowercase();
-        match of.as_str() {
+        let media_type = essence(&info.attributes.content_type).to_ascii_lowercase();
+        match media_type.as_str() {
             "application/json" => Kind::Json,
-            _ if of.starts_with("text/") => Kind::Text,
+            _ if media_type.starts_with("text/") => Kind::Text,
             _ => Kind::Bytes,
         }
     }
@@ -142,6 +139,7 @@ impl ReadParameters {
             Some("sse") => Live::Events,
             Some(other) => return Err(HttpError::usage(format!("live={other:?} is neither long-poll nor sse"))),
         };
+
         let at = |text: &str| match Position::parse_offset(text) {
             Some(position) => Ok((StreamStart::Offset(position.next), Some(position))),
             None => Err(HttpError::usage(format!("{text:?} is not an offset of a stream"))),
@@ -159,6 +157,7 @@ impl ReadParameters {
             Some("now") => (StreamStart::End, None),
             Some(text) => at(text)?,
         };
+
         // Unknown parameters and malformed cursors are ignored, because they only serve to make
         // URLs distinct for HTTP caches.
         let cursor = query.take("cursor").and_then(|cursor| cursor.parse().ok());
@@ -188,10 +187,12 @@ pub(crate) async fn answer(
         describe(&by.node, &info, response.headers_mut());
         return Ok(response);
     }
+
     let parameters = ReadParameters::of(parts)?;
     if let Some(position) = parameters.position {
         position.check(by, &info).await?;
     }
+
     let mut reader = Reader {
         by: by.clone(),
         live: Arc::clone(&port.live),
@@ -213,6 +214,7 @@ pub(crate) async fn answer(
         if from > info.next_offset {
             return Err(HttpError::usage(format!("offset {from} is beyond the end of the stream")));
         }
+
         let answered = match parameters.live {
             Live::No => reader.once(parts, &info, from, parameters.start != StreamStart::End).await,
             Live::LongPoll => reader.wait(&info, from, parameters.cursor).await,
@@ -222,6 +224,7 @@ pub(crate) async fn answer(
             }
             Live::Events => reader.clone().follow(&info, from, parameters.cursor).await,
         };
+
         attempts -= 1;
         match answered.map(|response| with_warning(response, warning.clone())) {
             // Retry, because the stream's first message was trimmed between the lookup of its
@@ -240,7 +243,8 @@ pub(crate) async fn answer(
 /// removes the first message.
 const BEGINNING_ATTEMPTS: u32 = 10;
 
-fn is_known(parts: &Parts, tag: &str) -> bool {
+/// Whether the request's `If-None-Match` names the entity tag `tag`.
+fn is_cached(parts: &Parts, tag: &str) -> bool {
     parts.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()).is_some_and(|known| {
         known.split(',').any(|one| one.trim().trim_start_matches("W/") == tag || one.trim() == "*")
     })
@@ -248,7 +252,7 @@ fn is_known(parts: &Parts, tag: &str) -> bool {
 
 /// Adds the response headers that tell the client where to continue, whether it has reached the
 /// stream's end, and whether the stream is closed.
-fn place(headers: &mut hyper::HeaderMap, next: Position, is_at_end: bool, is_closed: bool) {
+fn add_position_headers(headers: &mut hyper::HeaderMap, next: Position, is_at_end: bool, is_closed: bool) {
     headers.insert(NEXT_OFFSET, next.header());
     if is_at_end {
         headers.insert(UP_TO_DATE, HeaderValue::from_static("true"));
@@ -322,8 +326,9 @@ impl Reader {
             history => format!("-{history}"),
         };
         let tag = format!("\"{}-{from}-{}{history}{closed}\"", info.id, info.next_offset);
-        let is_known = is_cacheable && is_known(parts, &tag);
-        let body = if is_known {
+        let is_cached = is_cacheable && is_cached(parts, &tag);
+
+        let body = if is_cached {
             full("")
         } else if from == info.next_offset {
             full(Messages::new(Kind::of(info), from).finish())
@@ -331,12 +336,13 @@ impl Reader {
             self.read(info, from).await?
         };
         let mut response = Response::new(body);
-        if is_known {
+        if is_cached {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         }
+
         let headers = response.headers_mut();
         describe(&self.by.node, info, headers);
-        place(headers, self.position(info.next_offset), true, info.is_closed);
+        add_position_headers(headers, self.position(info.next_offset), true, info.is_closed);
         if is_cacheable {
             headers.extend(HeaderValue::try_from(tag).ok().map(|tag| (ETAG, tag)));
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
@@ -346,9 +352,11 @@ impl Reader {
 
     /// Follows the stream from `from` on, as server-sent events.
     async fn follow(self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
-        let (feed, live) = (self.open(from, None).await?, Arc::clone(&self.live));
-        let events = Events::new(self, &live, Kind::of(info), (feed, from), cursor).await?;
+        let feed = self.open(from, None).await?;
+        let live = Arc::clone(&self.live);
+        let events = Events::new(self, &live, Kind::of(info), feed, from, cursor).await?;
         let is_base64 = events.encoding() == Encoding::Base64;
+
         let mut response = Response::new(events.into_body());
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENTS));
@@ -364,20 +372,14 @@ impl Reader {
     async fn read(&self, info: &StreamInfo, from: u64) -> Result<Body, HttpError> {
         let feed = self.open(from, Some(info.next_offset)).await?;
         let mut rest = Rest { feed, messages: Messages::new(Kind::of(info), from), until: info.next_offset };
+
         // Reads the first chunk of messages before the response begins, so that a failure can still
         // become an HTTP error status.
         let first = rest.next().await?;
         if rest.is_read() {
             return Ok(full(first));
         }
-        let more = futures_util::stream::unfold(Some(rest), |rest| async move {
-            let mut rest = rest.filter(|rest| !rest.is_read())?;
-            let piece = rest.next().await.map_err(|failure| BodyError(failure.message));
-            let goes_on = piece.is_ok();
-            Some((piece, goes_on.then_some(rest)))
-        });
-        let pieces = futures_util::stream::iter([Ok(first)]).chain(more);
-        Ok(StreamBody::new(pieces.map_ok(BodyFrame::data)).boxed_unsync())
+        Ok(rest.into_body_after(Some(first)))
     }
 
     /// Answers a long poll. If the text read so far ends in the middle of a UTF-8 character, waits
@@ -392,6 +394,7 @@ impl Reader {
             let can_wait = messages.kind == Kind::Text && messages.bytes.len() < WAITING_BYTES_MAX;
             messages.next == from || can_wait && is_split(&messages.bytes)
         };
+
         while !has_closed && is_incomplete(&messages) {
             let item = tokio::select! {
                 item = timeout_at(until, feed.next(READ_BYTES)) => item,
@@ -419,6 +422,7 @@ impl Reader {
                 Err(_) => break,
             }
         }
+
         let next = messages.next;
         let (end, is_closed) = feed.end().unwrap_or((next, has_closed));
         let mut response = if next == from {
@@ -429,8 +433,9 @@ impl Reader {
             response.headers_mut().remove(CLOSED);
             response
         };
+
         let headers = response.headers_mut();
-        place(headers, self.position(next), next >= end, is_closed && next >= end);
+        add_position_headers(headers, self.position(next), next >= end, is_closed && next >= end);
         headers.insert(CURSOR, next_cursor(cursor).into());
         Ok(response)
     }
@@ -441,6 +446,15 @@ struct Rest {
     feed: StreamFeed,
     messages: Messages,
     until: u64,
+}
+
+impl ChunkSource for Rest {
+    async fn next_chunk(&mut self) -> Option<Result<Bytes, BodyError>> {
+        if self.is_read() {
+            return None;
+        }
+        Some(self.next().await.map_err(|failure| BodyError(failure.message)))
+    }
 }
 
 impl Rest {
@@ -469,6 +483,7 @@ impl Rest {
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
             }
         }
+
         let piece = Messages { bytes: std::mem::take(&mut self.messages.bytes), ..self.messages };
         Ok(if self.is_read() { piece.finish() } else { piece.bytes }.into())
     }

@@ -89,9 +89,11 @@ pub(crate) async fn answer(
         }
         return stream_reads::answer(port, by, parts, name).await;
     }
+
     by.may_write()?;
     by.caller.check_stream(&name, Access::Write)?;
-    let (mut conditions, mut has_receipt) = (Conditions::default(), false);
+    let mut conditions = Conditions::default();
+    let mut has_receipt = false;
     match parts.method {
         Method::POST => {
             conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? };
@@ -101,6 +103,7 @@ pub(crate) async fn answer(
         _ => {}
     }
     query.finish()?;
+
     let request = StreamRequest { port, by, parts, name, conditions, has_receipt };
     match parts.method {
         Method::PUT => request.create(body).await,
@@ -126,6 +129,7 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     let Selection { prefix, mut after, count: mut left } = query.selection()?;
     let has_details = query.take("details").is_some();
     query.finish()?;
+
     let mut lines = String::new();
     loop {
         let (mut streams, more) = match by.query(&Request::Streams { prefix: prefix.clone(), after }).await? {
@@ -134,6 +138,7 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         };
         streams.truncate(left);
         left -= streams.len();
+
         let rows = if has_details {
             with_retention(by, &streams).await?.iter().map(|stream| (stream.id, json!(stream))).collect()
         } else {
@@ -155,6 +160,7 @@ pub(crate) async fn info(by: &Admitted, parts: &Parts, name: &str) -> Result<Res
     let details = by.run(&DescribeStream(name.clone())).await?.ok_or_else(|| missing(&name))?;
     let stream = with_retention(by, std::slice::from_ref(&details.info)).await?.pop().ok_or_else(|| missing(&name))?;
     let (cursors, more) = by.run(&DescribeCursors::List { stream: Some(name.clone()), after: None }).await?;
+
     let mut json = json!(stream);
     json["first_offset"] = details.first_offset.into();
     json["cursors"] = cursors.iter().map(json_listed_cursor).collect();
@@ -182,7 +188,8 @@ async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<
     let ids: Vec<u64> = streams.iter().map(|info| info.id).collect();
     let detailed = streams.iter().zip(by.node.retentions(ids).await?).filter_map(|(info, found)| {
         let (kept_bytes, retention) = found?;
-        let (stream, retention) = (JsonStream::of(info), JsonRetention::of(retention));
+        let stream = JsonStream::of(info);
+        let retention = JsonRetention::of(retention);
         Some(DetailedStream { stream, id: info.id, kept_bytes, retention })
     });
     Ok(detailed.collect())
@@ -224,7 +231,8 @@ impl StreamRequest<'_> {
     }
 
     async fn create(&self, body: &mut Option<Incoming>) -> Result<Response<Body>, HttpError> {
-        let (mut attributes, changes) = (self.attributes()?, self.retention()?);
+        let mut attributes = self.attributes()?;
+        let changes = self.retention()?;
         let source = self.source(&mut attributes).await?;
         let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
         let messages = messages(&attributes.content_type, &received.bytes)?;
@@ -241,15 +249,15 @@ impl StreamRequest<'_> {
             topic.check_existing(self.by, &self.name).await?;
         }
 
-        let begins = source.map_or(0, |source| source.next_offset());
+        let first_offset = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
         // Append the request's initial messages if the stream is new, and also if it exists but is
         // still empty. An earlier attempt may have created the stream and then failed.
-        let is_begun = is_new || info.next_offset == begins && !info.is_closed;
+        let is_fresh = is_new || info.next_offset == first_offset && !info.is_closed;
         let is_alike = is_same_type(&info.attributes.content_type, &attributes.content_type)
             && (info.attributes.ttl_seconds, info.attributes.expires_ms)
                 == (attributes.ttl_seconds, attributes.expires_ms)
-            && (info.is_closed == is_closed || is_begun && !messages.is_empty())
+            && (info.is_closed == is_closed || is_fresh && !messages.is_empty())
             && self.is_fork_of(&info, source);
         if !is_new && !is_alike {
             let message = format!(
@@ -258,15 +266,17 @@ impl StreamRequest<'_> {
             );
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
+
         if !is_new && changes != StreamChanges::default() {
             self.by.run(&SetStream { name: self.name.clone(), changes }).await?;
         }
-        if is_begun && !messages.is_empty() {
+        if is_fresh && !messages.is_empty() {
             let head = StreamHead { name: self.name.clone(), closes: is_closed, ..StreamHead::default() };
-            let spec = GroupHeaderSpec { expected_offset: Some(begins), ..GroupHeaderSpec::default() };
+            let spec = GroupHeaderSpec { expected_offset: Some(first_offset), ..GroupHeaderSpec::default() };
             self.send(id, &head, messages, spec).await?;
             info = self.existing().await?;
         }
+
         let mut response = empty(if is_new { StatusCode::CREATED } else { StatusCode::OK });
         let headers = response.headers_mut();
         describe(&self.by.node, &info, headers);
@@ -317,13 +327,14 @@ impl StreamRequest<'_> {
     /// Resolves the fork headers to the parent stream and the offset at which the fork branches
     /// off; `None` if the request is not a fork. Fills in unset `attributes` from the parent.
     async fn source(&self, attributes: &mut StreamAttributes) -> Result<Option<StreamSource>, HttpError> {
-        let further = self.header(&FORK_SUB_OFFSET);
+        let sub_offset = self.header(&FORK_SUB_OFFSET);
         let Some(path) = self.header(&FORKED_FROM) else {
-            return match further.or(self.header(&FORK_OFFSET)) {
+            return match sub_offset.or(self.header(&FORK_OFFSET)) {
                 None => Ok(None),
                 Some(_) => Err(HttpError::usage("a fork needs the path of its source in Stream-Forked-From")),
             };
         };
+
         let name = path.strip_prefix(PATH).and_then(|name| percent_decode_str(name).decode_utf8().ok());
         let name =
             name.ok_or_else(|| HttpError::usage(format!("Stream-Forked-From {path:?} is not the path of a stream")))?;
@@ -331,23 +342,25 @@ impl StreamRequest<'_> {
         if parent.is_dropped {
             return Err(Failure::refused(ErrorCode::Conflict, format!("the stream {name:?} was dropped")).into());
         }
+
         let wrong = |what: &str| HttpError::usage(format!("{what} is not a position in the source"));
         let offset = match self.header(&FORK_OFFSET) {
             None => parent.next_offset,
             Some(text) => {
-                let position = Position::parse_offset(text).filter(|it| it.next <= parent.next_offset);
+                let position = Position::parse_offset(text).filter(|position| position.next <= parent.next_offset);
                 let position = position.ok_or_else(|| wrong(text))?;
                 position.check(self.by, &parent).await?;
                 position.next
             }
         };
-        let further = match further {
+        let sub_offset = match sub_offset {
             None => 0,
-            Some(text) => number(text).and_then(|it| u32::try_from(it).ok()).ok_or_else(|| wrong(text))?,
+            Some(text) => number(text).and_then(|count| u32::try_from(count).ok()).ok_or_else(|| wrong(text))?,
         };
-        if further > 0 && (!self.parts.headers.contains_key(FORK_OFFSET) || offset == parent.next_offset) {
+        if sub_offset > 0 && (!self.parts.headers.contains_key(FORK_OFFSET) || offset == parent.next_offset) {
             return Err(wrong("Stream-Fork-Sub-Offset without a message after Stream-Fork-Offset"));
         }
+
         let StreamAttributes { content_type, ttl_seconds, expires_ms } = parent.attributes;
         if !self.parts.headers.contains_key(CONTENT_TYPE) {
             attributes.content_type = content_type;
@@ -356,10 +369,12 @@ impl StreamRequest<'_> {
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
         if (attributes.ttl_seconds, attributes.expires_ms) == (None, None) {
-            (attributes.ttl_seconds, attributes.expires_ms) = (ttl_seconds, expires_ms);
+            attributes.ttl_seconds = ttl_seconds;
+            attributes.expires_ms = expires_ms;
         }
+
         let is_json = essence(&attributes.content_type).eq_ignore_ascii_case("application/json");
-        Ok(Some(self.by.node.fork_point(parent.id, offset, (further, is_json)).await?))
+        Ok(Some(self.by.node.fork_point(parent.id, offset, (sub_offset, is_json)).await?))
     }
 
     /// Whether the existing stream `info` was forked from the requested `source`. Also true if
@@ -367,16 +382,18 @@ impl StreamRequest<'_> {
     fn is_fork_of(&self, info: &StreamInfo, source: Option<StreamSource>) -> bool {
         match (info.source, source) {
             (None, None) => true,
-            (Some(is), Some(wanted)) => {
+            (Some(actual), Some(wanted)) => {
                 let is_anywhere = !self.parts.headers.contains_key(FORK_OFFSET);
-                is.id == wanted.id && (is_anywhere || (is.offset, is.bytes) == (wanted.offset, wanted.bytes))
+                actual.id == wanted.id
+                    && (is_anywhere || (actual.offset, actual.bytes) == (wanted.offset, wanted.bytes))
             }
             _ => false,
         }
     }
 
     fn attributes(&self) -> Result<StreamAttributes, HttpError> {
-        let content_type = self.header(&CONTENT_TYPE).filter(|of| !of.is_empty()).unwrap_or(DEFAULT_TYPE).to_owned();
+        let content_type =
+            self.header(&CONTENT_TYPE).filter(|value| !value.is_empty()).unwrap_or(DEFAULT_TYPE).to_owned();
         let ttl_seconds = match self.header(&TTL) {
             None => None,
             Some(ttl) => {
@@ -387,6 +404,7 @@ impl StreamRequest<'_> {
                 )
             }
         };
+
         let expires_ms = match self.header(&EXPIRES_AT) {
             None => None,
             Some(_) if ttl_seconds.is_some() => {
@@ -405,21 +423,25 @@ impl StreamRequest<'_> {
         // stream was dropped and recreated, the leader rejects the old id, and the append is
         // retried after a linearizable lookup.
         let known = self.by.cached_stream(&self.name).await?.filter(|info| self.suits(info));
-        let is_sure = known.is_none();
+        let is_current = known.is_none();
         let info = match known {
             Some(info) => info,
             None => self.existing().await?,
         };
+
         let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
         match self.append_to(&info, &received).await {
-            Err(error) if error.is_not_found() && !is_sure => self.append_to(&self.existing().await?, &received).await,
+            Err(error) if error.is_not_found() && !is_current => {
+                self.append_to(&self.existing().await?, &received).await
+            }
             answered => answered,
         }
     }
 
     /// Whether the stream is open and has the content type of the request.
     fn suits(&self, info: &StreamInfo) -> bool {
-        let is_alike = self.header(&CONTENT_TYPE).is_some_and(|of| is_same_type(of, &info.attributes.content_type));
+        let is_alike =
+            self.header(&CONTENT_TYPE).is_some_and(|value| is_same_type(value, &info.attributes.content_type));
         is_alike && !info.is_closed && !info.is_dropped
     }
 
@@ -428,6 +450,7 @@ impl StreamRequest<'_> {
         let closes = self.closes();
         let is_close_only = closes && received.bytes.is_empty();
         self.check_conditions(producer.is_some(), is_close_only)?;
+
         // An append with an idempotency key goes to the leader even if the stream is closed: the
         // append may be a retry of an append that succeeded.
         let key = idempotency_key(self.parts)?;
@@ -447,7 +470,8 @@ impl StreamRequest<'_> {
                 Err(failure) => self.repeated(failure, producer.as_ref()).await,
             };
         }
-        let Some(content_type) = self.header(&CONTENT_TYPE).filter(|of| !of.is_empty()) else {
+
+        let Some(content_type) = self.header(&CONTENT_TYPE).filter(|value| !value.is_empty()) else {
             return Err(HttpError::usage("the body has no Content-Type"));
         };
         if !is_same_type(content_type, &info.attributes.content_type) {
@@ -459,6 +483,7 @@ impl StreamRequest<'_> {
         if messages.is_empty() {
             return Err(HttpError::usage("the body has no message to append"));
         }
+
         let order = self.header(&SEQ).unwrap_or_default().to_owned();
         if order.len() > STREAM_TEXT_BYTES_MAX {
             return Err(HttpError::usage(format!("Stream-Seq has more than {STREAM_TEXT_BYTES_MAX} bytes")));
@@ -469,6 +494,7 @@ impl StreamRequest<'_> {
         if let Some(key) = key {
             set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), &received.bytes, false);
         }
+
         let after = |ack: &Ack| Position::new(&self.by.node, info.id, ack.last + 1);
         match self.send(info.id, &head, messages, spec).await {
             Ok(ack) if self.has_receipt => {
@@ -539,6 +565,7 @@ impl StreamRequest<'_> {
             [Some(id), Some(epoch), Some(sequence)] => [id, epoch, sequence],
             _ => return Err(HttpError::usage("Producer-Id, Producer-Epoch and Producer-Seq are needed together")),
         };
+
         let counted = |text: &str| number(text).filter(|number| *number <= NUMBER_MAX);
         match (counted(epoch), counted(sequence)) {
             (Some(epoch), Some(sequence)) if (1..=STREAM_TEXT_BYTES_MAX).contains(&id.len()) => {
@@ -594,7 +621,9 @@ impl StreamRequest<'_> {
 
     /// The error for a refused append, with the headers that let a producer resynchronise.
     async fn refused(&self, failure: Failure, producer: Option<&Producer>) -> HttpError {
-        let (code, fence, expected) = (failure.code, failure.number("fence"), failure.number("limit"));
+        let code = failure.code;
+        let fence = failure.number("fence");
+        let expected = failure.number("limit");
         let error = HttpError::from(failure);
         match (code, producer) {
             (ErrorCode::Closed, _) => {
@@ -665,6 +694,7 @@ fn messages(content_type: &str, body: &Bytes) -> Result<Vec<Bytes>, HttpError> {
     if !essence(content_type).eq_ignore_ascii_case("application/json") {
         return Ok(vec![body.clone()]);
     }
+
     let wrong = |why: serde_json::Error| {
         let why = text_file::encoding_problem(body).unwrap_or_else(|| why.to_string());
         HttpError::usage(format!("the body is not JSON: {why}"))

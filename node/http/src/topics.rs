@@ -25,6 +25,7 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     let mut query = Query::of(parts)?;
     let Selection { prefix, mut after, count: mut left } = query.selection()?;
     query.finish()?;
+
     let mut lines = String::new();
     loop {
         let (mut topics, more) = by.run(&ListTopics { prefix: prefix.clone(), after }).await?;
@@ -38,7 +39,8 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 }
 
-/// The lines of a list of streams or topics. Adds the field `compact` to the JSON of each id.
+/// Formats a list of streams or topics, one line each. A row is a stream's id and its JSON, to
+/// which the field `compact` is added.
 pub(crate) async fn listed(by: &Admitted, rows: Vec<(u64, Value)>) -> Result<String, Failure> {
     let streams = by.cached_streams_by_id(rows.iter().map(|(id, _)| *id).collect()).await?;
 
@@ -136,12 +138,15 @@ pub(crate) async fn add_whole(by: &Admitted, topic: &str, stream: &mut Value) ->
 /// `GET /v1/groups`: lists all groups of one topic, or the groups that lag most.
 pub(crate) async fn groups(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let (topic, is_lagging) = (query.take("topic"), query.take("lagging").is_some());
+    let topic = query.take("topic");
+    let is_lagging = query.take("lagging").is_some();
     query.finish()?;
     if topic.is_some() == is_lagging {
         return Err(HttpError::usage("ask for the groups of a topic with ?topic=NAME, or else for ?lagging"));
     }
-    let (mut lines, mut after) = (String::new(), String::new());
+
+    let mut lines = String::new();
+    let mut after = String::new();
     loop {
         let request = topic.clone().map_or(DescribeGroups::Lagging, |topic| DescribeGroups::List { topic, after });
         let (mut page, more) = by.run(&request).await?;
@@ -155,11 +160,13 @@ pub(crate) async fn groups(by: &Admitted, parts: &Parts) -> Result<Response<Body
 
 /// `GET /v1/groups/NAME`: one group with its partitions and members.
 pub(crate) async fn group(by: &Admitted, parts: &Parts, name: &str) -> Result<Response<Body>, HttpError> {
-    let (mut query, name) = (Query::of(parts)?, path_name(name)?);
+    let mut query = Query::of(parts)?;
+    let name = path_name(name)?;
     let topic = query.take("topic").ok_or_else(|| HttpError::usage("name the group's topic: ?topic=NAME"))?;
     query.finish()?;
     let missing = Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no group {name:?}"));
-    Ok(json_response(&json_group(&by.run(&DescribeGroups::One { topic, name }).await?.0.pop().ok_or(missing)?)))
+    let (mut groups, _) = by.run(&DescribeGroups::One { topic, name }).await?;
+    Ok(json_response(&json_group(&groups.pop().ok_or(missing)?)))
 }
 
 /// The number of a topic's partitions in this node's state, which may be outdated.

@@ -49,7 +49,8 @@ pub(crate) fn flag(text: &str) -> Result<bool, String> {
 /// `GET /v1/cursors`: lists the cursors of a stream, a topic or all streams, one line of JSON each.
 pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let (streams, is_lagging) = (streams_of(by, &mut query).await?, query.take("lagging").is_some());
+    let streams = streams_of(by, &mut query).await?;
+    let is_lagging = query.take("lagging").is_some();
     query.finish()?;
     let stream = match streams {
         Some((_, Extent::Topic | Extent::Partition(_))) if is_lagging => {
@@ -58,7 +59,9 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         Some((topic, Extent::Topic)) => return list_of_topic(by, topic).await,
         streams => streams.map(|(stream, _)| stream),
     };
-    let (mut lines, mut after) = (String::new(), None);
+
+    let mut lines = String::new();
+    let mut after = None;
     loop {
         let request =
             if is_lagging { DescribeCursors::Lagging } else { DescribeCursors::List { stream: stream.clone(), after } };
@@ -72,7 +75,8 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
 }
 
 async fn list_of_topic(by: &Admitted, topic: String) -> Result<Response<Body>, HttpError> {
-    let (mut lines, mut after) = (String::new(), CursorName { stream: topic, name: String::new() });
+    let mut lines = String::new();
+    let mut after = CursorName { stream: topic, name: String::new() };
     while let Some(info) = by.run(&DescribeTopicCursor::After(after.clone())).await? {
         lines += &format!("{}\n", json_listed(&info));
         after.name = info.name;
@@ -101,6 +105,7 @@ pub(crate) async fn cursor(
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
     let expected = if parts.method == Method::PUT && !sets { query.number("expect")? } else { None };
     query.finish()?;
+
     match parts.method {
         Method::GET | Method::HEAD if extent == Extent::Topic => {
             let missing = Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {:?}", cursor.name));
@@ -108,7 +113,8 @@ pub(crate) async fn cursor(
         }
         Method::GET | Method::HEAD => {
             let missing = Failure::refused(ErrorCode::NotFound, format!("the stream has no cursor {:?}", cursor.name));
-            Ok(json_response(&json!(by.run(&DescribeCursors::One(cursor)).await?.0.pop().ok_or(missing)?)))
+            let (mut cursors, _) = by.run(&DescribeCursors::One(cursor)).await?;
+            Ok(json_response(&json!(cursors.pop().ok_or(missing)?)))
         }
         Method::PUT if extent == Extent::Topic && !sets => {
             Err(HttpError::usage("each partition has its own offsets; add &partition=NUMBER, or &set=true"))
@@ -159,6 +165,7 @@ pub(crate) async fn answer(
         query.add_form(port, by, parts, body).await?;
         return take(port, by, Target::of(by, path, &mut query).await?, query).await;
     };
+
     let Target { cursor, extent } = Target::of(by, name, &mut query).await?;
     let report = match action {
         "ack" => Report::Ack,
@@ -169,6 +176,7 @@ pub(crate) async fn answer(
     };
     let hold = query.number("hold")?.ok_or_else(|| HttpError::usage("name the hold of the records: &hold=NUMBER"))?;
     query.finish()?;
+
     let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
     let wrong = |why| HttpError::usage(format!("the body is not a JSON array of offsets: {why}"));
     let offsets: Vec<u64> = if received.bytes.is_empty() {
@@ -176,6 +184,7 @@ pub(crate) async fn answer(
     } else {
         serde_json::from_slice(without_mark(&received.bytes)).map_err(wrong)?
     };
+
     // An empty array selects no record, whereas a missing body selects all records of the lease.
     let stream = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
         None
@@ -190,6 +199,7 @@ pub(crate) async fn answer(
         }
         None => Finished::default(),
     };
+
     Ok(match finished {
         Finished { foreign, .. } if !foreign.is_empty() => {
             let message = "some of the records do not belong to this hold, or no longer do, or follow an unfinished \
@@ -206,16 +216,17 @@ pub(crate) async fn answer(
 }
 
 async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) -> Result<Response<Body>, HttpError> {
-    let (default, small) = (Terms::default(), |number: u64| u32::try_from(number).unwrap_or(u32::MAX));
+    let default = Terms::default();
+    let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let terms = Terms {
-        max: query.number("max")?.map_or(default.max, small),
+        max: query.number("max")?.map_or(default.max, to_u32),
         lease_ms: milliseconds(&mut query, "lease")?.unwrap_or(default.lease_ms),
-        attempts: query.number("attempts")?.map_or(default.attempts, small),
+        attempts: query.number("attempts")?.map_or(default.attempts, to_u32),
         retry_ms: milliseconds(&mut query, "retry")?.unwrap_or(default.retry_ms),
         worker: query.take("worker").unwrap_or_default(),
         take: query.number("take")?.unwrap_or(0),
     };
-    let request = (&terms, query.parsed("ordered", flag)?.unwrap_or(false));
+    let is_ordered = query.parsed("ordered", flag)?.unwrap_or(false);
     let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
     let wait = Duration::from_millis(milliseconds(&mut query, "wait")?.unwrap_or(0));
     query.finish()?;
@@ -225,17 +236,20 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
     if terms.take > 0 && terms.worker.is_empty() {
         return Err(HttpError::usage("the parameter take needs the parameter worker"));
     }
+
     let until = Instant::now() + wait;
-    let mut reply = match target.take(by, request).await {
+    let mut reply = match target.take(by, &terms, is_ordered).await {
         Err(failure) if failure.code == ErrorCode::NotFound => {
             target.create_queue(by, start).await?;
-            target.take(by, request).await?
+            target.take(by, &terms, is_ordered).await?
         }
         reply => reply?,
     };
-    // Only a worker's first take pays for the lookup.
+
+    // The warning needs a lookup of the topic, so only a worker's first request gets it.
     let warns = target.extent == Extent::Stream && terms.take == 1;
     let warning = if warns { partition_warning(by, &target.cursor.stream).await } else { None };
+
     while reply.taken.records.is_empty() {
         let turn = tokio::select! {
             turn = target.wait(by, until) => turn?,
@@ -248,12 +262,15 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
             }
             return Ok(with_warning(response, warning));
         };
-        reply = target.take(by, request).await?;
+
+        reply = target.take(by, &terms, is_ordered).await?;
         if reply.taken.records.is_empty() {
             tokio::time::sleep(PAUSE).await;
         }
     }
-    let (TakenFromTopic { partition, taken, .. }, mut lines) = (reply, Vec::new());
+
+    let TakenFromTopic { partition, taken, .. } = reply;
+    let mut lines = Vec::new();
     for record in &taken.records {
         json_task(&mut lines, record, taken.hold);
         if target.extent != Extent::Stream {

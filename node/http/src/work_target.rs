@@ -76,11 +76,7 @@ impl Target {
     }
 
     /// Leases records from the work queue, without waiting if none are available.
-    pub(crate) async fn take(
-        &self,
-        by: &Admitted,
-        (terms, is_ordered): (&Terms, bool),
-    ) -> Result<TakenFromTopic, Failure> {
+    pub(crate) async fn take(&self, by: &Admitted, terms: &Terms, is_ordered: bool) -> Result<TakenFromTopic, Failure> {
         let request = TakeWork { cursor: self.cursor.clone(), terms: terms.clone(), waits: false };
         let partition = match self.extent {
             Extent::Topic if is_ordered => return by.run(&TakeOrdered::Topic(request)).await,
