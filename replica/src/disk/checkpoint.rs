@@ -44,12 +44,12 @@ pub(crate) const SAVING_MAX: usize = 4;
 const DAY_MS: u64 = 86_400_000;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
 /// tables, which can take ten milliseconds.
-const ROOM_US: u64 = 1_000_000;
+const RETRY_US: u64 = 1_000_000;
 /// Spaces out large checkpoints, which would otherwise dominate disk use. Between two checkpoints,
 /// the log must grow by at least this factor times the total size of the key table, the stream
 /// table and the list of archive files.
 const TABLES_SPACING: u64 = 16;
-/// The log between two checkpoints takes at most this part of a node's capacity, unless a
+/// The log between two checkpoints takes at most 1/`CAPACITY_PARTS` of a node's capacity, unless a
 /// checkpoint is larger.
 const CAPACITY_PARTS: u64 = 32;
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
@@ -71,12 +71,14 @@ pub struct StateError(&'static str);
 
 /// Encodes the replicated state for a checkpoint; `None` if the membership exceeds its size limit.
 pub(crate) fn encode_state(
-    (members_index, members): (u64, &Members),
+    members_index: u64,
+    members: &Members,
     sessions: &Sessions,
     tables: &Tables,
 ) -> Option<Vec<u8>> {
     let deltas = members.feature_level >= DELTAS_LEVEL;
     let members = members.encode().ok()?;
+
     let mut out = Vec::new();
     out.extend(STATE_WITHOUT_TABLES.to_le_bytes());
     out.extend(tables.trims.visible().first_offset.to_le_bytes());
@@ -88,15 +90,19 @@ pub(crate) fn encode_state(
     } else {
         sessions.encode(&mut out);
     }
+
     let has_tables = tables.encode(sessions.keys(), &mut out);
-    let version = match (deltas, has_tables) {
-        (true, true) => STATE_VERSION,
-        (true, false) => {
-            out.extend(0u32.to_le_bytes());
-            STATE_VERSION
-        }
-        (false, true) => STATE_WITH_TABLES,
-        (false, false) => STATE_WITHOUT_TABLES,
+    if deltas && !has_tables {
+        // The number of sections.
+        out.extend(0u32.to_le_bytes());
+    }
+
+    let version = if deltas {
+        STATE_VERSION
+    } else if has_tables {
+        STATE_WITH_TABLES
+    } else {
+        STATE_WITHOUT_TABLES
     };
     out[..4].copy_from_slice(&version.to_le_bytes());
     Some(out)
@@ -110,23 +116,26 @@ impl State {
             Some(_) => return Err(StateError("a newer version wrote it; upgrade first")),
             None => return Err(StateError("it is empty")),
         };
-        let wrong = StateError("it is malformed");
-        let mut rest = || {
-            let (first_offset, members_index) = (from.u64()?, from.u64()?);
-            let len = from.u32()? as usize;
-            let members = Members::decode(from.bytes(len)?).ok()?;
-            let sessions = match version {
-                STATE_VERSION => Sessions::decode_deltas(&mut from)?,
-                _ => Sessions::decode(&mut from)?,
-            };
-            let (mut tables, keys) =
-                if version == STATE_WITHOUT_TABLES { Default::default() } else { Tables::decode(&mut from)? };
-            let sessions = sessions.with_keys(keys);
-            tables.trims.change(|trims| trims.first_offset = first_offset);
-            Some(State { members_index, members, sessions, tables })
+
+        let state = State::decode_fields(version, &mut from);
+        state.filter(|_| from.rest().is_empty()).ok_or(StateError("it is malformed"))
+    }
+
+    fn decode_fields(version: u32, from: &mut Fields<'_>) -> Option<State> {
+        let first_offset = from.u64()?;
+        let members_index = from.u64()?;
+        let len = from.u32()? as usize;
+        let members = Members::decode(from.bytes(len)?).ok()?;
+        let sessions = match version {
+            STATE_VERSION => Sessions::decode_deltas(from)?,
+            _ => Sessions::decode(from)?,
         };
-        let state = rest().ok_or(wrong.clone())?;
-        if from.rest().is_empty() { Ok(state) } else { Err(wrong) }
+        let (mut tables, keys) =
+            if version == STATE_WITHOUT_TABLES { Default::default() } else { Tables::decode(from)? };
+
+        let sessions = sessions.with_keys(keys);
+        tables.trims.change(|trims| trims.first_offset = first_offset);
+        Some(State { members_index, members, sessions, tables })
     }
 }
 
@@ -135,7 +144,7 @@ impl State {
 #[must_use]
 pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
     let State { members_index, members, sessions, tables } = State::decode(bytes).ok()?;
-    encode_state((members_index, &members), &sessions, &tables)
+    encode_state(members_index, &members, &sessions, &tables)
 }
 
 /// The size of the tables that are usually the largest in a checkpoint.
@@ -175,7 +184,7 @@ pub(crate) struct Checkpoints {
     pub(crate) finished_up_to: u64,
     /// The entries that may not be in the bucket yet.
     pub(crate) hold: Option<LogHold>,
-    /// The day, by the log's time, of the last checkpoint or else of the first entry that was seen.
+    /// The day of the last checkpoint's timestamp. Initially the day of the first entry seen.
     day: Option<u64>,
     /// The log's first offset, shared with reader threads. This value is raised before any log
     /// segment is deleted.
@@ -187,8 +196,15 @@ impl Checkpoints {
     /// is the size of the log after the newest checkpoint, and `base` is the entry just before the
     /// log's first entry.
     pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: u64) -> Checkpoints {
-        let (released, log_begins, first_offset) = (base.index, base.next_offset, Arc::new(first_at_start.into()));
-        Checkpoints { kept, grown, released, log_begins, first_at_start, first_offset, ..Checkpoints::default() }
+        Checkpoints {
+            kept,
+            grown,
+            released: base.index,
+            log_begins: base.next_offset,
+            first_at_start,
+            first_offset: Arc::new(first_at_start.into()),
+            ..Checkpoints::default()
+        }
     }
 
     /// Allows the log before `offset` to be deleted, because its records are archived or trimmed.
@@ -198,9 +214,12 @@ impl Checkpoints {
 
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
         let kept = Kept::of(&checkpoint.base);
-        (self.kept, self.grown, self.refused) = (vec![kept], 0, None);
+        self.kept = vec![kept];
+        self.grown = 0;
+        self.refused = None;
         self.day = Some(checkpoint.base.timestamp_ms / DAY_MS);
-        (self.released, self.log_begins) = (kept.index, kept.next_offset);
+        self.released = kept.index;
+        self.log_begins = kept.next_offset;
     }
 
     /// An estimate of the size of all checkpoints.
@@ -243,7 +262,7 @@ impl Checkpoints {
             return false;
         }
 
-        // Freeing must not wait for appends, which may be refused until it has happened.
+        // Freeing must not wait for appends, which may be refused until space is freed.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
         let next_bytes = self.next_bytes(tables);
@@ -256,28 +275,32 @@ impl Checkpoints {
     /// enough since the previous checkpoint.
     pub(crate) fn maybe_make(&mut self, ctx: &mut Context, sessions: &Sessions, tables: &Tables, now: Tick) {
         let at = ctx.log.readable();
-        if self.refused.is_some_and(|refused| now.since(refused) < ROOM_US) || self.saving >= SAVING_MAX {
+        if self.refused.is_some_and(|refused| now.since(refused) < RETRY_US) || self.saving >= SAVING_MAX {
             return;
         }
+
         // Leave out the bytes of entries that are not yet committed and durable: this checkpoint
         // cannot cover them, so they count towards the next checkpoint. Otherwise a node with a
         // slow disk could go without a checkpoint for many log segments.
         let grown = self.grown.saturating_sub(ctx.log.tail_bytes() as u64);
-        // A bucket's log objects expire only up to a checkpoint, so a quiet log gets one a day.
+        // A bucket's log objects expire only up to a checkpoint, so a quiet log gets a checkpoint
+        // every day.
         let today = (at.timestamp_ms > 0).then_some(at.timestamp_ms / DAY_MS);
         self.day = self.day.or(today);
         let is_daily = self.hold.is_some() && self.day < today;
         if !is_daily && !self.is_due(ctx, tables, grown) {
             return;
         }
+
         let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
         else {
             return;
         };
-        let state = encode_state((*members_index, members), &sessions.as_of(at.index), tables);
+        let state = encode_state(*members_index, members, &sessions.as_of(at.index), tables);
         let Some(state) = state else { return };
         self.note_size(state.len(), tables);
         let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
+
         self.grown -= grown;
         self.day = today;
         self.saving += 1;
@@ -318,17 +341,21 @@ impl Checkpoints {
     ) {
         self.first_offset.store(first_offset, Ordering::Release);
         let needed = first_offset.max(self.unneeded).min(state_needs);
+
         // Never delete beyond the applied index, even if the state machine's newest snapshot is
         // ahead of it. The Raft core would still try to send followers the deleted entries.
-        let most = ctx.log.readable().index.min(ctx.applied);
+        let max_index = ctx.log.readable().index.min(ctx.applied);
         let trimmed = |kept: &&Kept| kept.next_offset <= needed;
-        let most = self.first_staged.map_or(most, |first| most.min(first.saturating_sub(1).max(self.finished_up_to)));
+        let max_index = self
+            .first_staged
+            .map_or(max_index, |first| max_index.min(first.saturating_sub(1).max(self.finished_up_to)));
         let released = self.released;
-        let last = |kept: &[Kept], upto: u64| {
-            let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= upto);
+        let last = |kept: &[Kept], up_to: u64| {
+            let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= up_to);
             found.copied().filter(|kept| kept.index > released)
         };
-        let Some(at) = last(&self.kept, most) else { return };
+        let Some(at) = last(&self.kept, max_index) else { return };
+
         let unpinned = pins.release_up_to(ctx, (&self.kept, PIN_CHECKPOINTS_MAX), now, at.index);
         let hold = self.hold.filter(|hold| hold.after >= released && !ctx.is_starved());
         let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));
@@ -405,21 +432,21 @@ mod tests {
         sessions.open(9);
         let members = Members::default();
         let as_of = sessions.as_of(7);
-        let bytes = encode_state((1, &members), &as_of, &trimmed(3)).expect("small");
+        let bytes = encode_state(1, &members, &as_of, &trimmed(3)).expect("small");
         let back = State::decode(&bytes).expect("whole");
         assert_eq!((back.tables.trims.visible().first_offset, back.members_index), (3, 1));
         assert_eq!(back.sessions.judge(&group(5, 1, None), 0), Verdict::Duplicate(placed(1, 6)));
         assert_eq!(back.sessions.judge(&group(5, 2, None), 0), Verdict::Accept, "8 was not committed");
         assert_eq!(back.sessions.judge(&group(9, 1, None), 0), Verdict::Expired, "nor was 9");
         assert_eq!(back.sessions.judge(&group(7, 1, Some(3)), 0), Verdict::Fenced { fence: 4 });
-        let again = encode_state((1, &members), &back.sessions, &back.tables);
+        let again = encode_state(1, &members, &back.sessions, &back.tables);
         assert_eq!(again, Some(bytes), "equal states, equal bytes");
     }
 
     #[test]
     fn cut_or_extended_states_are_refused() {
         let members = Members::default();
-        let mut bytes = encode_state((1, &members), &sessions(), &trimmed(3)).expect("small");
+        let mut bytes = encode_state(1, &members, &sessions(), &trimmed(3)).expect("small");
         for end in 0..bytes.len() {
             assert!(State::decode(&bytes[..end]).is_err(), "cut at {end}");
         }
@@ -464,7 +491,7 @@ mod tests {
             assert_eq!(encoded(&found), encoded(&sessions.as_of(9)), "version {level}");
             let orders = tables.snapshots.visible().get("orders").and_then(|named| named.current);
             assert_eq!(orders.map(|snapshot| snapshot.offset), (level > 1).then_some(50));
-            let again = encode_state((1, &members), &found, &tables).expect("small");
+            let again = encode_state(1, &members, &found, &tables).expect("small");
             assert_eq!(again, golden, "version {level}");
             for end in 0..golden.len() {
                 assert!(State::decode(&golden[..end]).is_err(), "version {level}, cut at {end}");
@@ -515,7 +542,7 @@ mod tests {
     /// Size of a checkpoint, in thousandths of the default size of a log segment.
     fn share(sessions: &Sessions, tables: &Tables) -> u64 {
         let members = Members { feature_level: NEWEST_LEVEL, ..Members::default() };
-        let bytes = encode_state((1, &members), sessions, tables).expect("small").len();
+        let bytes = encode_state(1, &members, sessions, tables).expect("small").len();
         bytes as u64 * 1000 / SEGMENT
     }
 

@@ -49,8 +49,8 @@ const SAVED_MAX: usize = SAVING_MAX + 1;
 impl Saved {
     fn note(&mut self, index: u64) {
         // 0 marks a free slot; no checkpoint ends at entry 0.
-        if let Some(place) = self.0.iter_mut().find(|place| **place == 0) {
-            *place = index;
+        if let Some(slot) = self.0.iter_mut().find(|slot| **slot == 0) {
+            *slot = index;
         }
     }
 
@@ -124,6 +124,7 @@ pub fn run_with<D: Disk>(
             job.hard_state = None;
             written = true;
         }
+
         if !job.frames.is_empty() {
             match wal.append(&job.frames) {
                 Ok(()) => {}
@@ -135,6 +136,7 @@ pub fn run_with<D: Disk>(
                 Err(error) => return Err(error.into()),
             }
         }
+
         // Record the commit index only after appending the frames. Before the append, that index
         // could refer to old entries that the frames are about to overwrite.
         wal.note_commit(job.commit);
@@ -145,6 +147,7 @@ pub fn run_with<D: Disk>(
         ran.done = Some(job.sequence);
         queue.pop_front();
     }
+
     if ran.disk_full {
         release_early(wal, queue, &mut ran)?;
     }
@@ -177,7 +180,7 @@ fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: 
 /// # Errors
 /// A file could not be deleted.
 pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<(), DiskError> {
-    if is_letting_go(wal, released)? {
+    if continue_release(wal, released)? {
         wal.release_step()?;
     }
     Ok(())
@@ -190,12 +193,12 @@ pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Res
 /// # Errors
 /// A file could not be deleted.
 pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<Option<D::File>, DiskError> {
-    Ok(if is_letting_go(wal, released)? { wal.release_step_open()? } else { None })
+    Ok(if continue_release(wal, released)? { wal.release_step_open()? } else { None })
 }
 
 /// Deletes a few old checkpoints once all trimmed log segments are deleted. Returns whether more
 /// files may remain to be deleted.
-fn is_letting_go<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bool, DiskError> {
+fn continue_release<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bool, DiskError> {
     let Some(index) = *released else { return Ok(false) };
     if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
         *released = None;
@@ -213,57 +216,67 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
     wal.sync()?;
     match chore {
         Chore::Save(checkpoint) => {
-            if let Some(index) = save(checkpoint, |it| graven_snapshot::save(wal.disk(), it))? {
+            if let Some(index) = saved_index(checkpoint, graven_snapshot::save(wal.disk(), checkpoint))? {
                 ran.saved.note(index);
                 graven_snapshot::keep_spare(wal.disk())?;
             }
         }
-        Chore::Install(checkpoint) => {
-            match wal.prepare_reset() {
-                // Even the reserved disk space is used up. Skip installing the checkpoint and leave
-                // the log unchanged, so that queued deletions can free space.
-                Err(AppendError::DiskFull { .. }) => return Ok(()),
-                prepared => prepared?,
-            }
-            let Some(index) = save(checkpoint, |it| graven_snapshot::stage(wal.disk(), it))? else { return Ok(()) };
-            match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
-                // The disk is full, so skip installing the checkpoint and leave the log unchanged.
-                // A leftover checkpoint file with a temporary name is ignored at startup.
-                Err(error) if error.is_full() => return Ok(()),
-                noted => noted?,
-            }
-            wal.reset(checkpoint.base)?;
-            wal.sync()?;
-            graven_snapshot::settle(wal.disk(), index)?;
-            wal.release_before(index + 1)?;
-            graven_snapshot::forget(wal.disk(), index, usize::MAX)?;
-            graven_snapshot::keep_spare(wal.disk())?;
-            ran.saved.note(index);
-        }
+        Chore::Install(checkpoint) => install(wal, checkpoint, ran)?,
         Chore::Recovered => Marker::remove(wal.disk())?,
-        Chore::Release(index) => {
-            // Ignore a read error. The file that records the log's new start does not need the
-            // checkpoint's position. A damaged checkpoint is repaired by the background scrubber,
-            // and must not prevent freeing disk space.
-            let base = graven_snapshot::read_base(wal.disk(), *index).ok();
-            match graven_snapshot::note_released(wal.disk(), *index, base) {
-                // The disk is full, so delete nothing. Log files may be deleted only after the
-                // log's new start is recorded on disk.
-                Err(error) if error.is_full() => return Ok(()),
-                noted => noted?,
-            }
-            wal.release_from_now(index + 1);
-            ran.released = Some(*index);
-        }
+        Chore::Release(index) => release(wal, *index, ran)?,
     }
     Ok(())
 }
 
-fn save(
-    checkpoint: &Checkpoint,
-    with: impl FnOnce(&Checkpoint) -> Result<(), CheckpointError>,
-) -> Result<Option<u64>, DiskError> {
-    match with(checkpoint) {
+/// Replaces the whole log by a checkpoint from a peer. Does nothing on a full disk.
+fn install<D: Disk>(wal: &mut Wal<D>, checkpoint: &Checkpoint, ran: &mut Ran) -> Result<(), DiskError> {
+    match wal.prepare_reset() {
+        // Even the reserved disk space is used up. Skip installing the checkpoint and leave
+        // the log unchanged, so that queued deletions can free space.
+        Err(AppendError::DiskFull { .. }) => return Ok(()),
+        prepared => prepared?,
+    }
+
+    let Some(index) = saved_index(checkpoint, graven_snapshot::stage(wal.disk(), checkpoint))? else { return Ok(()) };
+    match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
+        // The disk is full, so skip installing the checkpoint and leave the log unchanged.
+        // A leftover checkpoint file with a temporary name is ignored at startup.
+        Err(error) if error.is_full() => return Ok(()),
+        noted => noted?,
+    }
+
+    wal.reset(checkpoint.base)?;
+    wal.sync()?;
+    graven_snapshot::settle(wal.disk(), index)?;
+
+    wal.release_before(index + 1)?;
+    graven_snapshot::forget(wal.disk(), index, usize::MAX)?;
+    graven_snapshot::keep_spare(wal.disk())?;
+    ran.saved.note(index);
+    Ok(())
+}
+
+/// Records that the log starts after the entry `index`, so that the older segments can be deleted.
+fn release<D: Disk>(wal: &mut Wal<D>, index: u64, ran: &mut Ran) -> Result<(), DiskError> {
+    // Ignore a read error. The file that records the log's new start does not need the
+    // checkpoint's position. A damaged checkpoint is repaired by the background scrubber,
+    // and must not prevent freeing disk space.
+    let base = graven_snapshot::read_base(wal.disk(), index).ok();
+    match graven_snapshot::note_released(wal.disk(), index, base) {
+        // The disk is full, so delete nothing. Log files may be deleted only after the
+        // log's new start is recorded on disk.
+        Err(error) if error.is_full() => return Ok(()),
+        noted => noted?,
+    }
+
+    wal.release_from_now(index + 1);
+    ran.released = Some(index);
+    Ok(())
+}
+
+/// Interprets the result of writing `checkpoint`: its index, or `None` if the disk was full.
+fn saved_index(checkpoint: &Checkpoint, written: Result<(), CheckpointError>) -> Result<Option<u64>, DiskError> {
+    match written {
         Ok(()) => Ok(Some(checkpoint.base.index)),
         // A full disk is not an error: the partly written file was removed, and nothing depends on
         // that file.

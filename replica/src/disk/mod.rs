@@ -1,4 +1,4 @@
-//! Disk jobs, checkpoints, free space, and recovery at startup.
+//! Disk jobs, checkpoints, and recovery at startup.
 
 pub(crate) mod checkpoint;
 pub mod found;

@@ -45,6 +45,15 @@ pub(crate) enum After {
     Installed,
 }
 
+/// An outgoing message that waits for a disk job.
+#[derive(Debug)]
+struct HeldMessage {
+    /// The sequence number of the job that must complete first.
+    after_job: u64,
+    to: NodeId,
+    message: Message,
+}
+
 /// The disk jobs in flight, the messages that must wait until they are durable, and the remaining
 /// disk space.
 #[derive(Debug)]
@@ -52,8 +61,7 @@ pub(crate) struct DiskQueue {
     jobs: VecDeque<Job>,
     sequence: u64,
     pub(crate) durable: u64,
-    /// Outgoing messages, each with the sequence number of the disk job that must complete first.
-    messages: VecDeque<(u64, NodeId, Message)>,
+    messages: VecDeque<HeldMessage>,
     pub(crate) is_full: bool,
     room: FreeSpace,
 }
@@ -93,7 +101,7 @@ impl DiskQueue {
     pub(crate) fn hold(&mut self, to: NodeId, message: Message) -> Option<Message> {
         match self.jobs.back() {
             Some(job) => {
-                self.messages.push_back((job.sequence, to, message));
+                self.messages.push_back(HeldMessage { after_job: job.sequence, to, message });
                 None
             }
             None => Some(message),
@@ -112,10 +120,10 @@ impl DiskQueue {
     /// Removes and returns the oldest delayed message if the disk job that it waits for is
     /// complete. `sequence` is the number of the last completed job.
     pub(crate) fn next_message(&mut self, sequence: u64) -> Option<(NodeId, Message)> {
-        if self.messages.front()?.0 > sequence {
+        if self.messages.front()?.after_job > sequence {
             return None;
         }
-        self.messages.pop_front().map(|(_, to, message)| (to, message))
+        self.messages.pop_front().map(|held| (held.to, held.message))
     }
 
     /// Lowers the durable index if the log was truncated. The durable index must not exceed `last`,
@@ -158,20 +166,24 @@ impl DiskQueue {
     /// The number of the leader's `frames` that this follower accepts. The follower stops at the
     /// first new frame that does not fit on the disk or in the queue of disk jobs.
     pub(crate) fn frames_with_room(&self, log: &LogView, frames: &[Frame]) -> usize {
-        let mut room = self.room;
         let is_held = |frame: &Frame| {
             let header = frame.header();
             let held = log.mark(header.index).is_none_or(|mark| mark.term == header.term);
             header.index <= log.last().index && held
         };
-        let refused = |frame: &Frame| {
+        let first_new = frames.iter().position(|frame| !is_held(frame)).unwrap_or(frames.len());
+
+        let mut room = self.room;
+        for (position, frame) in frames.iter().enumerate().skip(first_new) {
             let fits = room.reserve(frame.encoded_len()) || frame.header().kind.may_use_reserve();
-            self.is_backed_up() || !fits
-        };
-        let new = frames.iter().position(|frame| !is_held(frame)).unwrap_or(frames.len());
-        frames[new..].iter().position(refused).map_or(frames.len(), |at| new + at)
+            if self.is_backed_up() || !fits {
+                return position;
+            }
+        }
+        frames.len()
     }
 
+    /// The number of jobs, and the number of held messages.
     pub(crate) fn len(&self) -> (usize, usize) {
         (self.jobs.len(), self.messages.len())
     }

@@ -21,15 +21,15 @@ use crate::effect::{Chore, Effect};
 pub(crate) struct Recovering {
     lost: LostEnd,
     /// The log index that this node must reach before it may vote again. It is the highest `prev`
-    /// index or commit index that the leader of term `told` has sent in an append.
+    /// index or commit index that the leader of term `leader_term` has sent in an append.
     until: u64,
     /// The highest term in which this node has received an append from a leader since startup.
-    told: u64,
+    leader_term: u64,
 }
 
 impl Recovering {
     pub(crate) fn new(lost: LostEnd) -> Recovering {
-        Recovering { lost, until: 0, told: 0 }
+        Recovering { lost, until: 0, leader_term: 0 }
     }
 
     /// Whether this node has regained all entries that it may have acknowledged. `index` and `term`
@@ -39,7 +39,7 @@ impl Recovering {
         // committed entries. Any other lost entries were never committed, so the log need not reach
         // its old length.
         let whole = term > self.lost.term || index >= self.lost.index;
-        self.told == term && whole && index >= self.until
+        self.leader_term == term && whole && index >= self.until
     }
 
     /// Raises the log index that this node must reach before it may vote again. The append's header
@@ -49,15 +49,15 @@ impl Recovering {
     /// `prev` after learning of the loss. Entries above `prev` were then either committed already,
     /// or never counted for a commit.
     pub(crate) fn counted_on(&mut self, head: &AppendHead) {
-        if head.term.0 < self.told {
+        if head.term.0 < self.leader_term {
             return;
         }
         // A new term resets the log index that this node must reach. The new leader was elected
         // without this node's vote, so it has every entry that earlier leaders committed (Raft
         // paper 5.4.3).
-        let before = if head.term.0 == self.told { self.until } else { 0 };
+        let before = if head.term.0 == self.leader_term { self.until } else { 0 };
         self.until = before.max(head.prev.index.0).max(head.commit.0);
-        self.told = head.term.0;
+        self.leader_term = head.term.0;
     }
 }
 
@@ -69,12 +69,12 @@ pub(crate) struct Recovery {
     damaged: bool,
     /// The target of the leadership transfer that this node started because its log is damaged;
     /// `None` if no such transfer is in progress.
-    heir: Option<NodeId>,
+    successor: Option<NodeId>,
 }
 
 impl Recovery {
     pub(crate) fn new(lost: Option<LostEnd>) -> Recovery {
-        Recovery { lost_end: lost.map(Recovering::new), damaged: false, heir: None }
+        Recovery { lost_end: lost.map(Recovering::new), damaged: false, successor: None }
     }
 
     /// Whether entries lost from the end of the log are still missing.
@@ -87,7 +87,7 @@ impl Recovery {
         // A damaged node still votes while it hands over leadership: with another node down, its
         // successor needs that vote. Checking `leads()` is not enough, because this node may step
         // down before the vote request arrives.
-        let damaged = self.damaged && !ctx.leads() && self.heir.is_none();
+        let damaged = self.damaged && !ctx.leads() && self.successor.is_none();
         damaged || self.lacks_end()
     }
 
@@ -104,12 +104,12 @@ impl Recovery {
     pub(crate) fn note_damage(&mut self, ctx: &mut Context, now: Tick, damaged: bool) {
         self.damaged = damaged;
         if damaged && ctx.leads() && ctx.core.transferring().is_none() {
-            self.heir = hand_over(ctx, now);
+            self.successor = hand_over(ctx, now);
         }
     }
 
     pub(crate) fn handed_over(&mut self) {
-        self.heir = None;
+        self.successor = None;
     }
 
     /// Lets a node that lost the end of its log vote again, once it has caught up. Returns whether
@@ -126,6 +126,7 @@ impl Recovery {
         if !self.lost_end.as_ref().is_some_and(is_back) {
             return false;
         }
+
         self.lost_end = None;
         ctx.chore(Chore::Recovered, After::Nothing);
         ctx.effects.push_back(Effect::Recovered);
@@ -138,10 +139,10 @@ impl Recovery {
 /// If there is none, this node keeps leading despite its damaged log. That harms only followers
 /// that need the damaged entries, and is better than having no leader.
 fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
-    let heir = ctx.core.best_follower()?;
+    let successor = ctx.core.best_follower()?;
     // If the leadership transfer is refused or times out, it is retried the next time that damage
     // to the log is reported.
-    ctx.core.transfer(now, heir).ok().map(|()| heir)
+    ctx.core.transfer(now, successor).ok().map(|()| successor)
 }
 
 #[cfg(test)]

@@ -65,6 +65,7 @@ impl ReplayedState {
         if !follows {
             return Err(FrameError::Malformed { what: "it does not follow the entry before it", at: 0 });
         }
+
         let index = header.index;
         frame.check_groups()?;
         apply_to_sessions(&mut self.sessions, frame)?;
@@ -226,7 +227,7 @@ impl ReplayedState {
     pub fn checkpoint(&self, cluster: u128) -> Option<Checkpoint> {
         let (index, members) = self.members.as_ref()?;
         let sessions = self.sessions.as_of(self.at.index);
-        let state = encode_state((*index, members), &sessions, &self.tables)?;
+        let state = encode_state(*index, members, &sessions, &self.tables)?;
         Some(Checkpoint { cluster, base: self.at, state })
     }
 }

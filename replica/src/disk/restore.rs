@@ -76,28 +76,33 @@ pub fn restore<D: Disk>(
     if recovered.base.index > released {
         return Err(RestoreError::FilesMissing { first: recovered.first_index, released });
     }
+
     graven_snapshot::settle(disk, recovered.base.index)?;
     graven_snapshot::reserve(disk)?;
     graven_snapshot::renew_released(disk, &recovered.base)?;
-    let (mut checkpoint, mut kept, mut aside) = (None, Vec::new(), Vec::new());
+
+    let mut checkpoint = None;
+    let mut kept = Vec::new();
+    let mut aside = Vec::new();
     for index in graven_snapshot::stored(disk)?.into_iter().rev() {
         if index < recovered.base.index {
             break;
         }
-        let found = match checkpoint {
-            None => graven_snapshot::load(disk, index).map(Some),
-            Some(_) => graven_snapshot::read_base(disk, index).map(|base| {
-                kept.push(Kept::of(&base));
-                None
-            }),
-        };
-        match found {
-            Ok(None) => {}
-            Ok(Some(found)) => {
-                check(&found, recovered, reader)?;
-                kept.push(Kept::of(&found.base));
-                checkpoint = Some(found);
+
+        // Only the newest usable checkpoint is read in full.
+        let base = if checkpoint.is_some() {
+            graven_snapshot::read_base(disk, index)
+        } else {
+            match graven_snapshot::load(disk, index) {
+                Ok(found) => {
+                    check(&found, recovered, reader)?;
+                    Ok(checkpoint.insert(found).base)
+                }
+                Err(error) => Err(error),
             }
+        };
+        match base {
+            Ok(base) => kept.push(Kept::of(&base)),
             Err(CheckpointError::Flawed { flaw, .. }) if !matches!(flaw, Flaw::Newer { .. }) => {
                 aside.push(graven_snapshot::set_aside(disk, index)?);
             }
@@ -107,6 +112,7 @@ pub fn restore<D: Disk>(
     if checkpoint.is_none() && recovered.base.index > 0 {
         return Err(RestoreError::Headless { first: recovered.first_index });
     }
+
     kept.reverse();
     let mut restored = Restored::of(recovered, checkpoint, kept);
     let start = restored.checkpoint.as_ref().map_or(recovered.base, |checkpoint| checkpoint.base);
@@ -173,6 +179,7 @@ pub fn newest_members(
         let malformed = |_| RestoreError::Members { index };
         return Members::decode(&frame.body().concat()).map(Some).map_err(malformed);
     }
+
     let Some(checkpoint) = &restored.checkpoint else { return Ok(None) };
     let index = checkpoint.base.index;
     let state = State::decode(&checkpoint.state).map_err(|cause| RestoreError::State { index, cause })?;

@@ -2,14 +2,15 @@
 //!
 //! A leader answers only after its own sync, and proposes one write at a time. So its disk sets the
 //! pace, even if the followers alone could commit much sooner. The leader compares each of its
-//! writes with the followers' acknowledgements of the same entries. Those include the round trip,
-//! so the leadership does not move to distant nodes for a small gain, nor between equal disks.
+//! writes with the followers' acknowledgements of the same entries. The acknowledgements include
+//! the round trip, so the leadership does not move to distant nodes for a small gain, nor between
+//! equal disks.
 
 use graven_raft::{Core, Index, NodeId, Role, Tick, quorum};
 
 #[derive(Debug, Default)]
 pub(crate) struct SlowLeader {
-    /// When a majority without this node had the write that is in flight here.
+    /// When a majority of followers acknowledged the write that this node is still syncing.
     overtaken: Option<Tick>,
     /// The recent writes, since the first slow one.
     streak: Option<Streak>,
@@ -30,7 +31,7 @@ impl SlowLeader {
             return;
         }
 
-        if quorum::agreed(core.membership(), |node| has(core, node, last)) {
+        if quorum::agreed(core.membership(), |node| has_entry(core, node, last)) {
             self.overtaken = Some(now);
         }
     }
@@ -44,15 +45,19 @@ impl SlowLeader {
             return None;
         }
 
-        // The followers had this write before the previous one ended here, which has counted it.
-        if overtaken.is_none() && quorum::agreed(core.membership(), |node| has(core, node, core.last_id().index)) {
+        // The followers acknowledged this write while this node was still syncing the previous
+        // write. That delay has already been counted.
+        if overtaken.is_none() && quorum::agreed(core.membership(), |node| has_entry(core, node, core.last_id().index))
+        {
             return None;
         }
 
         let began = core.oldest_unsynced()?;
         let is_slow = overtaken.is_some_and(|at| now.since(began) > 2 * at.since(began) + NOISE_US);
         if !is_slow {
-            self.streak = self.streak.map(|streak| Streak { fast: streak.fast + 1, ..streak });
+            if let Some(streak) = &mut self.streak {
+                streak.fast += 1;
+            }
             self.streak.take_if(|streak| streak.fast > streak.slow / 2);
             return None;
         }
@@ -64,7 +69,7 @@ impl SlowLeader {
     }
 }
 
-fn has(core: &Core, node: NodeId, index: Index) -> bool {
+fn has_entry(core: &Core, node: NodeId, index: Index) -> bool {
     core.progress().any(|follower| follower.node == node && follower.matched >= index && !follower.full)
 }
 

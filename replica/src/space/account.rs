@@ -1,9 +1,9 @@
 //! The account of disk space, which decides whether a request is admitted.
 //!
 //! Each node has a *limit*: the total of [`Written`] at which only the node's own obligations would
-//! still fit on its disk. Followers report theirs. *Room* is a limit, less the bytes written, less
-//! the copies that are owed. So the leader charges each entry to all nodes when it proposes the
-//! entry, and no report has to arrive in time to stop it.
+//! still fit on its disk. Followers report their limits. *Room* is a limit minus the bytes written,
+//! minus the pending copies of staged and scheduled records. The leader charges each entry to all
+//! nodes when it proposes the entry, so admission does not depend on timely reports.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -27,8 +27,8 @@ pub enum Demand {
     Data(usize),
     /// New data that will be written a second time: staged batches and scheduled records.
     Deferred(usize),
-    /// Data that a consumer must write to get on, such as a dead letter. It may use half of the
-    /// working space.
+    /// Data that a consumer must write to make progress, such as a dead letter. It may use half of
+    /// the working space.
     Output(usize),
     /// The decision to commit a staged transaction. All copies that are owed must still fit.
     Commit,
@@ -62,7 +62,7 @@ pub struct Balance {
 /// How urgently the leader should free space.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pressure {
-    /// The room of the running node that has the least.
+    /// The smallest room of any running node.
     pub(crate) room: u64,
     /// Whether a majority can store another archive file, even if that frees nothing.
     pub(crate) affords_step: bool,
@@ -89,6 +89,20 @@ impl Default for Limits {
     }
 }
 
+/// A request that was refused for lack of room.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RefusedRequest {
+    pub(super) bytes: i64,
+    pub(super) noticed: Tick,
+}
+
+/// When this leader first and last tried to hand over to a node with room.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HandOverAttempts {
+    pub(super) first: Tick,
+    pub(super) last: Tick,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     pub(super) written: Written,
@@ -103,20 +117,20 @@ pub(crate) struct Account {
     pub(super) limits: Limits,
     /// Whether the feature level allows refusing new data before a disk is full.
     pub(super) is_enforced: bool,
-    /// The size of the largest request that was refused recently, and when that was noticed.
-    pub(super) wanted: Option<(i64, Tick)>,
+    /// The largest request that was refused recently.
+    pub(super) wanted: Option<RefusedRequest>,
     /// The size of the largest refused request that is not in `wanted` yet.
     pub(super) refused: Cell<i64>,
     /// [`Account::spent`] at the last time when there was room.
     pub(super) spent_with_room: i64,
     /// Since when this node has had no room.
     pub(super) tight_since: Option<Tick>,
-    /// Whether this node has been tight for so long that it keeps no old log for others' sake.
+    /// Whether this node has been tight for so long that it no longer keeps old data for lagging
+    /// followers, backups or uploads.
     pub(crate) is_starved: bool,
     pub(super) led_since: Option<Tick>,
-    /// When this leader first and last tried to hand over to a node with room.
-    pub(super) handing_over: Option<(Tick, Tick)>,
-    /// The bookkeeping of each caller in the second `rations_second`.
+    pub(super) handing_over: Option<HandOverAttempts>,
+    /// The bytes of bookkeeping that each caller has used in the second `rations_second`.
     rations: HashMap<Arc<str>, i64>,
     rations_second: u64,
 }
@@ -153,8 +167,8 @@ impl Account {
 
     #[cold]
     fn refuse(&self, demand: Demand, needed: i64) -> Result<(), Rejection> {
-        // A leader cannot hand over to followers that do not report their room. Until they do, it
-        // protects only the copies.
+        // A leader cannot hand over to followers that do not report their room. Until they report,
+        // the leader refuses requests only to keep space for pending copies.
         if !self.is_enforced && self.copies == 0 && !matches!(demand, Demand::Deferred(_)) {
             return Ok(());
         }
@@ -176,7 +190,8 @@ impl Account {
         }
 
         let second = now.0 / 1_000_000;
-        if std::mem::replace(&mut self.rations_second, second) != second {
+        if self.rations_second != second {
+            self.rations_second = second;
             self.rations.clear();
         }
 
@@ -189,14 +204,15 @@ impl Account {
         Ok(())
     }
 
-    /// Whether entries have used half of the margin since the room ran out. The room alone does not
-    /// tell, because archiving lowers it for a while too.
+    /// Whether entries have used half of the margin since the room ran out. Low room alone does not
+    /// prove that, because archiving also lowers the room temporarily.
     pub(crate) fn is_short(&self) -> bool {
         let half = self.obligations.margin / 2;
         self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
     }
 
-    /// Gives the release of a hold an eighth of the margin to take effect.
+    /// Notes that a hold on old data was released. To give the release time to free space,
+    /// [`Account::is_short`] stays false until another eighth of the margin is used.
     pub(crate) fn note_release(&mut self) {
         self.spent_with_room = self.spent() - self.obligations.margin / 8 * 3;
     }
@@ -210,17 +226,19 @@ impl Account {
         }
     }
 
-    /// The room for files that this node can do without.
+    /// The room for optional files: reserve files, extra checkpoints and copies from the bucket.
     pub(crate) fn room_for_files(&self) -> u64 {
         unsigned(self.own_room())
     }
 
-    /// Whether this node has less room than log, so that it should free the log early.
+    /// Whether this node has less room than the size of its log, so that it should free the log
+    /// early.
     pub(crate) fn is_pressed(&self) -> bool {
         self.own_room() < self.disk.log
     }
 
-    /// What this node reports to its leader: its room after its last entry, without the copies.
+    /// The number that this node reports to its leader: its room after its last entry, before
+    /// pending copies are subtracted.
     pub(crate) fn spare(&self) -> Option<i64> {
         Some(self.own_limit? - self.written.total())
     }
@@ -245,7 +263,7 @@ impl Account {
 
     /// The room that recent requests need; at least one byte.
     pub(super) fn wanted(&self) -> i64 {
-        self.wanted.map_or(1, |(bytes, _)| bytes)
+        self.wanted.map_or(1, |request| request.bytes)
     }
 }
 
@@ -253,5 +271,5 @@ pub(super) fn unsigned(bytes: i64) -> u64 {
     bytes.max(0).cast_unsigned()
 }
 
-/// When the margin runs short, a caller may use this part of it in a second.
+/// When the margin runs short, a caller may use 1/`RATION_PARTS` of the margin per second.
 const RATION_PARTS: i64 = 16;

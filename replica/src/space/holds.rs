@@ -1,4 +1,4 @@
-//! Lists what keeps data on this node's disk, and what would release it.
+//! Lists the *holds*: the reasons why data stays on this node's disk, each with a remedy.
 //!
 //! Sizes are estimated from the tables and the checkpoints, without reading the log. The size of a
 //! range of the log is accurate to about a segment.
@@ -106,7 +106,7 @@ impl Replica {
         }
     }
 
-    /// The size of the log after the last checkpoint that `is_before` a hold.
+    /// The size of the log after the last checkpoint for which `is_before` returns true.
     fn log_after(&self, is_before: impl Fn(&Kept) -> bool) -> u64 {
         let kept = &self.checkpoints.kept;
         let log = unsigned(self.ctx.space.disk.log);
@@ -127,8 +127,8 @@ impl Replica {
     }
 }
 
-/// The size of a stream's records from the log offset `log_first` on. A stream does not count what
-/// a trim of the log removes, so assume that its records are spread evenly.
+/// The size of a stream's records from the log offset `log_first` on. A trim of the log does not
+/// update a stream's size, so assume that its records are spread evenly.
 fn untrimmed_bytes(stream: &Stream, log_first: u64) -> u64 {
     let begins = stream.mark().place.saturating_sub(1);
     if begins >= log_first {

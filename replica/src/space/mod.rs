@@ -1,4 +1,5 @@
-//! Disk space. Callers are stopped early, so that the cluster has room for its own work.
+//! Admission control for disk space. New data is refused before a disk is full, so that the cluster
+//! has room for its own work.
 //!
 //! | state | when | the leader accepts |
 //! |---|---|---|

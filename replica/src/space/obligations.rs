@@ -1,6 +1,6 @@
 //! Obligations: the bytes that a node must still write for what the cluster has accepted.
 //!
-//! Sizes are signed, because room is a difference of them.
+//! Sizes are signed, because room is a difference of sizes and can be negative.
 
 use graven_frame::RECORD_HEADER_BYTES;
 use graven_wal::{AppendError, Disk, Wal};
@@ -9,7 +9,7 @@ use crate::archive::table::FILE_BYTES_MAX;
 use crate::staged::copy::PART_BYTES;
 use crate::tables::Tables;
 
-/// A node's disk, as the thread that writes the log finds it.
+/// A node's disk usage, as measured by the thread that writes the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Measurement {
     /// [`Wal::measure_free_bytes`], plus the space that is set aside for a checkpoint.
@@ -63,8 +63,8 @@ impl Obligations {
         let file = segment.min(signed(FILE_BYTES_MAX));
         let margin = (capacity / MARGIN_PARTS).clamp(MARGIN_MIN.min(4 * segment), MARGIN_MAX);
 
-        // Archived records stay in the log too, back to the segment with the last checkpoint before
-        // them.
+        // Archived records also stay in the log until a later checkpoint allows their whole segment
+        // to be deleted.
         let archiving = file + spacing + segment;
 
         // A disk of only a few segments still takes some records.

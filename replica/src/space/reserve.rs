@@ -88,6 +88,7 @@ impl ReserveBudget {
         // Treat a full batch of trims as large even if it frees little, because a large trim may be
         // waiting behind the batch.
         let is_large = trims.iter().map(freed).sum::<u64>() >= segment_bytes || trims.len() >= STREAMS_AT_ONCE;
+
         let mut large_left = count(segment_bytes / SEGMENT_BYTES_PER_TRIM).saturating_sub(self.large_trims);
         trims.sort_by_key(|trim| std::cmp::Reverse(freed(trim)));
         for trim in std::mem::take(trims) {
@@ -96,8 +97,10 @@ impl ReserveBudget {
             // the new first offset.
             let is_requested = row.mark().offset < row.first_offset();
             let pins_log = Some(row.mark().place.saturating_sub(1)) <= streams.first_kept();
+
             if is_large && large_left > 0 {
-                (self.large_trims, large_left) = (self.large_trims + 1, large_left - 1);
+                self.large_trims += 1;
+                large_left -= 1;
             } else if pins_log && self.small_trims < SMALL_TRIMS_MAX {
                 self.small_trims += 1;
             } else if !is_requested {

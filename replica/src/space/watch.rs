@@ -4,14 +4,15 @@
 use graven_protocol::space::SPACE_LEVEL;
 use graven_raft::{NodeId, Tick, quorum};
 
-use super::account::{Balance, Limits, unsigned};
+use super::account::{Balance, HandOverAttempts, Limits, RefusedRequest, unsigned};
 use super::obligations::{Measurement, Obligations, UNLIMITED, copies, signed};
 use crate::effect::{Now, Rejection};
 use crate::membership::Members;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Takes in a measurement that was made after the last disk job that is reported as done.
+    /// Updates the account from a measurement. The measurement must be newer than the last disk job
+    /// that was reported as done.
     pub fn disk_measured(&mut self, now: Now, disk: Measurement) {
         let data = signed(self.ctx.space.archive_bytes + self.checkpoints.bytes_on_disk());
         let capacity = disk.free + disk.log + data;
@@ -24,14 +25,15 @@ impl Replica {
 
         let account = &mut self.ctx.space;
         let is_news = account.spare().is_none_or(|expected| (spare - expected).abs() > spare.abs() / NEWS_PARTS);
-        let is_overrated = account.spare().is_some_and(|expected| expected - spare > obligations.margin / NEWS_PARTS);
+        let is_overestimated =
+            account.spare().is_some_and(|expected| expected - spare > obligations.margin / NEWS_PARTS);
         account.disk = disk;
         account.obligations = obligations;
         account.copies = copies(&self.tables, disk.segment);
         account.own_limit = Some(account.written.total() + spare);
 
         // The leader can predict what the entries take, but not this node's checkpoints and files.
-        if is_overrated && account.own_room() <= 0 {
+        if is_overestimated && account.own_room() <= 0 {
             self.reports.hurry();
         } else if is_news {
             self.reports.note_news();
@@ -91,10 +93,10 @@ impl Replica {
 
         account.is_enforced = is_enforced;
         account.led_since = leads.then(|| account.led_since.unwrap_or(now));
-        account.wanted.take_if(|(_, at)| now.since(*at) > WANTED_US);
+        account.wanted.take_if(|request| now.since(request.noticed) > WANTED_US);
         let refused = account.refused.take();
         if refused >= account.wanted() {
-            account.wanted = Some((refused, now));
+            account.wanted = Some(RefusedRequest { bytes: refused, noticed: now });
         }
 
         let is_tight = account.own_room() < account.wanted();
@@ -117,7 +119,8 @@ impl Replica {
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
         };
 
-        // A silent node cannot make up for a tight one. But silence alone is no lack of space.
+        // A silent node counts with the lowest known limit. So it cannot stand in for a tight node,
+        // but its silence alone does not cause refusals.
         let reported = self.reports.heard().keys().filter_map(|node| self.reported_limit(*node, now));
         let least = reported.fold(own_limit, i64::min);
         let majority = reached(own_limit, least).min(own_limit);
@@ -125,8 +128,8 @@ impl Replica {
         // Another leader must have clearly more room, or the leadership would wander among equal
         // disks as they fill.
         let advantage = account.obligations.file + account.obligations.margin;
-        let is_new = account.is_enforced && account.led_since.is_some_and(|since| now.since(since) < GREETING_US);
-        let has_given_up = account.handing_over.is_some_and(|(since, _)| now.since(since) > HAND_OVER_US);
+        let is_new = account.is_enforced && account.led_since.is_some_and(|since| now.since(since) < FIRST_REPORTS_US);
+        let has_given_up = account.handing_over.is_some_and(|attempts| now.since(attempts.first) > HAND_OVER_US);
         let elsewhere = reached(-UNLIMITED, -UNLIMITED) - advantage;
         let expected = if is_new && self.reports.heard().len() < self.ctx.core.progress().count() {
             UNLIMITED
@@ -155,27 +158,27 @@ impl Replica {
 
         // An attempt blocks all proposals, including those that free space, so attempts pause.
         let pause_us = 4 * core.peer_timeout_us(successor);
-        let since = match account.handing_over {
-            Some((_, last)) if now.since(last) < pause_us => return,
-            Some((since, _)) => since,
-            None => now,
-        };
-        self.ctx.space.handing_over = Some((since, now));
+        if account.handing_over.is_some_and(|attempts| now.since(attempts.last) < pause_us) {
+            return;
+        }
+        let first = account.handing_over.map_or(now, |attempts| attempts.first);
+        self.ctx.space.handing_over = Some(HandOverAttempts { first, last: now });
 
         // This fails only while another transfer is in progress.
         let _ = self.ctx.core.transfer(now, successor);
     }
 }
 
-/// A follower reports early if its room differs by this part from what the leader expects.
+/// A follower reports early if its room differs by 1/`NEWS_PARTS` from what the leader expects.
 const NEWS_PARTS: i64 = 16;
 /// A follower counts as silent after three lost reports.
 const SILENT_US: u64 = 3_500_000;
 /// How long a new leader waits for its followers' first reports before it refuses for lack of room.
-const GREETING_US: u64 = 1_000_000;
+const FIRST_REPORTS_US: u64 = 1_000_000;
 /// How long the cluster goes on making room for a refused request.
 const WANTED_US: u64 = 10_000_000;
 /// How long callers wait for a hand-over. It is shorter than their default timeout.
 const HAND_OVER_US: u64 = 8_000_000;
-/// Longer than the default pause between uploads, so that a burst leaves no gap in the bucket.
+/// How long a node is tight before it counts as starved. This exceeds the default pause between
+/// uploads, so that a burst of appends leaves no gap in the bucket.
 const STARVED_US: u64 = 15_000_000;

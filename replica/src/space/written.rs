@@ -1,5 +1,5 @@
 //! Counts the bytes of the log's entries, so that a measurement of free space can be brought up to
-//! date: the entries after it have used up that much.
+//! date: the size of all later entries is subtracted from it.
 
 use std::collections::VecDeque;
 
@@ -38,8 +38,9 @@ impl Written {
         self.last = Sample { index, total: self.last.total + bytes };
     }
 
-    /// The total at about the entry `index`. At most [`BACKLOG_BYTES_MAX`] of later entries count,
-    /// because a node that is further behind may never get all of them.
+    /// The approximate total after the entry `index`. The result is at most [`BACKLOG_BYTES_MAX`]
+    /// below the current total, because a node that lags further may never receive all later
+    /// entries.
     pub(super) fn at(&self, index: u64) -> i64 {
         if index >= self.last.index {
             return self.last.total;

@@ -30,9 +30,11 @@ impl ReplayedState {
         let revoked = tokens.filter(|(name, token)| valid.get(name) != Some(token));
         let revoked: Vec<String> = revoked.map(|(name, _)| name.to_owned()).collect();
         let fence = Some(later.sessions.fence()).filter(|fence| *fence > self.sessions.fence());
+
         let level = self.members().map_or(0, |members| members.feature_level);
         self.prohibitions = revoked.iter().map(|name| TokenCommand::Revoke(name.clone()).encode()).collect();
         self.prohibitions.extend(fence.filter(|_| level >= FENCE_LEVEL).map(encode_fence));
+
         let streams = self.tables.streams.list("", "");
         let is_there = |id| later.tables.streams.get(id).is_some_and(|stream| !stream.info.is_dropped);
         let dropped = streams.filter(|stream| !is_there(stream.info.id));
