@@ -1,5 +1,5 @@
 //! The leader's handling of scheduled records. The leader accepts new records, finds the records
-//! that are due (a *survey*), and appends them to their target stream (a *move*).
+//! that are due, and appends them to their target stream (a *move*).
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use graven_protocol::transactions::PackedRecords;
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Tick;
 
-use super::parcel::{OVERHEAD_BYTES, Parcel};
+use super::parcel::{OVERHEAD_BYTES, ScheduledBatch};
 use super::{Key, Schedule, hidden_name, target_of};
 use crate::commands::queue::{Command, Leader};
 use crate::context::Context;
@@ -31,16 +31,16 @@ const DUE_MS_MAX: u64 = 253_402_300_800_000;
 /// A delay is added to the leader's clock to get the due time. For this purpose the leader's clock
 /// may be at most this far ahead of the time that a majority of the clocks has reached.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// Lifetime of a `Fence`, the time up to which scheduled records are being delivered. A fence
-/// expires so that a wrong clock cannot delay records for long.
-const FENCE_US: u64 = 60_000_000;
+/// Lifetime of a watermark. A watermark expires so that a wrong clock cannot delay records for
+/// long.
+const WATERMARK_US: u64 = 60_000_000;
 /// Maximum number of target streams that one round of delivering scheduled records appends to.
 const TARGETS_MAX: usize = 4096;
 /// A hidden stream is not compacted while its already delivered records take at most
 /// 1/`SLACK_PARTS` of a log segment.
 const SLACK_PARTS: u64 = 64;
 /// The client id under which all deliveries of scheduled records enter the leader's fair queue.
-const LANE: u64 = u64::MAX;
+const FLOW_ID: u64 = u64::MAX;
 /// The key of the error detail that tells the caller to submit a [`CreateHidden`] first.
 const NO_HIDDEN: &str = "schedule_of";
 
@@ -59,7 +59,9 @@ pub struct Scheduling {
 
 /// The command that creates the hidden stream in which a target stream's scheduled records wait.
 #[derive(Debug, Clone, Copy)]
-pub struct CreateHidden(u64);
+pub struct CreateHidden {
+    target: u64,
+}
 
 impl CreateHidden {
     /// The command to submit before retrying, if `rejection` says that the hidden stream is
@@ -68,7 +70,7 @@ impl CreateHidden {
     pub fn asked_by(rejection: &Rejection) -> Option<CreateHidden> {
         match rejection {
             Rejection::Line(_, cause) => CreateHidden::asked_by(cause),
-            Rejection::Failed(failure) => failure.number(NO_HIDDEN).map(CreateHidden),
+            Rejection::Failed(failure) => failure.number(NO_HIDDEN).map(|target| CreateHidden { target }),
             _ => None,
         }
     }
@@ -83,58 +85,63 @@ impl Command for CreateHidden {
 
     fn enqueue(self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         let retention = StreamRetention { keep: Keep::Forever, keep_bytes: None };
-        let new = NewStream { name: hidden_name(self.0), retention, owner: by.owner, ..NewStream::default() };
+        let new = NewStream { name: hidden_name(self.target), retention, owner: by.owner, ..NewStream::default() };
         queue.push(request, by, StreamCommand::Create(new))
     }
 }
 
-/// The due time up to which scheduled records may be delivered, as set by the leader's last
-/// `Survey`. The fence is not replicated, because only the same leader accepts deliveries planned
-/// from that survey.
+/// The watermark: the due time up to which the leader's current round may deliver scheduled
+/// records. It is not replicated, because only the same leader accepts the deliveries of that
+/// round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fence {
     pub(super) time_ms: u64,
     term: u64,
-    /// Identifies the `Survey` that set this fence, among the surveys of one Raft term.
+    /// Identifies the round that set this watermark, among the rounds of one Raft term.
     token: u64,
     until: Tick,
 }
 
-fn fence_in_force(ctx: &Context, now: Now) -> Option<Fence> {
-    ctx.schedule_fence.filter(|fence| fence.term == ctx.core.term().0 && now.tick < fence.until)
+fn watermark_in_force(ctx: &Context, now: Now) -> Option<Fence> {
+    ctx.schedule_fence.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
 }
 
 /// Validates a request to schedule records. Returns the append that stores the records in the
 /// hidden stream, and the command that updates that stream's `Schedule`.
 pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Result<(Group, Vec<u8>), Rejection> {
-    let (streams, &Leader { now, time_ms, .. }) = (&leader.tables.streams, leader);
-    let target = streams.latest(new.target).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+    let streams = &leader.tables.streams;
+    let &Leader { now, time_ms, .. } = leader;
+    let target = streams.latest(new.target).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
     if target.info.is_closed {
         return Err(Rejection::Stream(StreamRefusal::Closed));
     }
+
     let wanted_ms = match new.due {
         Due::AtMs(at_ms) => at_ms,
         Due::InMs(ms) => now.wall_ms.clamp(time_ms, time_ms.saturating_add(CLOCK_AHEAD_MS_MAX)).saturating_add(ms),
     };
     check_due(target, wanted_ms)?;
+
     let Some(hidden) = streams.hidden_of(new.target) else {
         let failure = Failure::refused(ErrorCode::Unavailable, "the stream has no schedule yet; try again");
         return Err(failure.with(NO_HIDDEN, new.target).into());
     };
     let before = hidden.schedule();
     check_room(streams, by, before.records, new.count)?;
-    let fence_ms = fence_in_force(leader.ctx, now).map_or(0, |fence| fence.time_ms);
-    let due_ms = wanted_ms.max(time_ms).max(fence_ms).max(before.moved.due_ms).max(1);
+
+    let watermark_ms = watermark_in_force(leader.ctx, now).map_or(0, |watermark| watermark.time_ms);
+    let due_ms = wanted_ms.max(time_ms).max(watermark_ms).max(before.moved.due_ms).max(1);
     let key = Key { due_ms, serial: hidden.info.next_offset };
-    let parcel = Parcel { key, placement: new.placement, bytes_before: hidden.info.bytes, records: new.records };
+    let batch = ScheduledBatch { key, placement: new.placement, bytes_before: hidden.info.bytes, records: new.records };
+
     let schedule = Schedule {
         records: before.records + new.count,
-        bytes: before.bytes + parcel.cost(),
+        bytes: before.bytes + batch.cost(),
         next_due_ms: earliest(before.next_due_ms, due_ms),
         recent_due_ms: earliest(before.recent_due_ms, due_ms),
         moved: before.moved,
     };
-    Ok((parcel.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
+    Ok((batch.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
 }
 
 /// The earlier of two times, where 0 means none.
@@ -171,7 +178,8 @@ fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Re
 /// partitions. Includes uncommitted changes.
 pub(crate) fn has_waiting(streams: &Streams, id: u64) -> bool {
     let waits = |id| streams.hidden_of(id).is_some_and(|hidden| hidden.schedule().records > 0);
-    streams.summary.schedules.records > 0 && (waits(id) || others(streams, id).any(|it| waits(it.info.id)))
+    streams.summary.schedules.records > 0
+        && (waits(id) || others(streams, id).any(|partition| waits(partition.info.id)))
 }
 
 /// Fails if scheduled records wait for the stream `id`, because they could not be delivered to a
@@ -196,7 +204,7 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
 /// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// The log must be readable up to this index before deliveries are planned from this survey.
+    /// The log must be readable up to this index before deliveries are planned from this input.
     pub index: u64,
     /// The log's first offset, and the offset after entry `index`.
     pub(super) log_first: u64,
@@ -220,64 +228,70 @@ pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
-    pub(super) fence: Fence,
-    /// Whether to compact the hidden stream. Compaction copies the oldest undelivered appends
-    /// (parcels) to the stream's end, so that the start of the stream can be trimmed.
+    pub(super) watermark: Fence,
+    /// Whether to compact the hidden stream. Compaction copies the oldest undelivered batches to
+    /// the stream's end, so that the start of the stream can be trimmed.
     pub(super) compacts: bool,
 }
 
 /// One atomic change of a hidden stream. It appends the due scheduled records to their target
-/// stream, and may copy the oldest undelivered appends (parcels) to the hidden stream's end.
+/// stream, and may copy the oldest undelivered batches to the hidden stream's end.
 #[derive(Debug)]
 pub struct Move {
-    pub(super) fence: Fence,
-    /// The hidden stream's state at the time of the `Survey`.
+    pub(super) watermark: Fence,
+    /// The hidden stream's state when the move was planned.
     pub(super) from: Arc<Stream>,
     pub(super) appends: Vec<Group>,
-    pub(super) copies: Vec<Parcel>,
+    pub(super) copies: Vec<ScheduledBatch>,
     /// The hidden stream's `Schedule` after this move. It does not count records that were
-    /// scheduled after the `Survey`.
+    /// scheduled after the round began.
     pub(super) left: Schedule,
-    /// The position of the oldest append (parcel) that this move neither delivers nor copies. The
-    /// hidden stream is trimmed up to this position.
-    pub(super) front: Mark,
+    /// The position of the oldest batch that this move neither delivers nor copies. The hidden
+    /// stream is trimmed up to this position.
+    pub(super) trim_to: Mark,
 }
 
 impl Replica {
-    /// Requests a [`Survey`] of the scheduled records. If this node is the leader and has records
-    /// to move, it fixes the due time up to which records are delivered (the fence). It then
-    /// answers once its whole log is committed.
+    /// Begins a round of deliveries. The answer is a [`Survey`]. If this node is the leader and has
+    /// records to move, it fixes the due time up to which records are delivered (the watermark). It
+    /// then answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
-        let (streams, log_first) = (&self.tables.streams, self.tables.trims.visible().first_offset);
+        let streams = &self.tables.streams;
+        let log_first = self.tables.trims.visible().first_offset;
         let tasks = self.schedule_tasks(now);
-        let Some(Task { fence, .. }) = tasks.first() else {
-            let hidden = streams.waiting().filter_map(|it| streams.committed(it.info.id)).cloned().collect();
+        let Some(Task { watermark, .. }) = tasks.first() else {
+            let hidden = streams.waiting().filter_map(|hidden| streams.committed(hidden.info.id)).cloned().collect();
             let end = self.ctx.log.readable();
-            let survey = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
-            return self.ctx.answer(request, Ok(Answer::of(survey)));
+            let input = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+            return self.ctx.answer(request, Ok(Answer::of(input)));
         };
-        self.ctx.schedule_fence = Some(*fence);
-        let (end, hidden) = (self.ctx.log.last(), streams.waiting().cloned().collect());
-        let survey = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
-        self.ctx.hold_one(now, request, Ok(Answer::of(survey)));
+
+        self.ctx.schedule_fence = Some(*watermark);
+        let end = self.ctx.log.last();
+        let hidden = streams.waiting().cloned().collect();
+        let input = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+        self.ctx.hold_one(now, request, Ok(Answer::of(input)));
         self.settle(now);
     }
 
     fn schedule_tasks(&self, now: Now) -> Vec<Task> {
-        let (ctx, streams) = (&self.ctx, &self.tables.streams);
+        let ctx = &self.ctx;
+        let streams = &self.tables.streams;
         let Some(time_ms) = cluster_time(ctx, &self.reports, now).filter(|_| ctx.refusal().is_none()) else {
             return Vec::new();
         };
         let token = ctx.schedule_fence.map_or(0, |last| last.token + 1);
-        let fence = Fence { time_ms, term: ctx.core.term().0, token, until: now.tick.after(FENCE_US) };
-        let (mut tasks, mut targets) = (Vec::new(), 0);
+        let watermark = Fence { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
+
+        let mut tasks = Vec::new();
+        let mut targets = 0;
         for hidden in streams.waiting() {
             let compacts = self.keeps_too_much(hidden);
             if compacts || hidden.schedule().next_due_ms <= time_ms {
                 let Some(target) = target_of(&hidden.info.name).and_then(|id| streams.latest(id)) else { continue };
                 let partitions = Vec::from_iter([target].into_iter().chain(others(streams, target.info.id)).cloned());
                 targets += partitions.len();
-                tasks.push(Task { hidden: Arc::clone(hidden), partitions, fence, compacts });
+                tasks.push(Task { hidden: Arc::clone(hidden), partitions, watermark, compacts });
             }
             if targets >= TARGETS_MAX {
                 break;
@@ -286,9 +300,9 @@ impl Replica {
         tasks
     }
 
-    /// Whether compacting `hidden` would free more bytes than it writes. An undelivered append
-    /// (parcel) keeps all later appends of the hidden stream on disk, even delivered ones. It also
-    /// stops retention from trimming the log.
+    /// Whether compacting `hidden` would free more bytes than it writes. An undelivered batch keeps
+    /// all later appends of the hidden stream on disk, even delivered ones. It also stops retention
+    /// from trimming the log.
     fn keeps_too_much(&self, hidden: &Stream) -> bool {
         let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
         let offset = hidden.mark().place.saturating_sub(1);
@@ -297,13 +311,13 @@ impl Replica {
             || held > 2 * self.tables.streams.summary.schedules.bytes
     }
 
-    /// Submits a `Move` that was planned from the last survey. The request is answered when the
+    /// Submits a `Move` that was planned in the current round. The request is answered when the
     /// move is committed.
     pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
         let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
         let mut transaction = Transaction::new(steps.collect(), None);
         transaction.extension = Some(Box::new(step));
-        self.transact(LANE, request, "".into(), transaction);
+        self.transact(FLOW_ID, request, "".into(), transaction);
         self.settle(now);
     }
 
@@ -311,7 +325,7 @@ impl Replica {
     /// committed state.
     #[must_use]
     pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
-        let hidden = streams.iter().filter_map(|it| self.tables.streams.committed_hidden_of(it.info.id));
+        let hidden = streams.iter().filter_map(|stream| self.tables.streams.committed_hidden_of(stream.info.id));
         let mut scheduled = Scheduled::default();
         for schedule in hidden.map(|hidden| hidden.schedule()).filter(|schedule| schedule.records > 0) {
             scheduled.add(schedule.records, schedule.next_due_ms);
@@ -321,31 +335,34 @@ impl Replica {
 }
 
 impl Extension for Move {
-    fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
-        let Move { fence, from, copies, left, front, .. } = *self;
-        let (id, surveyed) = (from.info.id, from.schedule());
+    fn validate(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
+        let Move { watermark, from, copies, left, trim_to, .. } = *self;
+        let id = from.info.id;
+        let planned = from.schedule();
         let hidden = leader.tables.streams.latest(id).ok_or(Rejection::StreamGone)?;
         let current = hidden.schedule();
-        let has_moved = (current.moved, hidden.first_offset()) != (surveyed.moved, from.first_offset());
-        if has_moved || fence_in_force(leader.ctx, leader.now) != Some(fence) {
+        let has_moved = (current.moved, hidden.first_offset()) != (planned.moved, from.first_offset());
+        if has_moved || watermark_in_force(leader.ctx, leader.now) != Some(watermark) {
             return Err(Rejection::refused(ErrorCode::Unavailable, "the survey of scheduled records is outdated"));
         }
+
         let mut bytes_before = hidden.info.bytes;
         for copy in copies {
-            let copy = Parcel { bytes_before, ..copy };
+            let copy = ScheduledBatch { bytes_before, ..copy };
             bytes_before += copy.len_bytes();
             steps.push((0, Step::Append(copy.encode(hidden))));
         }
-        let admitted = current.records.saturating_sub(surveyed.records);
+
+        let admitted = current.records.saturating_sub(planned.records);
         let schedule = Schedule {
             records: left.records + admitted,
-            bytes: left.bytes + current.bytes.saturating_sub(surveyed.bytes),
+            bytes: left.bytes + current.bytes.saturating_sub(planned.bytes),
             next_due_ms: earliest(left.next_due_ms, if admitted > 0 { current.recent_due_ms } else { 0 }),
             recent_due_ms: 0,
             moved: left.moved,
         };
         let schedule = if schedule.records == 0 { Schedule::default() } else { schedule };
-        let commands = [StreamCommand::Schedule { id, schedule }, StreamCommand::Advance { id, mark: front }];
+        let commands = [StreamCommand::Schedule { id, schedule }, StreamCommand::Advance { id, mark: trim_to }];
         Ok(vec![encode_commands(&commands)])
     }
 }

@@ -2,21 +2,22 @@
 //! they are due.
 //!
 //! A stream's hidden stream is created when records are first scheduled for it, and the two streams
-//! are dropped together. Each request becomes one append to the hidden stream, a `parcel`. The
-//! hidden stream's row has the
-//! [`Schedule`]: totals, and the `Key` of the last parcel that was moved. Every node keeps a heap
-//! of the waiting parcels, which it builds by reading that stream ([`mover`]).
+//! are dropped together. Each request becomes one append to the hidden stream, a *scheduled batch*.
+//! The hidden stream's row has the [`Schedule`]: totals, and the `Key` of the last batch that was
+//! moved. Every node keeps a heap of the waiting batches, which it builds by reading that stream
+//! ([`mover`]).
 //!
-//! The leader works in rounds. A survey sets a *fence*, a time that a majority of the clocks has
-//! reached. The parcels up to the fence are then moved in the order of their keys, by transactions
-//! that also change the schedule and trim the hidden stream ([`judge`]).
+//! The leader works in rounds. Each round takes a snapshot of the hidden streams (the *plan input*)
+//! and sets a *watermark*, a time that a majority of the clocks has reached. The batches up to the
+//! watermark are then moved in the order of their keys, by transactions that also change the
+//! schedule and trim the hidden stream ([`judge`]).
 //!
 //! Invariants:
 //!
-//! - A parcel waits if it is not trimmed and its key is above `Schedule::moved`.
-//! - A parcel that is admitted after a survey has a higher key than any parcel that is moved on the
-//!   basis of that survey.
-//! - The hidden stream keeps its records forever, so retention and the archive spare the parcels.
+//! - A batch waits if it is not trimmed and its key is above `Schedule::moved`.
+//! - A batch that is admitted after a round has begun has a higher key than any batch that the
+//!   round moves.
+//! - The hidden stream keeps its records forever, so retention and the archive spare the batches.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
 
@@ -40,13 +41,12 @@ pub(crate) fn target_of(name: &str) -> Option<u64> {
     name.strip_prefix(HIDDEN_PREFIX)?.parse().ok()
 }
 
-/// The sort key that determines the order in which parcels (batches of scheduled records) are
-/// delivered.
+/// The sort key that determines the order in which scheduled batches are delivered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     pub(crate) due_ms: u64,
-    /// The parcel's original offset in the hidden stream. It stays the same when compaction copies
-    /// the parcel.
+    /// The batch's original offset in the hidden stream. It stays the same when compaction copies
+    /// the batch.
     pub(crate) serial: u64,
 }
 
@@ -56,8 +56,7 @@ pub(crate) struct Key {
 pub struct Schedule {
     /// The number of waiting records.
     pub(crate) records: u64,
-    /// The total [size on disk](parcel::Parcel::cost) of the undelivered parcels (batches of
-    /// scheduled records).
+    /// The total [size on disk](parcel::ScheduledBatch::cost) of the undelivered batches.
     pub(crate) bytes: u64,
     /// The earliest due time of any waiting record. If records were scheduled while a delivery was
     /// in progress, this time may be too early until the next round of deliveries.
@@ -79,9 +78,12 @@ impl Schedule {
     }
 
     pub(crate) fn decode(from: &mut Fields<'_>) -> Option<Schedule> {
-        let mut number = || from.varint_u64();
-        let (records, bytes, next_due_ms, recent_due_ms) = (number()?, number()?, number()?, number()?);
-        let moved = Key { due_ms: number()?, serial: number()? };
-        Some(Schedule { records, bytes, next_due_ms, recent_due_ms, moved })
+        Some(Schedule {
+            records: from.varint_u64()?,
+            bytes: from.varint_u64()?,
+            next_due_ms: from.varint_u64()?,
+            recent_due_ms: from.varint_u64()?,
+            moved: Key { due_ms: from.varint_u64()?, serial: from.varint_u64()? },
+        })
     }
 }

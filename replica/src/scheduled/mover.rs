@@ -1,4 +1,4 @@
-//! Plans the delivery of scheduled records, from a min-heap of the waiting parcels of each hidden
+//! Plans the delivery of scheduled records, from a min-heap of the waiting batches of each hidden
 //! stream.
 //!
 //! The replica does no I/O, so its host passes each [`Survey`] to a [`Mover`], on a thread that may
@@ -13,7 +13,7 @@ use graven_frame::RECORD_HEADER_BYTES;
 use graven_protocol::streams::StreamStart;
 
 use super::judge::{Move, Survey, Task};
-use super::parcel::{Deliveries, OVERHEAD_BYTES, Parcel};
+use super::parcel::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
 use super::{Key, Schedule};
 use crate::archive::{RecordReadError, RecordReader};
 use crate::streams::directory::Entries;
@@ -35,8 +35,7 @@ const SCANS_PER_ROUND: u64 = 16;
 /// Plans the moves that deliver scheduled records from hidden streams to their target streams.
 #[derive(Debug)]
 pub struct Mover {
-    /// For each hidden stream, by id: a heap of its undelivered parcels (batches of scheduled
-    /// records).
+    /// For each hidden stream, by id: a heap of its undelivered batches.
     heaps: HashMap<u64, Heap>,
     move_bytes: u64,
 }
@@ -66,14 +65,22 @@ impl Mover {
         Mover { heaps: HashMap::new(), move_bytes }
     }
 
-    /// Updates the heaps to the state in `survey`, and plans the deliveries that are due. Blocks on
+    /// Updates the heaps to the state in `input`, and plans the deliveries that are due. Blocks on
     /// the disk.
-    pub fn plan(&mut self, reader: &RecordReader, survey: &Survey) -> Plan {
-        let (mut plan, entries) = (Plan::default(), &mut Entries::new(reader, survey.log_first));
-        let ids: HashSet<u64> = survey.hidden.iter().map(|hidden| hidden.info.id).collect();
+    pub fn plan(&mut self, reader: &RecordReader, input: &Survey) -> Plan {
+        let mut plan = Plan::default();
+        let mut entries = Entries::new(reader, input.log_first);
+        self.update_heaps(&mut entries, input, &mut plan);
+        self.plan_moves(&mut entries, input, &mut plan);
+        plan
+    }
+
+    fn update_heaps(&mut self, entries: &mut Entries<'_>, input: &Survey, plan: &mut Plan) {
+        let ids: HashSet<u64> = input.hidden.iter().map(|hidden| hidden.info.id).collect();
         self.heaps.retain(|id, _| ids.contains(id));
+
         let mut budget = SCANS_PER_ROUND * self.move_bytes;
-        for hidden in &survey.hidden {
+        for hidden in &input.hidden {
             let heap = self.heaps.entry(hidden.info.id).or_default();
             match heap.scan(entries, hidden, budget.min(SCANS_PER_STREAM * self.move_bytes)) {
                 Ok(bytes) => {
@@ -83,47 +90,52 @@ impl Mover {
                 Err(error) => plan.error = Some(error),
             }
         }
+    }
+
+    fn plan_moves(&mut self, entries: &mut Entries<'_>, input: &Survey, plan: &mut Plan) {
         let mut budget = MOVES_PER_ROUND * self.move_bytes;
-        for task in &survey.tasks {
-            let Some(heap) = self.heaps.get_mut(&task.hidden.info.id).filter(|it| it.is_complete(&task.hidden)) else {
+        for task in &input.tasks {
+            let Some(heap) = self.heaps.get_mut(&task.hidden.info.id).filter(|heap| heap.is_complete(&task.hidden))
+            else {
                 continue;
             };
             if budget == 0 {
                 plan.has_more = true;
                 break;
             }
+
             let mut planner =
-                Planner { entries, task, heap, taken: Vec::new(), most: self.move_bytes, bytes: 0, lost: 0 };
-            match planner.plan(survey.log_next) {
+                Planner { entries, task, heap, taken: Vec::new(), max_bytes: self.move_bytes, bytes: 0, lost: 0 };
+            match planner.plan(input.log_next) {
                 Ok(step) => {
-                    plan.has_more |= (1..=task.fence.time_ms).contains(&step.left.next_due_ms);
+                    plan.has_more |= (1..=task.watermark.time_ms).contains(&step.left.next_due_ms);
                     plan.moves.push(step);
                 }
                 Err(error) => plan.error = Some(error),
             }
             budget = budget.saturating_sub(planner.bytes);
-            // Put the parcels back on the heap, because the move may fail. If the move commits, the
+
+            // Put the batches back on the heap, because the move may fail. If the move commits, the
             // next round removes them from the heap.
             planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
         }
-        plan
     }
 }
 
-/// An undelivered parcel (a batch of scheduled records), as an element of a `Heap`.
+/// An undelivered batch, as an element of a `Heap`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
     key: Key,
-    /// The parcel's log offset plus one.
+    /// The batch's log offset plus one.
     place: u64,
 }
 
-/// A min-heap of the waiting parcels in the part of a hidden stream that was read so far.
+/// A min-heap of the waiting batches in the part of a hidden stream that was read so far.
 #[derive(Debug, Default)]
 struct Heap {
     waiting: BinaryHeap<Reverse<Waiting>>,
     cursor: Option<StreamCursor>,
-    /// The hidden stream's first offset at the time when trimmed parcels were last removed from the
+    /// The hidden stream's first offset at the time when trimmed batches were last removed from the
     /// heap.
     first_offset: u64,
 }
@@ -133,19 +145,26 @@ impl Heap {
         self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.info.next_offset)
     }
 
-    /// Removes delivered and trimmed parcels from the heap, and reads about `most` bytes of new
-    /// parcels into it. Returns the bytes read.
-    fn scan(&mut self, entries: &mut Entries<'_>, hidden: &Arc<Stream>, most: u64) -> Result<u64, RecordReadError> {
+    /// Removes delivered and trimmed batches from the heap, and reads about `max_bytes` bytes of
+    /// new batches into it. Returns the bytes read.
+    fn scan(
+        &mut self,
+        entries: &mut Entries<'_>,
+        hidden: &Arc<Stream>,
+        max_bytes: u64,
+    ) -> Result<u64, RecordReadError> {
         let moved = hidden.schedule().moved;
-        while self.waiting.peek().is_some_and(|first| first.0.key <= moved) {
+        while self.waiting.peek().is_some_and(|Reverse(first)| first.key <= moved) {
             self.waiting.pop();
         }
-        if std::mem::replace(&mut self.first_offset, hidden.first_offset()) != hidden.first_offset() {
-            self.waiting.retain(|parcel| parcel.0.place >= hidden.mark().place);
+        if self.first_offset != hidden.first_offset() {
+            self.first_offset = hidden.first_offset();
+            self.waiting.retain(|Reverse(batch)| batch.place >= hidden.mark().place);
         }
         if self.waiting.len() < self.waiting.capacity() / 4 {
             self.waiting.shrink_to(2 * self.waiting.len());
         }
+
         let cursor = match &mut self.cursor {
             Some(cursor) if cursor.next_offset() >= hidden.first_offset() => cursor,
             outdated => {
@@ -154,9 +173,9 @@ impl Heap {
             }
         };
         let mut bytes = 0;
-        while bytes < most && cursor.next_offset() < hidden.info.next_offset {
+        while bytes < max_bytes && cursor.next_offset() < hidden.info.next_offset {
             for stored in cursor.next_stored(entries, hidden)? {
-                let key = Parcel::key_of(&stored.group).filter(|key| *key > moved);
+                let key = ScheduledBatch::key_of(&stored.group).filter(|key| *key > moved);
                 self.waiting.extend(key.map(|key| Reverse(Waiting { key, place: stored.place })));
                 bytes += stored.group.body().len() as u64;
             }
@@ -165,7 +184,7 @@ impl Heap {
         Ok(bytes)
     }
 
-    /// The log positions of the `count` oldest waiting parcels, in ascending order.
+    /// The log positions of the `count` oldest waiting batches, in ascending order.
     fn oldest(&self, count: usize) -> Vec<u64> {
         let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
         for Reverse(Waiting { place, .. }) in &self.waiting {
@@ -184,83 +203,103 @@ struct Planner<'a, 'b> {
     entries: &'a mut Entries<'b>,
     task: &'a Task,
     heap: &'a mut Heap,
-    /// The parcels that planning has popped from the heap. The caller pushes them back afterwards.
+    /// The batches that planning has popped from the heap. The caller pushes them back afterwards.
     taken: Vec<Waiting>,
-    most: u64,
+    max_bytes: u64,
     /// The size of the records that were added to the planned delivery so far.
     bytes: u64,
-    /// Number of waiting parcels that could not be copied, because the log has lost them.
+    /// Number of waiting batches that could not be copied, because the log has lost them.
     lost: usize,
 }
 
 impl Planner<'_, '_> {
-    /// Plans the move. `log_next` is the log's next offset at the time of the survey.
+    /// Plans the move. `log_next` is the log's next offset at the start of the round.
     fn plan(&mut self, log_next: u64) -> Result<Move, RecordReadError> {
-        let Task { hidden, partitions, fence, .. } = self.task;
-        let (mut left, mut deliveries) = (hidden.schedule(), Deliveries::new(partitions));
-        while self.bytes < self.most
-            && let Some(&Reverse(next)) = self.heap.waiting.peek().filter(|next| next.0.key.due_ms <= fence.time_ms)
+        let Task { hidden, partitions, watermark, .. } = self.task;
+        let mut left = hidden.schedule();
+        let mut deliveries = Deliveries::new(partitions);
+        while self.bytes < self.max_bytes
+            && let Some(&Reverse(next)) = self.heap.waiting.peek()
+            && next.key.due_ms <= watermark.time_ms
         {
             self.heap.waiting.pop();
             self.taken.push(next);
             left.moved = next.key;
-            let Some((parcel, _)) = self.read(next.place)? else { continue };
-            let count = deliveries.add(&parcel);
-            self.bytes += parcel.cost() + count * RECORD_HEADER_BYTES as u64;
-            (left.records, left.bytes) = (left.records.saturating_sub(count), left.bytes.saturating_sub(parcel.cost()));
+
+            let Some((batch, _)) = self.read(next.place)? else { continue };
+            let count = deliveries.add(&batch);
+            self.bytes += batch.cost() + count * RECORD_HEADER_BYTES as u64;
+            left.records = left.records.saturating_sub(count);
+            left.bytes = left.bytes.saturating_sub(batch.cost());
         }
+
         // Use the heap, not the counters in the `Schedule`, to decide whether any records still
         // wait. Otherwise records that the log has lost would be counted as waiting forever.
         let left = match self.heap.waiting.peek() {
-            Some(next) => Schedule { records: left.records.max(1), next_due_ms: next.0.key.due_ms, ..left },
+            Some(Reverse(next)) => Schedule { records: left.records.max(1), next_due_ms: next.key.due_ms, ..left },
             None => Schedule { moved: left.moved, ..Schedule::default() },
         };
-        let (copies, front) = self.compact()?;
-        let (offset, bytes_before) = (hidden.info.next_offset, hidden.info.bytes);
-        let front =
-            front.unwrap_or(Mark { offset, bytes_before, place: log_next + 1, timestamp_ms: 1, record_bytes: 0 });
 
-        assert!(self.taken.iter().all(|parcel| parcel.key.due_ms <= fence.time_ms), "a parcel would be early");
-        let passed = self.heap.waiting.iter().filter(|parcel| parcel.0.place < front.place).count();
+        let (copies, trim_to) = self.compact()?;
+
+        let trim_to = trim_to.unwrap_or(Mark {
+            offset: hidden.info.next_offset,
+            bytes_before: hidden.info.bytes,
+            place: log_next + 1,
+            timestamp_ms: 1,
+            record_bytes: 0,
+        });
+
+        assert!(self.taken.iter().all(|batch| batch.key.due_ms <= watermark.time_ms), "a parcel would be early");
+        let passed = self.heap.waiting.iter().filter(|Reverse(batch)| batch.place < trim_to.place).count();
         assert!(passed <= copies.len() + self.lost, "the trim would pass a parcel that still waits");
-        Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
+        Ok(Move {
+            watermark: *watermark,
+            from: Arc::clone(hidden),
+            appends: deliveries.finish(),
+            copies,
+            left,
+            trim_to,
+        })
     }
 
-    /// Plans the compaction of the hidden stream. Returns the parcels to copy to the stream's end,
-    /// and the first parcel to keep in place.
-    fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
-        let most = if self.task.compacts { self.most } else { 0 };
-        let (mut copies, mut bytes) = (Vec::new(), 0);
-        // Fetch enough parcels to exceed the size limit `most`, given that each takes at least
-        // `OVERHEAD_BYTES`. The last fetched parcel is therefore not copied.
-        let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
+    /// Plans the compaction of the hidden stream. Returns the batches to copy to the stream's end,
+    /// and the first batch to keep in place.
+    fn compact(&mut self) -> Result<(Vec<ScheduledBatch>, Option<Mark>), RecordReadError> {
+        let max_bytes = if self.task.compacts { self.max_bytes } else { 0 };
+        let mut copies = Vec::new();
+        let mut bytes = 0;
+        // Fetch enough batches to exceed the size limit `max_bytes`, given that each takes at least
+        // `OVERHEAD_BYTES`. The last fetched batch is therefore not copied.
+        let oldest = self.heap.oldest(max_bytes.div_ceil(OVERHEAD_BYTES) as usize + 1);
         let is_all = oldest.len() == self.heap.waiting.len();
         for place in oldest {
-            let Some((parcel, mark)) = self.read(place)? else {
+            let Some((batch, mark)) = self.read(place)? else {
                 self.lost += 1;
                 continue;
             };
-            if bytes >= most {
+            if bytes >= max_bytes {
                 return Ok((copies, Some(mark)));
             }
-            bytes += parcel.cost();
-            self.bytes += parcel.cost();
-            copies.push(parcel);
+            bytes += batch.cost();
+            self.bytes += batch.cost();
+            copies.push(batch);
         }
-        // If the log has lost some parcels, the loop may have ended without finding the first
-        // parcel that must stay. In that case, copy and trim nothing.
+
+        // If the log has lost some batches, the loop may have ended without finding the first batch
+        // that must stay. In that case, copy and trim nothing.
         Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
     }
 
-    /// Reads the parcel at the log position `place`, and returns it with the `Mark` for trimming
-    /// the hidden stream up to the parcel. `None` if the log has lost the parcel.
-    fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
+    /// Reads the batch at the log position `place`, and returns it with the `Mark` for trimming the
+    /// hidden stream up to the batch. `None` if the log has lost the batch.
+    fn read(&mut self, place: u64) -> Result<Option<(ScheduledBatch, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
-        let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
+        let batch = ScheduledBatch::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
         // Avoid timestamp 0, which in a `Mark` means "not looked up yet" and would make retention
-        // read the parcel.
+        // read the batch.
         let mark =
-            Mark { offset: stored.offset, bytes_before: parcel.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
-        Ok(Some((parcel, mark)))
+            Mark { offset: stored.offset, bytes_before: batch.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
+        Ok(Some((batch, mark)))
     }
 }

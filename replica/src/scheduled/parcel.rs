@@ -1,8 +1,8 @@
-//! A parcel: the scheduled records of one request, stored as one append to a hidden stream. The
-//! encoding is in `wal/FORMAT.md`.
+//! A scheduled batch: the scheduled records of one request, stored as one append to a hidden
+//! stream. The encoding is in `wal/FORMAT.md`.
 //!
-//! The append has empty payloads, and the parcel is in its metadata. So a reader of the whole log
-//! does not mistake a parcel for delivered records.
+//! The append has empty payloads, and the batch is in its metadata. So a reader of the whole log
+//! does not mistake a batch for delivered records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,41 +19,43 @@ use crate::codec::Fields;
 use crate::streams::table::Stream;
 
 const VERSION: u8 = 1;
-/// Size of a parcel's header: the version, the placement, the key and `bytes_before`.
+/// Size of a batch's header: the version, the placement, the key and `bytes_before`.
 const HEADER_BYTES: usize = 26;
-/// Maximum number of a parcel's bytes that are stored in one record. With headers, such a record
+/// Maximum number of a batch's bytes that are stored in one record. With headers, such a record
 /// stays below 64 KiB, the most that older clients can read.
 const CHUNK_BYTES: usize = 60 << 10;
 /// Allowance for the headers that the log adds to an append.
 pub(super) const OVERHEAD_BYTES: u64 = 256;
 
 #[derive(Debug, Clone)]
-pub(super) struct Parcel {
+pub(super) struct ScheduledBatch {
     pub(super) key: Key,
     pub(super) placement: Placement,
-    /// The total size of the hidden stream's records before this parcel. Trimming the stream up to
-    /// this parcel requires this value.
+    /// The total size of the hidden stream's records before this batch. Trimming the stream up to
+    /// this batch requires this value.
     pub(super) bytes_before: u64,
     pub(super) records: PackedRecords,
 }
 
-impl Parcel {
-    /// The bytes that the parcel adds to its hidden stream.
+impl ScheduledBatch {
+    /// The bytes that the batch adds to its hidden stream.
     pub(super) fn len_bytes(&self) -> u64 {
         (HEADER_BYTES + self.records.len_bytes()) as u64
     }
 
-    /// The parcel's approximate size on disk.
+    /// The batch's approximate size on disk.
     pub(super) fn cost(&self) -> u64 {
         self.len_bytes() + OVERHEAD_BYTES
     }
 
-    /// Encodes the parcel as an append to `hidden`.
+    /// Encodes the batch as an append to `hidden`.
     pub(super) fn encode(&self, hidden: &Stream) -> Group {
         let mut meta = head_of(hidden);
         meta.extend([VERSION, u8::from(self.placement == Placement::ByKey)]);
         meta.extend([self.key.due_ms, self.key.serial, self.bytes_before].into_iter().flat_map(u64::to_le_bytes));
-        let (mut builder, mut chunks) = (GroupBuilder::new(), self.records.as_bytes().chunks(CHUNK_BYTES));
+
+        let mut builder = GroupBuilder::new();
+        let mut chunks = self.records.as_bytes().chunks(CHUNK_BYTES);
         meta.extend(chunks.next().unwrap_or_default());
         for meta in std::iter::once(&meta[..]).chain(chunks) {
             // Cannot fail: a request is far smaller than the largest group.
@@ -62,26 +64,26 @@ impl Parcel {
         finish(builder, hidden)
     }
 
-    /// Decodes only the key of the parcel in `group`, without copying its records.
+    /// Decodes only the key of the batch in `group`, without copying its records.
     pub(super) fn key_of(group: &Group) -> Option<Key> {
-        Some(decode_header(&group.first_record().borrowed_meta())?.0.key)
+        decode_header(&group.first_record().borrowed_meta()).map(|(header, _)| header.key)
     }
 
     /// Decodes an append to a hidden stream; `None` if it is malformed.
-    pub(super) fn decode(group: &Group) -> Option<Parcel> {
+    pub(super) fn decode(group: &Group) -> Option<ScheduledBatch> {
         let meta = group.first_record().borrowed_meta();
         let (header, first) = decode_header(&meta)?;
         let mut packed = first.to_vec();
         for record in group.records().skip(1) {
             packed.extend_from_slice(&record.borrowed_meta());
         }
-        Some(Parcel { records: PackedRecords::from_bytes(packed), ..header })
+        Some(ScheduledBatch { records: PackedRecords::from_bytes(packed), ..header })
     }
 }
 
-/// Decodes a parcel's header from the first record's metadata. Returns the parcel without its
+/// Decodes a batch's header from the first record's metadata. Returns the batch without its
 /// records, and the remaining bytes.
-fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
+fn decode_header(meta: &[u8]) -> Option<(ScheduledBatch, &[u8])> {
     let (header, rest) = meta.get(StreamHeadRef::decode(meta)?.len..)?.split_at_checked(HEADER_BYTES)?;
     let mut from = Fields::new(header);
     let placement = match from.bytes(2)? {
@@ -90,10 +92,10 @@ fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
         _ => return None,
     };
     let key = Key { due_ms: from.u64()?, serial: from.u64()? };
-    Some((Parcel { key, placement, bytes_before: from.u64()?, records: PackedRecords::default() }, rest))
+    Some((ScheduledBatch { key, placement, bytes_before: from.u64()?, records: PackedRecords::default() }, rest))
 }
 
-/// Collects the records of due parcels into one append for each partition of the target topic.
+/// Collects the records of due batches into one append for each partition of the target topic.
 pub(super) struct Deliveries<'a> {
     /// The target stream, followed by the other partitions of its topic.
     partitions: &'a [Arc<Stream>],
@@ -105,12 +107,13 @@ impl<'a> Deliveries<'a> {
         Deliveries { partitions, appends: BTreeMap::new() }
     }
 
-    /// Adds the records of `parcel`, and returns their number.
-    pub(super) fn add(&mut self, parcel: &Parcel) -> u64 {
-        let count = if parcel.placement == Placement::ByKey { self.partitions.len() as u32 } else { 1 };
-        let keyless = partition_for_key(&parcel.key.serial.to_le_bytes(), count);
+    /// Adds the records of `batch`, and returns their number.
+    pub(super) fn add(&mut self, batch: &ScheduledBatch) -> u64 {
+        let count = if batch.placement == Placement::ByKey { self.partitions.len() as u32 } else { 1 };
+        let keyless = partition_for_key(&batch.key.serial.to_le_bytes(), count);
+
         let mut added = 0;
-        for (meta, payload) in parcel.records.iter().flatten() {
+        for (meta, payload) in batch.records.iter().flatten() {
             let key = if count > 1 { RecordFields::of(meta).key } else { None };
             let partition = key.map_or(keyless, |key| partition_for_key(&key, count)) as usize;
             let builder = self.appends.entry(partition).or_default();

@@ -12,7 +12,7 @@ use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_wal::{LogReader, ReadError};
 
 use super::entry::{Change, Changes, Staged};
-use super::judge::{lane, row_to_end};
+use super::judge::{flow_id, row_to_end};
 use super::row::{Open, Row, State};
 use super::{Claim, ProducerEpoch, Refusal};
 use crate::commands::queue::Leader;
@@ -51,8 +51,11 @@ pub struct Progress {
 
 impl Progress {
     fn of(id: &str, open: Option<&Open>) -> Progress {
-        let (begun, last, copied, bytes) = open.map_or((0, 0, 0, 0), |it| (it.begun, it.last, it.copied, it.bytes));
-        Progress { id: id.to_owned(), begun, last, copied, bytes }
+        let id = id.to_owned();
+        match open {
+            Some(&Open { begun, last, copied, bytes, .. }) => Progress { id, begun, last, copied, bytes },
+            None => Progress { id, ..Progress::default() },
+        }
     }
 
     /// The progress from which to read the first `Part` for a client's commit request. If copying
@@ -116,13 +119,21 @@ pub struct Copier {
     whole_bytes: u64,
     part_bytes: u64,
     indexes_max: usize,
-    /// The indexes of the transaction's last staged entry, and of the entry that was read last.
-    at: (u64, u64),
+    at: ReadPosition,
     /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<u64>,
     /// The staged entries after those in `next` are split into runs of `indexes_max` entries. This
     /// stack holds the last log index of each run, with the earliest run on top.
     runs: Vec<u64>,
+}
+
+/// Where the last successful read of a [`Copier`] has stopped.
+#[derive(Debug, Default)]
+struct ReadPosition {
+    /// Index of the transaction's last staged entry.
+    last: u64,
+    /// Index of the last entry that was read.
+    through: u64,
 }
 
 impl Default for Copier {
@@ -136,7 +147,7 @@ impl Copier {
     #[doc(hidden)]
     #[must_use]
     pub fn with_limits(whole_bytes: u64, part_bytes: u64, indexes_max: usize) -> Copier {
-        Copier { whole_bytes, part_bytes, indexes_max, at: (0, 0), next: Vec::new(), runs: Vec::new() }
+        Copier { whole_bytes, part_bytes, indexes_max, at: ReadPosition::default(), next: Vec::new(), runs: Vec::new() }
     }
 
     /// Reads the part that follows `from`. Blocks on the disk.
@@ -146,18 +157,22 @@ impl Copier {
     pub fn read(&mut self, log: &LogReader, from: &Progress) -> Result<Part, CopyError> {
         // Rebuild the cached indexes unless this call continues the previous one. Taking `at`
         // ensures that the call after an error starts over.
-        if std::mem::take(&mut self.at) != (from.last, from.copied) {
-            (self.next, self.runs) = (Vec::new(), vec![from.last]);
+        let stopped_at = std::mem::take(&mut self.at);
+        if stopped_at.last != from.last || stopped_at.through != from.copied {
+            self.next = Vec::new();
+            self.runs = vec![from.last];
         }
-        let most = if from.copied == 0 && from.bytes <= self.whole_bytes { u64::MAX } else { self.part_bytes };
+
+        let max_bytes = if from.copied == 0 && from.bytes <= self.whole_bytes { u64::MAX } else { self.part_bytes };
         let mut part = Part { from: from.clone(), through: from.copied, bytes: 0, groups: Vec::new() };
         while part.through < from.last {
             let index = self.next_index(log, part.through)?;
             let frame = log.frame(index).map_err(|cause| CopyError::of(index, cause))?;
             let bytes = frame.body().len() as u64;
-            if part.bytes > 0 && part.bytes + bytes > most {
+            if part.bytes > 0 && part.bytes + bytes > max_bytes {
                 break;
             }
+
             // Copy the bytes out of the mapped log, so that the protocol thread takes no page fault
             // on them.
             let body = Body::from(Bytes::copy_from_slice(&frame.body().concat()));
@@ -166,11 +181,14 @@ impl Copier {
             if staged.id != from.id || staged.previous != part.through {
                 return Err(CopyError::Damaged(damaged_link(log, from.last, index)));
             }
+
             part.groups.extend(staged.batches.iter().map(|(_, group)| without_producer(group)));
-            (part.through, part.bytes) = (index, part.bytes + bytes);
+            part.through = index;
+            part.bytes += bytes;
             self.next.pop();
         }
-        self.at = (from.last, part.through);
+
+        self.at = ReadPosition { last: from.last, through: part.through };
         Ok(part)
     }
 
@@ -253,12 +271,14 @@ impl Replica {
         if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
         }
+
         let by = client.as_ref().map_or_else(|| Submitter::from(""), |(claim, _)| claim.by.clone());
         let change =
             if part.is_last() { Change::Commit } else { Change::Copied { through: part.through, bytes: part.bytes } };
-        let mut transaction = Transaction::new(part.groups.into_iter().map(|it| (0, Step::Append(it))).collect(), None);
+        let steps = part.groups.into_iter().map(|group| (0, Step::Append(group))).collect();
+        let mut transaction = Transaction::new(steps, None);
         transaction.extension = Some(Box::new(Condition { client, from: part.from, change }));
-        self.transact(lane(&by), request, by, transaction);
+        self.transact(flow_id(&by), request, by, transaction);
         self.settle(now);
     }
 }
@@ -277,13 +297,15 @@ impl Extension for Condition {
         if self.client.is_some() { Demand::Commit } else { Demand::Owed }
     }
 
-    fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
-        let (Condition { client, from, change }, &Leader { tables, time_ms, .. }) = (*self, leader);
+    fn validate(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
+        let Condition { client, from, change } = *self;
+        let &Leader { tables, time_ms, .. } = leader;
         let ids = tables.transactional_ids.latest();
         let row = match &client {
             Some((claim, producer)) => row_to_end(ids, claim, *producer)?,
             None => ids.get(&from.id).filter(|row| row.is_copying()).ok_or(Refusal::WrongState)?,
         };
+
         let open = match &row.state {
             State::Open(open) => open,
             State::Committed => {
@@ -295,11 +317,15 @@ impl Extension for Condition {
         if Progress::of(&from.id, Some(open)) != from {
             return Err(Refusal::Busy.into());
         }
+
         let exists = |id| tables.streams.latest(id).is_some_and(|stream| !stream.info.is_dropped);
-        steps.retain(|(_, step)| matches!(step, Step::Append(it) if stream_of(it.header().fence).is_some_and(exists)));
+        let has_stream = |group: &Group| stream_of(group.header().fence).is_some_and(exists);
+        steps.retain(|(_, step)| matches!(step, Step::Append(group) if has_stream(group)));
+
         let mut commands = Vec::new();
         if matches!(change, Change::Commit) && !open.offsets.is_empty() {
-            let commits = open.offsets.iter().map(|(group, it)| commit_unchecked(leader, row.creator.owner, group, it));
+            let commits =
+                open.offsets.iter().map(|(group, offsets)| commit_unchecked(leader, row.creator.owner, group, offsets));
             commands.extend(GroupBatch { time_ms, commands: commits.collect() }.encode());
         }
         commands.push(Changes::of(&from.id, change, time_ms).encode());

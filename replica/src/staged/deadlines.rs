@@ -12,7 +12,7 @@ use crate::replica::Replica;
 use crate::trims::retention::cluster_time;
 
 /// Minimum delay before the next check for expired transactions, after a check that found none.
-const LOOK_EVERY_US: u64 = 50_000;
+const CHECK_EVERY_US: u64 = 50_000;
 /// Maximum number of transactional ids that one log entry aborts or removes. With the longest ids,
 /// such an entry has half a megabyte.
 const IDS_AT_ONCE: usize = 512;
@@ -21,10 +21,18 @@ const IDS_AT_ONCE: usize = 512;
 /// transactions on a full disk.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
-    next_look: Option<Tick>,
-    /// Used while the disk is full. Holds the Raft term, the start of the outage that cannot be
-    /// logged, and the time at which this leader first noticed the full disk.
-    unlogged: Option<(u64, u64, u64)>,
+    next_check: Option<Tick>,
+    unlogged: Option<UnloggedOutage>,
+}
+
+/// An outage that cannot be logged, because the disk is full.
+#[derive(Debug, Clone, Copy)]
+struct UnloggedOutage {
+    term: u64,
+    /// When the outage began.
+    since_ms: u64,
+    /// When the leader of `term` first noticed the full disk.
+    noticed_ms: u64,
 }
 
 impl Deadlines {
@@ -32,9 +40,9 @@ impl Deadlines {
     /// began at `since_ms`. Other outages stop this clock. Here, the time since this leader noticed
     /// the full disk still counts, because an abort may be the only way to free space.
     fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
-        self.unlogged.take_if(|(of_term, of_outage, _)| (*of_term, *of_outage) != (term, since_ms));
-        let (.., seen_ms) = *self.unlogged.get_or_insert((term, since_ms, time_ms));
-        time_ms.min(since_ms + time_ms.saturating_sub(seen_ms))
+        self.unlogged.take_if(|outage| outage.term != term || outage.since_ms != since_ms);
+        let outage = self.unlogged.get_or_insert(UnloggedOutage { term, since_ms, noticed_ms: time_ms });
+        time_ms.min(since_ms + time_ms.saturating_sub(outage.noticed_ms))
     }
 }
 
@@ -43,16 +51,17 @@ impl Replica {
     /// nothing is due.
     #[inline]
     pub(crate) fn next_timeouts(&mut self, now: Now) -> Option<ControlEntry> {
-        let is_early = || self.deadlines.next_look.is_some_and(|next| now.tick < next);
+        let is_early = || self.deadlines.next_check.is_some_and(|next| now.tick < next);
         if self.tables.transactional_ids.latest().is_empty() || is_early() { None } else { self.timeouts(now) }
     }
 
     fn timeouts(&mut self, now: Now) -> Option<ControlEntry> {
         let Replica { ctx, tables, reports, idle_time, deadlines, .. } = self;
-        deadlines.next_look = Some(now.tick.after(LOOK_EVERY_US));
+        deadlines.next_check = Some(now.tick.after(CHECK_EVERY_US));
         if ctx.not_serving().is_some() || !ctx.knows_its_term() {
             return None;
         }
+
         let time_ms = cluster_time(ctx, reports, now)?;
         let (kind, due_ms) = match (ctx.no_room(), idle_time.outage_since) {
             (None, None) => (Kind::Cursor, time_ms),
@@ -63,24 +72,30 @@ impl Replica {
             // outage, or leadership is about to change.
             _ => return None,
         };
+
         let due = tables.transactional_ids.latest().due(due_ms);
         let due = due.filter(|(_, change)| kind == Kind::Cursor || matches!(change, Change::TimeOut));
         let mut changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
 
         let ids = tables.transactional_ids.latest();
         if kind == Kind::Trim {
-            // A full disk takes no copies. But a commit whose streams are all dropped needs none.
+            // Records cannot be copied on a full disk. But a transaction whose streams are all
+            // dropped has nothing left to copy, so its commit can finish.
             let emptied = ids.unfinished().filter(|(_, row, open)| row.is_copying() && open.counts.is_empty());
             changes.extend(emptied.take(1).map(|(id, ..)| (id.to_owned(), Change::Commit)));
         } else if changes.is_empty()
             && ctx.space.is_short()
             && let Some((id, _)) = ids.holder().filter(|(id, _)| !ids.get(id).is_some_and(Row::is_copying))
         {
-            // The oldest transaction keeps all later bookkeeping from being freed.
+            // Space is short, and the oldest transaction pins all later log entries. Abort it.
             changes.push((id.to_owned(), Change::TimeOut));
             ctx.space.note_release();
         }
 
+        for (id, change) in &changes {
+            let is_copying = ids.get(id).is_some_and(Row::is_copying);
+            assert!(!is_copying || matches!(change, Change::Commit), "a deadline would abort the copy of {id:?}");
+        }
         (!changes.is_empty()).then(|| ControlEntry::new(kind, Changes { time_ms, changes }.encode()))
     }
 }

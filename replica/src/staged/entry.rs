@@ -101,7 +101,9 @@ impl Staged {
         head.extend((self.batches.len() as u32).to_le_bytes());
         head.extend(self.id.as_bytes());
         head.extend(self.batches.iter().flat_map(|(offset, _)| offset.to_le_bytes()));
-        let (mut crc, mut chunks) = (crc32fast::hash(&head), vec![Bytes::from(head)]);
+
+        let mut crc = crc32fast::hash(&head);
+        let mut chunks = vec![Bytes::from(head)];
         for (_, group) in &self.batches {
             crc = combine_crc(crc, group.crc(), group.body().len());
             chunks.extend_from_slice(group.body().chunks());
@@ -112,10 +114,12 @@ impl Staged {
     /// Decodes the body of a `Staged` entry; `None` if it is malformed.
     pub(super) fn decode(body: &Body) -> Option<Staged> {
         let take = |at: usize, len: usize| (at + len <= body.len()).then(|| body.slice(at..at + len));
-        let (previous, id_len, count) = decode_head(body)?;
+        let StagedHead { previous, id_len, count } = decode_head(body)?;
         let id = String::from_utf8(take(STAGED_HEAD_BYTES, id_len)?.into()).ok()?;
         let offsets = take(STAGED_HEAD_BYTES + id_len, 8 * count)?;
-        let (mut at, mut batches) = (STAGED_HEAD_BYTES + id_len + offsets.len(), Vec::with_capacity(count));
+
+        let mut at = STAGED_HEAD_BYTES + id_len + offsets.len();
+        let mut batches = Vec::with_capacity(count);
         let mut offsets = Fields::new(&offsets);
         while let Some(offset) = offsets.u64() {
             let len = Fields::new(&take(at, 4)?).u32()? as usize;
@@ -128,15 +132,28 @@ impl Staged {
 
     /// [`Staged::previous`] of an entry, without reading its records.
     pub(super) fn previous_of(frame: &Frame) -> Option<u64> {
-        decode_head(frame.body()).filter(|_| frame.header().kind == Kind::Staged).map(|(previous, ..)| previous)
+        decode_head(frame.body()).filter(|_| frame.header().kind == Kind::Staged).map(|head| head.previous)
     }
 }
 
-/// Decodes a `Staged` entry's header: the index of the previous staged entry, the length of the
-/// transactional id, and the number of batches.
-fn decode_head(body: &Body) -> Option<(u64, usize, usize)> {
+/// The header of a `Staged` entry's body.
+struct StagedHead {
+    /// See [`Staged::previous`].
+    previous: u64,
+    id_len: usize,
+    /// The number of batches.
+    count: usize,
+}
+
+fn decode_head(body: &Body) -> Option<StagedHead> {
     let head = body.slice(0..STAGED_HEAD_BYTES.min(body.len()));
     let mut from = Fields::new(head.strip_prefix(&BODY_VERSION.to_le_bytes())?);
-    let (previous, id_len, count) = (from.u64()?, from.u32()? as usize, from.u32()? as usize);
-    (id_len <= ID_BYTES_MAX && count <= body.len() / GROUP_HEADER_BYTES).then_some((previous, id_len, count))
+    let previous = from.u64()?;
+    let id_len = from.u32()? as usize;
+    let count = from.u32()? as usize;
+    (id_len <= ID_BYTES_MAX && count <= body.len() / GROUP_HEADER_BYTES).then_some(StagedHead {
+        previous,
+        id_len,
+        count,
+    })
 }

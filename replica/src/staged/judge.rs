@@ -22,7 +22,7 @@ use crate::replica::Replica;
 use crate::shares::{Capacity, Submitter};
 use crate::space::Demand;
 use crate::space::reserve::Purpose;
-use crate::streams::table::{StreamAppend, StreamRefusal};
+use crate::streams::table::{Stream, StreamAppend, StreamRefusal};
 use crate::tables::Tables;
 use crate::topics::producers::{self, Batch, judge_sequence};
 use crate::trims::retention::{cluster_time, timestamp};
@@ -54,7 +54,7 @@ impl Queued {
     pub(crate) fn len_bytes(&self) -> usize {
         match &self.action {
             Action::Stage(groups) => groups.iter().map(|group| group.body().len()).sum(),
-            Action::Offsets { group, offsets, .. } => offsets.iter().map(|(_, it)| it.cost(group)).sum(),
+            Action::Offsets { group, offsets, .. } => offsets.iter().map(|(_, committed)| committed.cost(group)).sum(),
             _ => self.claim.id.len(),
         }
     }
@@ -62,7 +62,7 @@ impl Queued {
 
 /// The id under which a client's transaction requests wait in the leader's fair queue. One id per
 /// client keeps the client's requests in order.
-pub(super) fn lane(by: &Submitter) -> u64 {
+pub(super) fn flow_id(by: &Submitter) -> u64 {
     1 << 63 | u64::from(crc32fast::hash(by.name.as_bytes()))
 }
 
@@ -76,17 +76,19 @@ impl Replica {
     pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = Queued { claim, action, members };
-        let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| validate(&queued).err());
+
+        let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| check_well_formed(&queued).err());
         let demand = if matches!(queued.action, Action::Stage(_)) {
             Demand::Deferred(queued.len_bytes())
         } else {
             Demand::Bookkeeping(HEADER_BYTES + queued.len_bytes())
         };
         let invalid = invalid.or_else(|| self.ctx.space.ration(&queued.claim.by, demand, now.tick).err());
+
         match (self.ctx.refusal(), invalid) {
             (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
             (Some(rejection), _) | (None, Some(rejection)) => self.ctx.answer(request, Err(rejection)),
-            (None, None) => self.proposals.push(lane(&queued.claim.by), Proposal::Staged(request, Box::new(queued))),
+            (None, None) => self.proposals.push(flow_id(&queued.claim.by), Proposal::Staged(request, Box::new(queued))),
         }
         self.settle(now);
     }
@@ -101,8 +103,8 @@ impl Replica {
             Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
         };
 
-        // Beyond the budget, a transaction is aborted at its deadline, when many aborts share an
-        // entry.
+        // Once the budget is used up, a transaction is aborted only at its deadline, where many
+        // aborts share one entry.
         let Claim { id, by, .. } = &queued.claim;
         let is_granted =
             aborts && self.ctx.reserve.spend(by, Purpose::Others, id.len(), self.ctx.config.checkpoint_bytes).is_ok();
@@ -118,10 +120,12 @@ impl Replica {
     /// Proposes the entry of a request, or answers the request directly if it needs no entry.
     /// Returns the entry's size.
     pub(crate) fn propose_staged(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
-        let (last, timestamp_ms) = (self.ctx.log.last(), timestamp(&self.ctx, &self.reports, now));
+        let last = self.ctx.log.last();
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let Queued { claim, action, members } = queued;
-        let judge = Judge { ctx: &self.ctx, tables: &self.tables, claim: &claim };
-        let (kind, (body, crc), answer) = match judge.judge(action, members, timestamp_ms) {
+
+        let validator = Validator { ctx: &self.ctx, tables: &self.tables, claim: &claim };
+        let (kind, (body, crc), answer) = match validator.validate(action, members, timestamp_ms) {
             Ok((Logged::Staged(staged), answer)) => (Kind::Staged, staged.encode(), answer),
             Ok((Logged::Change(change), answer)) => {
                 let body = Changes::of(&claim.id, change, time_ms).encode();
@@ -134,7 +138,9 @@ impl Replica {
                 return 0;
             }
         };
-        let (term, index) = (self.ctx.core.term().0, last.index + 1);
+
+        let term = self.ctx.core.term().0;
+        let index = last.index + 1;
         let spec = HeaderSpec { kind, term, index, base_offset: last.next_offset, count: 0, timestamp_ms };
         let frame = Frame::seal(spec, last.chain, body, crc);
         let bytes = frame.encoded_len();
@@ -142,7 +148,8 @@ impl Replica {
             self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
             return 0;
         }
-        self.proposals.proposed(index, (lane(&claim.by), bytes), 1, now.tick);
+
+        self.proposals.proposed(index, (flow_id(&claim.by), bytes), 1, now.tick);
         self.ctx.replies.on_commit(index, request, answer);
         bytes
     }
@@ -155,16 +162,17 @@ impl Replica {
 }
 
 /// Validates a request, as far as that is possible without the table of transactional ids.
-fn validate(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
+fn check_well_formed(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
     let (code, why) = match action {
         _ if !(1..=ID_BYTES_MAX).contains(&claim.id.len()) => {
             (ErrorCode::Usage, format!("a transactional id has 1 to {ID_BYTES_MAX} bytes"))
         }
-        Action::Stage(groups) if groups.iter().map(|it| it.body().len() + 8).sum::<usize>() > STAGE_BYTES_MAX => {
+        Action::Stage(groups) if groups.iter().map(|group| group.body().len() + 8).sum::<usize>() > STAGE_BYTES_MAX => {
             (ErrorCode::TooLarge, format!("a batch of a transaction has at most {STAGE_BYTES_MAX} bytes"))
         }
         Action::Offsets { group, offsets, .. }
-            if !is_group_name(group) || offsets.iter().any(|(_, it)| it.text.len() > COMMIT_TEXT_BYTES_MAX) =>
+            if !is_group_name(group)
+                || offsets.iter().any(|(_, committed)| committed.text.len() > COMMIT_TEXT_BYTES_MAX) =>
         {
             (ErrorCode::Usage, "the name of the group is invalid, or the text of an offset is too long".to_owned())
         }
@@ -199,7 +207,7 @@ fn row_of<'a>(ids: &'a TransactionalIds, claim: &Claim, producer: ProducerEpoch)
     Ok(row)
 }
 
-struct Judge<'a> {
+struct Validator<'a> {
     ctx: &'a Context,
     tables: &'a Tables,
     claim: &'a Claim,
@@ -217,20 +225,24 @@ struct Accepted {
     growth: usize,
 }
 
-impl Judge<'_> {
+impl Validator<'_> {
     fn ids(&self) -> &TransactionalIds {
         self.tables.transactional_ids.latest()
     }
 
-    fn judge(&self, action: Action, members: u32, timestamp_ms: u64) -> Result<(Logged, Answer), Rejection> {
-        let (ids, claim) = (self.ids(), self.claim);
+    fn validate(&self, action: Action, members: u32, timestamp_ms: u64) -> Result<(Logged, Answer), Rejection> {
+        let ids = self.ids();
+        let claim = self.claim;
         let is_abandoned = matches!(action, Action::Abandon(_));
         let change = match action {
             Action::Init { timeout_ms, current, fresh_id } => return self.init(timeout_ms, current, fresh_id),
             Action::Stage(groups) => return Ok(self.stage(groups, timestamp_ms)),
             Action::Begin(producer) => match row_of(ids, claim, producer)? {
                 Row { state: State::Open(_), .. } => None,
-                row => Some(self.grow(row, row.cost(&claim.id)).map(|()| Change::Begin)?),
+                row => {
+                    self.check_growth(row, row.cost(&claim.id))?;
+                    Some(Change::Begin)
+                }
             },
             Action::Offsets { producer, group, offsets } => {
                 let row = row_of(ids, claim, producer)?;
@@ -288,13 +300,14 @@ impl Judge<'_> {
             return Err(Rejection::refused(ErrorCode::TooLarge, "the offsets of the transaction are too large"));
         }
         check_commit(self.tables, &self.claim.by, group, offsets.to_vec())?;
-        self.grow(row, growth)
+        self.check_growth(row, growth)
     }
 
     /// Fails if adding `bytes` to the table of transactional ids would exceed the limit for open
     /// transactions, or the quota of the client that owns `row`.
-    fn grow(&self, row: &Row, bytes: usize) -> Result<(), Rejection> {
-        let (ids, used) = (self.ids(), self.ids().open_bytes + bytes);
+    fn check_growth(&self, row: &Row, bytes: usize) -> Result<(), Rejection> {
+        let ids = self.ids();
+        let used = ids.open_bytes + bytes;
         if used > CAPACITY.limit {
             let message = "too many transactions are open, or they have too many partitions and offsets";
             return Err(Rejection::refused(ErrorCode::Conflict, message));
@@ -320,8 +333,10 @@ impl Judge<'_> {
     fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<u64, Rejection> {
         let batch = Batch::of_group(&group).ok_or(Rejection::Malformed)?;
         let row = row_of(self.ids(), self.claim, batch.producer().ok_or(Rejection::Malformed)?)?;
-        let (end, is_closed) = self.stream_of(&group)?;
-        let (id, open) = (batch.stream(), row.open());
+        let stream = self.stream_of(&group)?;
+
+        let id = batch.stream();
+        let open = row.open();
         let logged = || {
             let count = open.and_then(|open: &Open| open.counts.get(&id)).copied().unwrap_or(0);
             row.sequences.get(&id).map(|sequences| (*sequences, count))
@@ -331,40 +346,46 @@ impl Judge<'_> {
         if let Ok(Some(offset)) = verdict {
             return Ok(offset);
         }
+
         if open.is_none() {
             return Err(Refusal::WrongState.into());
         }
         verdict?;
-        if is_closed {
+        if stream.info.is_closed {
             return Err(Rejection::Stream(StreamRefusal::Closed));
         }
-        let (growth, bytes) = (if known.is_none() { STREAM_BYTES } else { 0 }, accepted.bytes + group.body().len());
+
+        let growth = if known.is_none() { STREAM_BYTES } else { 0 };
+        let bytes = accepted.bytes + group.body().len();
         if growth > 0 {
-            self.grow(row, accepted.growth + growth)?;
+            self.check_growth(row, accepted.growth + growth)?;
         }
         self.ctx.admit(Demand::Deferred(bytes), HEADER_BYTES + ID_BYTES_MAX + bytes)?;
 
         let (mut sequences, count) = known.unwrap_or_default();
-        sequences.add(&batch.at(end + count));
+        let offset = stream.info.next_offset + count;
+        sequences.add(&batch.at(offset));
         accepted.streams.insert(id, (sequences, count + u64::from(batch.count())));
-        accepted.batches.push((end + count, group));
-        (accepted.bytes, accepted.growth) = (bytes, accepted.growth + growth);
-        Ok(end + count)
+        accepted.batches.push((offset, group));
+        accepted.bytes = bytes;
+        accepted.growth += growth;
+        Ok(offset)
     }
 
-    /// The next offset of the stream that a batch is addressed to, and whether that stream is
-    /// closed.
-    fn stream_of(&self, group: &Group) -> Result<(u64, bool), Rejection> {
+    /// The stream that a batch is addressed to. Fails if the batch is malformed.
+    fn stream_of(&self, group: &Group) -> Result<&Stream, Rejection> {
         let first = group.first_record();
         let meta = first.borrowed_meta();
         let append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
-        let stream = self.tables.streams.latest(append.id).filter(|it| !it.info.is_dropped);
-        let (info, head) = (&stream.ok_or(Rejection::StreamGone)?.info, append.head);
+        let stream = self.tables.streams.latest(append.id).filter(|stream| !stream.info.is_dropped);
+        let stream = stream.ok_or(Rejection::StreamGone)?;
+
         // A commit must not fail, so a staged batch may not carry any precondition.
+        let head = append.head;
         let has_option = group.header().session.is_some() || group.header().expected_offset.is_some();
-        if has_option || head.name != info.name || head.closes || head.lock > 0 || !head.order.is_empty() {
+        if has_option || head.name != stream.info.name || head.closes || head.lock > 0 || !head.order.is_empty() {
             return Err(Rejection::Malformed);
         }
-        Ok((info.next_offset, info.is_closed))
+        Ok(stream)
     }
 }

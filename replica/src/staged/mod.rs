@@ -2,15 +2,16 @@
 //! when the transaction commits.
 //!
 //! A `Staged` entry takes no offsets, so no reader sees it. The [`table`] has a row for each
-//! transactional id, which links to the staged entries of its open transaction. The leader judges
-//! each request against that row (`judge`), and aborts a transaction at its deadline
+//! transactional id, which links to the staged entries of its open transaction. The leader
+//! validates each request against that row (`judge`), and aborts a transaction at its deadline
 //! (`deadlines`). The commit is a [transaction](crate::transactions) with the staged records and
 //! the offsets of consumer groups; a large commit takes several entries ([`copy`]).
 //!
 //! Invariants:
 //!
-//! - A transaction is certain to commit once the first part of its records is copied. It cannot be
-//!   aborted afterwards, and any later leader continues the copy.
+//! - A transaction is certain to commit once the first part of its records is copied. Any later
+//!   leader continues the copy. Only [`Action::Abandon`] can still abort the transaction, if its
+//!   staged entries are lost.
 //! - Every node that can be elected has all staged entries of all unfinished transactions.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/kafka.md`.

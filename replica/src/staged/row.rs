@@ -32,8 +32,8 @@ pub(crate) struct Creator {
 pub(crate) struct Row {
     pub(super) creator: Creator,
     pub(super) producer: ProducerEpoch,
-    /// The producer id and epoch that may still ask for the current epoch: those in the request
-    /// that started it, which may be retried, or those whose transaction has timed out.
+    /// The previous producer id and epoch, which may still ask for the current epoch. Either that
+    /// producer requested the current epoch and may retry, or its transaction has timed out.
     pub(super) previous: Option<ProducerEpoch>,
     pub(super) timeout_ms: u32,
     /// When the transactional id entered its current state, measured on a clock that stops during
@@ -59,9 +59,8 @@ pub(crate) enum State {
 pub(crate) struct Open {
     /// Index of the log entry that opened the transaction.
     pub(super) begun: u64,
-    /// The log index of the transaction's first staged entry, and the log's next record offset at
-    /// that entry.
-    pub(super) first: Option<(u64, u64)>,
+    /// The position of the transaction's first staged entry.
+    pub(super) first: Option<EntryPosition>,
     /// Index of the last staged entry; 0 if there is none.
     pub(super) last: u64,
     /// Log index of the last staged entry whose records have been copied to their streams. Once
@@ -73,6 +72,14 @@ pub(crate) struct Open {
     pub(super) counts: BTreeMap<u64, u64>,
     /// The staged consumer offsets, by consumer group and then by stream id.
     pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
+}
+
+/// The position of a staged entry in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct EntryPosition {
+    pub(super) index: u64,
+    /// The log's next record offset at that entry.
+    pub(super) offset: u64,
 }
 
 impl Creator {
@@ -92,6 +99,11 @@ impl Row {
         if let State::Open(open) = &self.state { Some(open) } else { None }
     }
 
+    pub(super) fn enter(&mut self, state: State, now_ms: i64) {
+        self.state = state;
+        self.since_ms = now_ms;
+    }
+
     pub(super) fn is_copying(&self) -> bool {
         self.open().is_some_and(|open| open.copied > 0)
     }
@@ -108,7 +120,7 @@ impl Row {
     pub(super) fn check_producer(&self, producer: ProducerEpoch) -> Result<(), Refusal> {
         if producer == self.producer && producer.epoch < EXHAUSTED_EPOCH {
             Ok(())
-        } else if producer.id == self.producer.id || self.previous.is_some_and(|it| it.id == producer.id) {
+        } else if producer.id == self.producer.id || self.previous.is_some_and(|previous| previous.id == producer.id) {
             Err(Refusal::Fenced)
         } else {
             Err(Refusal::UnknownProducer)
@@ -132,5 +144,5 @@ impl Open {
 
 /// See [`Open::offsets_cost`].
 pub(super) fn offsets_cost(group: &str, offsets: &mut dyn Iterator<Item = &Committed>) -> usize {
-    ConsumerGroup::default().cost(group) + offsets.map(|it| it.cost(group) + CURSOR_BYTES).sum::<usize>()
+    ConsumerGroup::default().cost(group) + offsets.map(|committed| committed.cost(group) + CURSOR_BYTES).sum::<usize>()
 }

@@ -10,7 +10,7 @@ use graven_frame::{Frame, Kind};
 use graven_protocol::wire;
 
 use super::entry::{Change, Changes, Staged, changes_transactional_ids};
-use super::row::{EXHAUSTED_EPOCH, Open, Row, State};
+use super::row::{EXHAUSTED_EPOCH, EntryPosition, Open, Row, State};
 use crate::codec::Fields;
 use crate::groups::table::{Committed, GroupBatch, GroupChange};
 use crate::membership::voids_sessions;
@@ -48,12 +48,17 @@ pub struct TransactionalIds {
     open: BTreeSet<Arc<str>>,
     pub(crate) open_bytes: usize,
     pub(super) open_usage: Usage,
-    /// For each client: the total size of the client's transactional ids that have no open
-    /// transaction, and those ids ordered by last use.
-    idle: BTreeMap<Owner, (usize, Schedule)>,
+    idle: BTreeMap<Owner, IdleIds>,
     /// [`Open::first`] of all unfinished transactions.
-    firsts: BTreeSet<(u64, u64)>,
+    firsts: BTreeSet<EntryPosition>,
     staged_bytes: u64,
+}
+
+/// One client's transactional ids that have no open transaction.
+#[derive(Debug, Clone, Default)]
+struct IdleIds {
+    bytes: usize,
+    by_last_use: Schedule,
 }
 
 /// The unfinished transactions, for operators.
@@ -86,13 +91,13 @@ impl TransactionalIds {
     /// Log index of the oldest staged entry of any unfinished transaction.
     #[must_use]
     pub fn first_needed(&self) -> Option<u64> {
-        self.firsts.first().map(|(index, _)| *index)
+        self.firsts.first().map(|first| first.index)
     }
 
     /// The offset from which the log must be kept for unfinished transactions: the log's next
     /// offset at the entry [`TransactionalIds::first_needed`].
     pub(crate) fn held_offset(&self) -> Option<u64> {
-        self.firsts.first().map(|(_, offset)| *offset)
+        self.firsts.first().map(|first| first.offset)
     }
 
     /// The transactional id whose unfinished transaction has the oldest staged entry, and the
@@ -100,7 +105,7 @@ impl TransactionalIds {
     #[must_use]
     pub fn holder(&self) -> Option<(&str, u64)> {
         let first = *self.firsts.first()?;
-        self.unfinished().find(|(.., open)| open.first == Some(first)).map(|(id, ..)| (id, first.1))
+        self.unfinished().find(|(.., open)| open.first == Some(first)).map(|(id, ..)| (id, first.offset))
     }
 
     /// The disk space that the commits of all unfinished transactions will take.
@@ -134,13 +139,17 @@ impl TransactionalIds {
         self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// The entry that replaces staged offsets by those that `batch` commits, if there are any.
-    /// As in Kafka, the offset that was sent last wins, whenever the transaction ends.
+    /// Builds the entry that overwrites staged consumer offsets with the offsets that `batch`
+    /// commits; `None` if no staged offset is affected. As in Kafka, the offset that was sent last
+    /// wins, even if the transaction commits later.
     pub(crate) fn overtake(&self, batch: &GroupBatch) -> Option<Vec<u8>> {
-        let mut changes = Vec::new();
+        if self.open.is_empty() {
+            return None;
+        }
+
         // Only the last commit for each stream counts, which also bounds the entry's size.
         let mut latest = BTreeMap::<&String, BTreeMap<u64, &Committed>>::new();
-        for command in batch.commands.iter().take_while(|_| !self.open.is_empty()) {
+        for command in &batch.commands {
             if let GroupChange::Commit(offsets) = &command.change {
                 latest
                     .entry(&command.name)
@@ -149,17 +158,18 @@ impl TransactionalIds {
             }
         }
 
+        let mut changes = Vec::new();
         for (group, committed) in latest {
             for (id, _, open) in self.unfinished() {
                 let Some(staged) = open.offsets.get(group) else { continue };
 
-                // The transaction must not outgrow the size for which it was admitted.
-                let replace = |(stream, new): (&u64, &&Committed)| {
-                    let text =
-                        if new.text.len() <= staged.get(stream)?.text.len() { new.text.clone() } else { String::new() };
-                    Some((*stream, Committed { text, ..(*new).clone() }))
-                };
-                let offsets = Vec::from_iter(committed.iter().filter_map(replace));
+                let mut offsets = Vec::new();
+                for (&stream, &new) in &committed {
+                    let Some(old) = staged.get(&stream) else { continue };
+                    // The transaction must not outgrow the size for which it was admitted.
+                    let text = if new.text.len() <= old.text.len() { new.text.clone() } else { String::new() };
+                    offsets.push((stream, Committed { text, ..new.clone() }));
+                }
                 if !offsets.is_empty() {
                     changes.push((id.to_owned(), Change::Offsets { group: group.clone(), offsets }));
                 }
@@ -205,7 +215,7 @@ impl TransactionalIds {
     /// ids if `restricted` is `None`.
     #[must_use]
     pub fn list(&self, restricted: Option<&str>, time_ms: u64) -> Vec<Listed> {
-        let listed = |(id, row): (&Arc<str>, &Row)| Listed {
+        let listed = |id: &Arc<str>, row: &Row| Listed {
             id: Arc::clone(id),
             producer_id: row.producer.id,
             state: match row.state {
@@ -217,7 +227,7 @@ impl TransactionalIds {
             },
             open_ms: row.open().map(|_| self.age_ms(row, time_ms)),
         };
-        self.rows.iter().filter(|(_, row)| row.creator.admits(restricted)).map(listed).collect()
+        self.rows.iter().filter(|(_, row)| row.creator.admits(restricted)).map(|(id, row)| listed(id, row)).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -260,25 +270,28 @@ impl TransactionalIds {
             (None, Change::Init { creator, .. }) => (id.into(), Row { creator: creator.clone(), ..Row::default() }),
             (None, _) => return,
         };
+
         match (change, &mut row.state) {
             (Change::Forget, _) => return,
             (&Change::Init { producer, previous, timeout_ms, .. }, _) => {
                 row = Row { creator: row.creator, producer, previous, timeout_ms, since_ms: now_ms, ..Row::default() };
             }
             (Change::Begin, _) => {
-                (row.state, row.since_ms) = (State::Open(Box::new(Open { begun: index, ..Open::default() })), now_ms);
+                row.enter(State::Open(Box::new(Open { begun: index, ..Open::default() })), now_ms);
             }
             (Change::Offsets { group, offsets }, State::Open(open)) => {
                 open.offsets.entry(group.clone()).or_default().extend(offsets.iter().cloned());
             }
             (Change::Copied { through, bytes }, State::Open(open)) => {
-                (open.copied, open.bytes) = (*through, open.bytes.saturating_sub(*bytes));
+                open.copied = *through;
+                open.bytes = open.bytes.saturating_sub(*bytes);
             }
             (Change::Offsets { .. } | Change::Copied { .. }, _) => {}
-            (Change::Commit, _) => (row.state, row.since_ms) = (State::Committed, now_ms),
-            (Change::Abort, _) => (row.state, row.since_ms) = (State::Aborted, now_ms),
+            (Change::Commit, _) => row.enter(State::Committed, now_ms),
+            (Change::Abort, _) => row.enter(State::Aborted, now_ms),
             (Change::TimeOut, _) => {
-                (row.state, row.since_ms, row.previous) = (State::Aborted, now_ms, Some(row.producer));
+                row.enter(State::Aborted, now_ms);
+                row.previous = Some(row.producer);
                 row.producer.epoch = row.producer.epoch.saturating_add(1);
                 row.sequences.clear();
             }
@@ -286,11 +299,12 @@ impl TransactionalIds {
         self.insert(id, row);
     }
 
-    fn stage(&mut self, id: &str, (index, offset): (u64, u64), bytes: u64, batches: &[Batch]) {
+    fn stage(&mut self, id: &str, at: EntryPosition, bytes: u64, batches: &[Batch]) {
         let Some((id, mut row)) = self.remove(id) else { return };
         if let State::Open(open) = &mut row.state {
-            open.first.get_or_insert((index, offset));
-            (open.last, open.bytes) = (index, open.bytes + bytes);
+            open.first.get_or_insert(at);
+            open.last = at.index;
+            open.bytes += bytes;
             for batch in batches {
                 *open.counts.entry(batch.stream()).or_default() += u64::from(batch.count());
                 row.sequences.entry(batch.stream()).or_default().add(batch);
@@ -312,17 +326,19 @@ impl TransactionalIds {
 
     fn evict(&mut self) {
         while self.bytes > IDS_BYTES_MAX
-            && let Some((_, ids)) = self.idle.values().max_by_key(|(bytes, _)| *bytes)
-            && let Some((_, id)) = ids.first().cloned()
+            && let Some(idle) = self.idle.values().max_by_key(|idle| idle.bytes)
+            && let Some((_, id)) = idle.by_last_use.first().cloned()
         {
             self.remove(&id);
         }
     }
 
     fn insert(&mut self, id: Arc<str>, row: Row) {
-        let (cost, owner) = (row.cost(&id), row.creator.owner);
+        let cost = row.cost(&id);
+        let owner = row.creator.owner;
         self.bytes += cost;
         self.due.extend(due_ms(&row).map(|due_ms| (due_ms, Arc::clone(&id))));
+
         if let Some(open) = row.open() {
             self.open.insert(Arc::clone(&id));
             self.open_bytes += cost;
@@ -330,20 +346,22 @@ impl TransactionalIds {
             self.firsts.extend(open.first);
             self.staged_bytes = self.staged_bytes.wrapping_add(open.bytes);
         } else {
-            let (bytes, ids) = self.idle.entry(owner).or_default();
-            *bytes += cost;
-            ids.insert((row.since_ms, Arc::clone(&id)));
+            let idle = self.idle.entry(owner).or_default();
+            idle.bytes += cost;
+            idle.by_last_use.insert((row.since_ms, Arc::clone(&id)));
         }
         self.rows.insert(id, row);
     }
 
     fn remove(&mut self, id: &str) -> Option<(Arc<str>, Row)> {
         let (id, row) = self.rows.remove_entry(id)?;
-        let (cost, owner) = (row.cost(&id), row.creator.owner);
+        let cost = row.cost(&id);
+        let owner = row.creator.owner;
         self.bytes -= cost;
         if let Some(due_ms) = due_ms(&row) {
             self.due.remove(&(due_ms, Arc::clone(&id)));
         }
+
         if let Some(open) = row.open() {
             self.open.remove(&id);
             self.open_bytes -= cost;
@@ -352,10 +370,10 @@ impl TransactionalIds {
                 self.firsts.remove(first);
             }
             self.staged_bytes = self.staged_bytes.wrapping_sub(open.bytes);
-        } else if let Some((bytes, ids)) = self.idle.get_mut(&owner) {
-            *bytes -= cost;
-            ids.remove(&(row.since_ms, Arc::clone(&id)));
-            if ids.is_empty() {
+        } else if let Some(idle) = self.idle.get_mut(&owner) {
+            idle.bytes -= cost;
+            idle.by_last_use.remove(&(row.since_ms, Arc::clone(&id)));
+            if idle.by_last_use.is_empty() {
                 self.idle.remove(&owner);
             }
         }
@@ -374,7 +392,8 @@ fn due_ms(row: &Row) -> Option<i64> {
 /// transactional id may have had. This is needed after a restore or a recovery, which may have lost
 /// the log entries that assigned later epochs.
 fn void(row: &mut Row) {
-    (row.producer.epoch, row.previous) = (EXHAUSTED_EPOCH, None);
+    row.producer.epoch = EXHAUSTED_EPOCH;
+    row.previous = None;
     if row.open().is_some() && !row.is_copying() {
         row.state = State::Aborted;
     }
@@ -393,8 +412,8 @@ fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
 pub(crate) enum IdsEntry {
     /// Changes of transactional ids, with the index of their log entry.
     Changes(u64, Changes),
-    /// A `Staged` entry. `at` is the entry's index, and the log's next record offset at that entry.
-    Staged { id: String, at: (u64, u64), bytes: u64, batches: Vec<Batch> },
+    /// A `Staged` entry.
+    Staged { id: String, at: EntryPosition, bytes: u64, batches: Vec<Batch> },
     /// The length of a cluster outage, in milliseconds.
     Outage(u64),
     /// The ids of dropped streams.
@@ -430,13 +449,15 @@ impl Table for TransactionalIds {
     }
 
     fn command(frame: &Frame) -> Option<IdsEntry> {
-        let (header, body) = (frame.header(), frame.body());
+        let header = frame.header();
+        let body = frame.body();
         match header.kind {
             Kind::Membership => Some(IdsEntry::Void),
             Kind::Staged => {
                 let Staged { id, batches, .. } = Staged::decode(body)?;
                 let batches = batches.iter().map(|(offset, group)| Some(Batch::of_group(group)?.at(*offset)));
-                let (at, bytes) = ((header.index, header.base_offset), body.len() as u64);
+                let at = EntryPosition { index: header.index, offset: header.base_offset };
+                let bytes = body.len() as u64;
                 Some(IdsEntry::Staged { id, at, bytes, batches: batches.collect::<Option<_>>()? })
             }
             _ => Changes::decode(&body.concat())
@@ -450,7 +471,9 @@ impl Table for TransactionalIds {
         match entry {
             IdsEntry::Changes(index, Changes { time_ms, changes }) => {
                 let now_ms = self.clock(*time_ms);
-                changes.iter().for_each(|(id, change)| self.change(*index, now_ms, id, change));
+                for (id, change) in changes {
+                    self.change(*index, now_ms, id, change);
+                }
             }
             IdsEntry::Staged { id, at, bytes, batches } => self.stage(id, *at, *bytes, batches),
             IdsEntry::Outage(ms) => self.outages_ms = self.outages_ms.saturating_add(*ms),
@@ -461,6 +484,7 @@ impl Table for TransactionalIds {
             }
             IdsEntry::Void => self.update(&|_| true, &void),
         }
+
         self.evict();
         if self.rows.is_empty() {
             // Reset the outage total, because an empty table is omitted from checkpoints and must
@@ -478,11 +502,14 @@ impl Table for TransactionalIds {
     fn decode(from: &mut Fields<'_>) -> Option<TransactionalIds> {
         let bytes = from.bytes(from.rest().len())?;
         let (outages_ms, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(String, Row)>)>(bytes).ok()?;
-        if rows.is_empty() || !rows.is_sorted_by(|one, next| one.0 < next.0) {
+        if rows.is_empty() || !rows.is_sorted_by(|(id, _), (next_id, _)| id < next_id) {
             return None;
         }
+
         let mut table = TransactionalIds { outages_ms, ..TransactionalIds::default() };
-        rows.into_iter().for_each(|(id, row)| table.insert(id.into(), row));
+        for (id, row) in rows {
+            table.insert(id.into(), row);
+        }
         Some(table)
     }
 }

@@ -30,7 +30,8 @@ impl Attempt {
     /// Builds an append header with this transaction's session and sequence number, so that the
     /// session table can deduplicate the transaction like an append.
     pub(crate) fn as_group(self) -> GroupHeader {
-        let (session, sequence) = (Some(self.session), Some(self.sequence));
+        let session = Some(self.session);
+        let sequence = Some(self.sequence);
         GroupHeader { len: 0, count: 0, session, sequence, expected_offset: None, fence: None }
     }
 }
@@ -59,7 +60,8 @@ impl Stamp {
     fn decode(command: &Frame) -> Option<Stamp> {
         let body = command.body().concat();
         let mut from = Fields::new(body.strip_prefix(&STAMP_VERSION.to_le_bytes())?);
-        let (steps, attempt) = (from.u32()?, Attempt { session: from.u64()?, sequence: from.u64()? });
+        let steps = from.u32()?;
+        let attempt = Attempt { session: from.u64()?, sequence: from.u64()? };
         Some(Stamp { attempt, revision: from.u64()?, steps }).filter(|_| from.rest().is_empty())
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use bytes::Bytes;
 use graven_frame::{
     Body, FEATURE_COMMANDS, FEATURE_LARGE_META, Frame, Group, HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES,
     combine_crc, encode_commands,
@@ -36,7 +37,7 @@ pub(crate) struct Queued {
 }
 
 /// A transaction whose preconditions are met, but whose appends are not validated yet.
-struct Judged {
+struct Validated {
     appends: Vec<(u32, Group)>,
     commands: Vec<Vec<u8>>,
     revision: u64,
@@ -48,7 +49,9 @@ impl Replica {
     /// transactions.
     pub fn transact(&mut self, client: u64, request: RequestId, by: Submitter, transaction: Transaction) {
         let refusal = self.ctx.refusal().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL));
-        match (refusal.map_or_else(|| validate(&transaction.steps), Err), transaction.attempt) {
+        let checked = refusal.map_or_else(|| check_well_formed(&transaction.steps), Err);
+
+        match (checked, transaction.attempt) {
             (Ok(()), _) => {
                 let queued = Box::new(Queued { client, by, transaction });
                 self.proposals.push(client, Proposal::Transaction(request, queued));
@@ -64,7 +67,8 @@ impl Replica {
     /// Proposes the log entry for a queued transaction, or refuses the transaction. Returns the
     /// entry's size, or 0 if no entry was proposed.
     pub(crate) fn propose_transaction(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
-        let (last, client) = (self.ctx.log.last(), queued.client);
+        let last = self.ctx.log.last();
+        let client = queued.client;
         let spec = HeaderSpec {
             kind: Kind::Cursor,
             term: self.ctx.core.term().0,
@@ -73,6 +77,7 @@ impl Replica {
             count: 0,
             timestamp_ms: timestamp(&self.ctx, &self.reports, now),
         };
+
         let (frame, answer) = match self.draft_transaction(now, time_ms, spec, queued) {
             Ok((Some(frame), answer)) => (frame, answer),
             unlogged => {
@@ -82,13 +87,16 @@ impl Replica {
                 return 0;
             }
         };
-        let (header, stamp) = (*frame.header(), Stamp::of(&frame));
+
+        let header = *frame.header();
+        let stamp = Stamp::of(&frame);
         if let Err(error) = self.propose_frame(now, frame, None) {
             self.tables.streams.truncate(spec.index);
             assert!(self.tables.streams.ends_before(spec.index), "a refused transaction has changed a stream");
             self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
             return 0;
         }
+
         if let Some(stamp) = stamp {
             let group = stamp.attempt.as_group();
             self.sessions.append(&group, stamp.placed(&header));
@@ -112,9 +120,10 @@ impl Replica {
         spec: HeaderSpec,
         Queued { client, by, transaction }: Queued,
     ) -> Result<(Option<Frame>, Answer), Rejection> {
-        let (attempt, steps) = (transaction.attempt, transaction.steps.len() as u32);
+        let attempt = transaction.attempt;
+        let steps = transaction.steps.len() as u32;
         if let Some(attempt) = attempt
-            && let Some(answer) = self.judge_attempt(client, attempt, spec.timestamp_ms)?
+            && let Some(answer) = self.earlier_answer(client, attempt, spec.timestamp_ms)?
         {
             return Ok((None, answer));
         }
@@ -122,12 +131,16 @@ impl Replica {
         let demand = transaction.demand();
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
-        let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;
-        commands.splice(..0, attempt.map(|attempt| Stamp { attempt, revision, steps }.encode()));
+        let Validated { appends, mut commands, revision } = validate(&leader, &by, transaction)?;
+        if let Some(attempt) = attempt {
+            commands.insert(0, Stamp { attempt, revision, steps }.encode());
+        }
+
         let mut effects = Effects { appended: Vec::with_capacity(appends.len()), revision };
         if appends.is_empty() && commands.is_empty() {
             return Ok((None, Answer::of(Transacted::Committed(effects))));
         }
+
         let section = encode_commands(&commands);
         let bytes = appends.iter().map(|(_, group)| group.body().len()).sum::<usize>() + section.len();
         if bytes > MAX_BODY_BYTES {
@@ -136,24 +149,42 @@ impl Replica {
         self.ctx.space.ration(&by, demand, now.tick)?;
         self.ctx.admit(demand, HEADER_BYTES + bytes)?;
 
-        let (mut spec, mut features, mut chunks, mut crc) = (spec, FEATURE_COMMANDS, Vec::new(), 0);
+        let frame = self.seal_transaction(spec, appends, section, &mut effects)?;
+        Ok((Some(frame), Answer::of(Transacted::Committed(effects))))
+    }
+
+    /// Applies `appends` to their streams, and builds the log entry from the appends and the
+    /// encoded command `section`.
+    fn seal_transaction(
+        &mut self,
+        mut spec: HeaderSpec,
+        appends: Vec<(u32, Group)>,
+        section: Bytes,
+        effects: &mut Effects,
+    ) -> Result<Frame, Rejection> {
+        let mut features = FEATURE_COMMANDS;
+        let mut chunks = Vec::new();
+        let mut crc = 0;
         for (line, group) in appends {
-            let admitted = append(&mut self.tables, &group, (self.ctx.feature_level(), spec), &mut effects);
+            let admitted = append(&mut self.tables, &group, self.ctx.feature_level(), spec, effects);
             let group = admitted.map_err(|cause| cause.at_line(line))?;
-            (spec.kind, spec.count) = (Kind::Records, spec.count + group.header().count);
-            features |= if group.has_large_meta() { FEATURE_LARGE_META } else { 0 };
+            spec.kind = Kind::Records;
+            spec.count += group.header().count;
+            if group.has_large_meta() {
+                features |= FEATURE_LARGE_META;
+            }
             crc = combine_crc(crc, group.crc(), group.body().len());
             chunks.extend_from_slice(group.body().chunks());
         }
+
         crc = combine_crc(crc, crc32fast::hash(&section), section.len());
         chunks.push(section);
-        let frame = Frame::seal_requiring(features, spec, self.ctx.log.last().chain, Body::from_chunks(chunks), crc);
-        Ok((Some(frame), Answer::of(Transacted::Committed(effects))))
+        Ok(Frame::seal_requiring(features, spec, self.ctx.log.last().chain, Body::from_chunks(chunks), crc))
     }
 
     /// If the transaction is a retry, returns the answer to it. Returns `None` if no earlier
     /// attempt is in the log.
-    fn judge_attempt(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
+    fn earlier_answer(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
         let group = attempt.as_group();
         match self.sessions.judge_at(&group, 0, now_ms) {
             Verdict::Accept if has_key(&group) => {
@@ -181,13 +212,15 @@ fn repeated(answer: Answer) -> Answer {
 }
 
 /// Validates the transaction's steps as far as possible without reading the replicated tables.
-fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
-    let (mut named_keys, mut named_cursors) = (HashSet::new(), HashSet::new());
+fn check_well_formed(steps: &[(u32, Step)]) -> Result<(), Rejection> {
+    let mut named_keys = HashSet::new();
+    let mut named_cursors = HashSet::new();
     let mut schedules = false;
     let twice = |what: &str, name: &str| {
         let message = format!("the {what} {name:?} is named twice; nothing was changed");
         Err(Failure::refused(ErrorCode::Usage, message).with(what, name).into())
     };
+
     for (line, step) in steps {
         let checked = match step {
             Step::Append(group) => {
@@ -217,11 +250,15 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
 
 /// Checks all of the transaction's preconditions against the replicated tables, including
 /// uncommitted changes. Also encodes the transaction's commands for the tables.
-fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Result<Judged, Rejection> {
+fn validate(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Result<Validated, Rejection> {
     let Transaction { mut steps, extension, .. } = transaction;
-    let mut further = extension.map(|extension| extension.judge(leader, &mut steps)).transpose()?.unwrap_or_default();
-    let (tables, mut cursors) = (leader.tables, CursorSteps::new(leader));
-    let (mut appends, mut changes) = (Vec::new(), Vec::new());
+    let mut extra_commands =
+        extension.map(|extension| extension.validate(leader, &mut steps)).transpose()?.unwrap_or_default();
+
+    let tables = leader.tables;
+    let mut cursors = CursorSteps::new(leader);
+    let mut appends = Vec::new();
+    let mut changes = Vec::new();
     for (line, step) in steps {
         let checked = match step {
             Step::Append(group) => {
@@ -241,23 +278,28 @@ fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Resul
             Step::Ack { cursor, hold, offsets } => cursors.ack(by, cursor, hold, offsets),
             Step::Lock(fence) if tables.locks.latest().is_held(fence) => Ok(()),
             Step::Lock(_) => Err(Rejection::LockLost),
-            Step::Schedule(scheduling) => scheduled::admit(leader, by, scheduling).map(|(group, command)| {
+            Step::Schedule(scheduling) => {
+                let (group, command) = scheduled::admit(leader, by, scheduling).map_err(|cause| cause.at_line(line))?;
                 appends.push((line, group));
-                further.push(command);
-            }),
+                extra_commands.push(command);
+                Ok(())
+            }
             Step::Refuse(failure) => return Err(failure.into()),
         };
         checked.map_err(|cause| cause.at_line(line))?;
     }
+
     let (revision, changed) = keys::judge_alone(tables, by, changes)?;
-    let commands = changed.into_iter().chain(cursors.into_command()).chain(further).collect();
-    Ok(Judged { appends, commands, revision })
+    let commands = changed.into_iter().chain(cursors.into_command()).chain(extra_commands).collect();
+    Ok(Validated { appends, commands, revision })
 }
 
 fn check_stream(tables: &Tables, id: u64, expected: Option<u64>) -> Result<(), Rejection> {
-    let stream = tables.streams.latest(id).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
-    let (name, next_offset) = (&stream.info.name, stream.info.next_offset);
+    let stream = tables.streams.latest(id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
+    let name = &stream.info.name;
+    let next_offset = stream.info.next_offset;
     let Some(expected) = expected.filter(|expected| *expected != next_offset) else { return Ok(()) };
+
     let message = format!("the stream {name:?} ends at offset {next_offset}, not at {expected}; nothing was changed");
     Err(Failure::refused(ErrorCode::Conflict, message).with("next_offset", next_offset).into())
 }
@@ -276,7 +318,8 @@ fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(
 fn append(
     tables: &mut Tables,
     group: &Group,
-    (level, spec): (u32, HeaderSpec),
+    level: u32,
+    spec: HeaderSpec,
     effects: &mut Effects,
 ) -> Result<Group, Rejection> {
     let Tables { streams, locks, .. } = tables;
@@ -284,6 +327,7 @@ fn append(
     let meta = first.borrowed_meta();
     let mut append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
     let admitted = streams.admit(&mut append, group, locks.latest(), (level, spec.timestamp_ms))?;
+
     let offset = streams.latest(append.id).map_or(0, |stream| stream.info.next_offset);
     effects.appended.push((append.head.name.to_owned(), offset..offset + u64::from(append.count)));
     streams.append(spec.index, &append, spec.base_offset + u64::from(spec.count), spec.timestamp_ms);

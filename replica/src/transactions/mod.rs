@@ -73,7 +73,7 @@ pub(crate) trait Extension: Debug + Send {
     /// Checks the extension's precondition before the transaction's steps are validated. The method
     /// may add or remove steps. Returns commands for the transaction's log entry, each encoded like
     /// the body of a `Cursor` entry.
-    fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
+    fn validate(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
 
     /// What the transaction needs disk space for.
     fn demand(&self) -> Demand {
