@@ -21,12 +21,65 @@ pub(super) const ONLY_STREAMS: u8 = 1;
 /// encoding begins with a non-zero serial number.
 const PACKED_SECTION: u8 = 0;
 
-type OldFile = (FileId, u64, u64, u64, u64, Vec<u32>);
-type OldList = (u64, u64, u64, Vec<OldFile>);
-type OldStep = (u64, Range<u64>, u64, Option<OldFile>);
-type NewFile = (OldFile, Option<Packed>);
-type NewList = (u64, u64, u64, u64, Vec<NewFile>);
-type NewStep = (u64, Range<u64>, u64, Option<NewFile>, Option<(Range<u64>, Option<NewFile>, u64)>);
+// The stored forms of the table's types. Their field order is part of the format. `Old` types are
+// the encoding from before packed files.
+
+#[derive(Serialize, Deserialize)]
+struct OldFile {
+    id: FileId,
+    first_offset: u64,
+    next_offset: u64,
+    last_ms: u64,
+    bytes: u64,
+    checksums: Vec<u32>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldList {
+    serial: u64,
+    front: u64,
+    as_of: u64,
+    files: Vec<OldFile>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldStep {
+    serial: u64,
+    replaces: Range<u64>,
+    as_of: u64,
+    file: Option<OldFile>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NewFile {
+    common: OldFile,
+    packed: Option<Packed>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NewList {
+    serial: u64,
+    front: u64,
+    as_of: u64,
+    whole_offsets: u64,
+    files: Vec<NewFile>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NewStep {
+    serial: u64,
+    replaces: Range<u64>,
+    as_of: u64,
+    file: Option<NewFile>,
+    packed: Option<NewPackedStep>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct NewPackedStep {
+    replaces: Range<u64>,
+    file: Option<NewFile>,
+    omits_before: u64,
+}
 
 #[derive(Serialize, Deserialize)]
 enum Stored {
@@ -71,6 +124,7 @@ pub(crate) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
         let Stored::Offer(step) = decode(bytes.strip_suffix(&[ONLY_STREAMS])?)? else { return None };
         return Some((ArchiveCommand::Offer(step_of_old(step)), true));
     };
+
     let command = match stored {
         Stored::Offer(step) => ArchiveCommand::Offer(step_of_old(step)),
         Stored::PackedOffer(step) => ArchiveCommand::Offer(step_of(step)),
@@ -119,6 +173,7 @@ pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
         let list = FileList { homes, ..list_of(list) };
         return Some(Section { list, offered: offered.map(step_of), stream_files, claims, findings });
     }
+
     let (list, offered, files): (_, Option<_>, _) = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
         Ok((list, offered)) => (list, offered, BTreeSet::new()),
         Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
@@ -132,48 +187,69 @@ pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
 }
 
 fn old_file(file: &ArchiveFile) -> OldFile {
-    (file.id, file.first_offset, file.next_offset, file.last_ms, file.bytes, file.checksums.clone())
+    let ArchiveFile { id, first_offset, next_offset, last_ms, bytes, .. } = *file;
+    OldFile { id, first_offset, next_offset, last_ms, bytes, checksums: file.checksums.clone() }
 }
 
 fn new_file(file: &ArchiveFile) -> NewFile {
-    (old_file(file), file.packed)
+    NewFile { common: old_file(file), packed: file.packed }
 }
 
-fn file_of(((id, first_offset, next_offset, last_ms, bytes, checksums), packed): NewFile) -> ArchiveFile {
-    ArchiveFile { id, first_offset, next_offset, last_ms, bytes, checksums, packed }
+fn file_of_old(file: OldFile) -> ArchiveFile {
+    let OldFile { id, first_offset, next_offset, last_ms, bytes, checksums } = file;
+    ArchiveFile { id, first_offset, next_offset, last_ms, bytes, checksums, packed: None }
+}
+
+fn file_of(file: NewFile) -> ArchiveFile {
+    ArchiveFile { packed: file.packed, ..file_of_old(file.common) }
 }
 
 fn old_list(list: &FileList) -> OldList {
-    (list.serial, list.front, list.as_of, list.files.iter().map(old_file).collect())
+    let FileList { serial, front, as_of, .. } = *list;
+    OldList { serial, front, as_of, files: list.files.iter().map(old_file).collect() }
 }
 
 fn new_list(list: &FileList) -> NewList {
-    (list.serial, list.front, list.as_of, list.whole_offsets, list.files.iter().map(new_file).collect())
+    let FileList { serial, front, as_of, whole_offsets, .. } = *list;
+    NewList { serial, front, as_of, whole_offsets, files: list.files.iter().map(new_file).collect() }
 }
 
-fn list_of_old((serial, front, as_of, files): OldList) -> FileList {
-    list_of((serial, front, as_of, 0, files.into_iter().map(|file| (file, None)).collect()))
+fn list_of_old(list: OldList) -> FileList {
+    let OldList { serial, front, as_of, files } = list;
+    FileList { serial, front, as_of, files: files.into_iter().map(file_of_old).collect(), ..FileList::default() }
 }
 
-fn list_of((serial, front, as_of, whole_offsets, files): NewList) -> FileList {
+fn list_of(list: NewList) -> FileList {
+    let NewList { serial, front, as_of, whole_offsets, files } = list;
     FileList { serial, front, as_of, whole_offsets, files: files.into_iter().map(file_of).collect(), homes: Vec::new() }
 }
 
 fn old_step(step: &Step) -> OldStep {
-    (step.serial, step.replaces.clone(), step.as_of, step.file.as_ref().map(old_file))
+    let file = step.file.as_ref().map(old_file);
+    OldStep { serial: step.serial, replaces: step.replaces.clone(), as_of: step.as_of, file }
 }
 
 fn new_step(step: &Step) -> NewStep {
-    let packed = step.packed.as_ref().map(|it| (it.replaces.clone(), it.file.as_ref().map(new_file), it.omits_before));
-    (step.serial, step.replaces.clone(), step.as_of, step.file.as_ref().map(new_file), packed)
+    let file = step.file.as_ref().map(new_file);
+    let packed = step.packed.as_ref().map(|packed| NewPackedStep {
+        replaces: packed.replaces.clone(),
+        file: packed.file.as_ref().map(new_file),
+        omits_before: packed.omits_before,
+    });
+    NewStep { serial: step.serial, replaces: step.replaces.clone(), as_of: step.as_of, file, packed }
 }
 
-fn step_of_old((serial, replaces, as_of, file): OldStep) -> Step {
-    step_of((serial, replaces, as_of, file.map(|file| (file, None)), None))
+fn step_of_old(step: OldStep) -> Step {
+    let OldStep { serial, replaces, as_of, file } = step;
+    Step { serial, replaces, as_of, file: file.map(file_of_old), packed: None }
 }
 
-fn step_of((serial, replaces, as_of, file, packed): NewStep) -> Step {
-    let packed =
-        packed.map(|(replaces, file, omits_before)| PackedStep { replaces, file: file.map(file_of), omits_before });
+fn step_of(step: NewStep) -> Step {
+    let NewStep { serial, replaces, as_of, file, packed } = step;
+    let packed = packed.map(|packed| PackedStep {
+        replaces: packed.replaces,
+        file: packed.file.map(file_of),
+        omits_before: packed.omits_before,
+    });
     Step { serial, replaces, as_of, file: file.map(file_of), packed }
 }

@@ -12,7 +12,7 @@ use graven_wal::{Disk, DiskFile, DiskMap, WriteMode};
 
 use super::live::LiveRecords;
 pub use super::packed::window::FEATURE_COMPACTED;
-use super::packed::{PackedFile, checksums_in, window};
+use super::packed::{Cache, PackedFile, checksums_in, window};
 use super::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
@@ -73,7 +73,8 @@ impl Frames {
     /// Collects the live appends of a verified log entry. Each run of adjacent appends becomes one
     /// frame.
     pub(super) fn of(entry: &Frame, live: &LiveRecords) -> Frames {
-        let (mut frames, appends) = (Frames::default(), live.appends(entry));
+        let mut frames = Frames::default();
+        let appends = live.appends(entry);
         frames.has_plain = appends.iter().any(|(_, group)| live.place_in_stream(group).is_none());
         for run in appends.chunk_by(|(offset, group), (next, _)| offset + u64::from(group.header().count) == *next) {
             frames.push(entry.header(), run);
@@ -84,7 +85,10 @@ impl Frames {
     fn push(&mut self, entry: &Header, run: &[(u64, Group)]) {
         let at = self.bytes.len();
         self.bytes.resize(at + HEADER_BYTES, 0);
-        run.iter().flat_map(|(_, group)| group.body().chunks()).for_each(|chunk| self.bytes.extend_from_slice(chunk));
+        for chunk in run.iter().flat_map(|(_, group)| group.body().chunks()) {
+            self.bytes.extend_from_slice(chunk);
+        }
+
         let (head, body) = self.bytes[at..].split_at_mut(HEADER_BYTES);
         // Keep the original entry's index, term, timestamp and chain value, because receipts refer
         // to them.
@@ -103,19 +107,25 @@ impl Frames {
     /// frames.
     pub(super) fn into_file(self, serial: u64) -> Option<(ArchiveFile, Vec<u8>)> {
         let first = decode_header(&self.bytes).ok()?;
-        let (mut bytes, mut index) = (self.bytes, Vec::new());
+        let mut bytes = self.bytes;
+        let mut index = Vec::new();
         bytes.splice(..0, *HEAD);
-        let (mut position, mut due, mut last) = (HEAD.len(), 0, first);
+
+        let mut position = HEAD.len();
+        let mut next_point = 0;
+        let mut last = first;
         while let Ok(header) = decode_header(&bytes[position..]) {
-            if position as u64 >= due {
+            if position as u64 >= next_point {
                 index.extend([header.base_offset, header.timestamp_ms, position as u64].map(u64::to_le_bytes).concat());
-                due = position as u64 + POINT_SPACING;
+                next_point = position as u64 + POINT_SPACING;
             }
-            (position, last) = (position + header.frame_len(), header);
+            position += header.frame_len();
+            last = header;
         }
         index.extend(((index.len() / POINT_BYTES) as u32).to_le_bytes());
         index.extend(crc32fast::hash(&index).to_le_bytes());
         bytes.extend(index);
+
         let chunks = ArchiveFile::chunks(bytes.len() as u64);
         let file = ArchiveFile {
             id: FileId { serial, crc: crc32fast::hash(&bytes) },
@@ -162,6 +172,7 @@ pub(super) fn store_as<D: Disk>(disk: &D, name: &str, bytes: &[u8], pace: &mut d
         let _ = disk.remove_unfinished(UNFINISHED);
         return Err(cause);
     }
+
     disk.rename(UNFINISHED, name)?;
     disk.sync_dir()
 }
@@ -192,6 +203,7 @@ pub fn assemble<D: Disk>(
         let own = read_range(disk, file.id, range.clone()).filter(is_intact);
         own.or_else(|| elsewhere(range.clone(), crc).filter(is_intact)).ok_or(range)
     };
+
     let root = file.root().map(|(range, crc)| verified(range, crc)).transpose()?.unwrap_or_default();
     let mut bytes = Vec::with_capacity(file.bytes as usize);
     for (range, crc) in checked_chunks(file, &root).ok_or(0..file.bytes)? {
@@ -235,9 +247,12 @@ pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u6
         };
         return frames_in(bytes).flat_map(wanted).collect();
     }
-    let (file, (cache, windows)) = (PackedFile::in_memory(file, bytes), Default::default());
+
+    let file = PackedFile::in_memory(file, bytes);
+    let cache = Cache::default();
+    let windows = window::Windows::default();
     let find = |&offset: &u64| {
-        let window = window::read(&[file.as_ref()?], (&cache, &windows), offset..offset + 1, 0).ok()?;
+        let window = window::read(&[file.as_ref()?], &cache, &windows, offset..offset + 1, 0).ok()?;
         Some((offset, window.frames.into_iter().next().filter(|frame| frame.header().base_offset <= offset)?))
     };
     offsets.iter().filter_map(find).collect()
@@ -249,7 +264,10 @@ pub fn frames_in(bytes: Vec<u8>) -> impl Iterator<Item = Frame> {
     let end = bytes.last_chunk().and_then(|trailer| index_position(bytes.len() as u64, trailer)).unwrap_or(0);
     let mut at = HEAD.len();
     std::iter::from_fn(move || {
-        let (frame, len) = (at < end as usize).then(|| Frame::parse(bytes.slice(at..)))?.ok()?;
+        if at >= end as usize {
+            return None;
+        }
+        let (frame, len) = Frame::parse(bytes.slice(at..)).ok()?;
         at += len;
         Some(frame)
     })
@@ -273,18 +291,24 @@ pub(super) struct MappedFile {
 
 impl MappedFile {
     pub(super) fn open<D: Disk>(disk: &D, file: &ArchiveFile) -> Option<MappedFile> {
-        let opened = disk.open(&file.id.name(), None).ok().filter(|it| it.len().is_ok_and(|len| len == file.bytes))?;
+        let opened =
+            disk.open(&file.id.name(), None).ok().filter(|opened| opened.len().is_ok_and(|len| len == file.bytes))?;
         let mut trailer = [0; TRAILER_BYTES];
         opened.read_exact_at(file.bytes.checked_sub(TRAILER_BYTES as u64)?, &mut trailer).ok()?;
         let frames_end = index_position(file.bytes, &trailer)?;
+
         let mut index = vec![0; (file.bytes - frames_end) as usize - 4];
         opened.read_exact_at(frames_end, &mut index).ok()?;
         if crc32fast::hash(&index).to_le_bytes() != trailer[4..] {
             return None;
         }
+
         let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(0, u64::from_le_bytes);
-        let point =
-            |it: &[u8]| Point { offset: number(it), timestamp_ms: number(&it[8..]), position: number(&it[16..]) };
+        let point = |bytes: &[u8]| Point {
+            offset: number(bytes),
+            timestamp_ms: number(&bytes[8..]),
+            position: number(&bytes[16..]),
+        };
         let points = index.chunks_exact(POINT_BYTES).map(point).collect();
         Some(MappedFile { map: opened.map(file.bytes).ok()?, len: file.bytes, frames_end, points })
     }
@@ -299,7 +323,9 @@ impl MappedFile {
         max_bytes: usize,
     ) -> Option<Vec<Frame>> {
         let mut at = self.points.get(self.points.partition_point(is_before).saturating_sub(1))?.position;
-        let (mut frames, mut bytes, mut loaded) = (Vec::new(), 0, 0);
+        let mut frames = Vec::new();
+        let mut bytes = 0;
+        let mut loaded = 0;
         // Load each page before use: touching an unreadable page of a memory map kills the process.
         let mut load = |from: u64, to: u64| {
             if to > loaded {
@@ -308,6 +334,7 @@ impl MappedFile {
             }
             (to <= self.frames_end).then_some(())
         };
+
         while at < self.frames_end && (frames.is_empty() || bytes < max_bytes) {
             let mut head = [0; HEADER_BYTES];
             load(at, at + HEADER_BYTES as u64)?;

@@ -37,15 +37,16 @@ pub struct ArchiveTask {
     pub timing: Timing,
     pub(super) leads: bool,
     pub(super) is_full: bool,
-    /// This node's own room.
+    /// The disk space that this node can spare for optional files.
     pub(super) room: u64,
     pub(super) has_streams: bool,
     /// The inputs for planning an archive step; `None` if this node may not plan one.
-    pub(super) survey: Option<Survey>,
+    pub(super) plan_input: Option<PlanInput>,
 }
 
+/// The committed state from which the leader plans an archive step.
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(super) struct PlanInput {
     /// The index of the log entry whose state the other fields describe.
     pub(super) as_of: u64,
     pub(super) streams: Vec<Arc<Stream>>,
@@ -89,20 +90,23 @@ pub struct ArchiveReport {
 }
 
 impl ArchiveTask {
-    /// Builds the archive keeper's task from the committed state. If `until` is set, a leader may
-    /// plan a step that archives the log up to that offset.
+    /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
+    /// step that archives the log up to that offset.
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
-        let (streams, readable) = (&tables.streams, ctx.log.readable());
+        let streams = &tables.streams;
+        let readable = ctx.log.readable();
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
         let expired_before = tables.expiry.visible().before;
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
         let packs = ctx.feature_level() >= PACKED_LEVEL;
+
         let mut pressure = ctx.space.pressure();
         if ctx.no_room().is_some() {
             pressure = Pressure { room: 0, affords_step: false, ..pressure };
         }
+
         let end = readable.next_offset.min(front_max(tables));
-        let survey = until.filter(|_| has_streams || packs).map(|until| Survey {
+        let plan_input = until.filter(|_| has_streams || packs).map(|until| PlanInput {
             as_of: readable.index,
             streams: streams.all().cloned().collect(),
             last_id: streams.committed_last_id(),
@@ -117,6 +121,7 @@ impl ArchiveTask {
             pressure,
             slowest: slowest_cursors(tables),
         });
+
         ArchiveTask {
             archive: tables.archive.visible().clone(),
             is_backed_up: false,
@@ -125,7 +130,7 @@ impl ArchiveTask {
             is_full: ctx.is_starved(),
             room: ctx.space.room_for_files(),
             has_streams,
-            survey,
+            plan_input,
         }
     }
 }
@@ -169,9 +174,11 @@ pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -
 /// propose it.
 pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
     let list = tables.archive.latest().list();
-    let (end_max, omits_max) = (front_max(tables).max(list.front), keeps_from(tables).max(list.whole_from()));
+    let end_max = front_max(tables).max(list.front);
+    let omits_max = keeps_from(tables).max(list.whole_from());
     let is_allowed = |step: &Step| step.replaces.end <= end_max && step.omits_before() <= omits_max;
     let step = report.step.filter(|step| may_offer(ctx, tables) && is_allowed(step))?;
+
     let body = if report.has_only_streams && ctx.feature_level() >= STREAM_FILES_LEVEL {
         ArchiveCommand::encode_stream_offer(step)
     } else {
@@ -210,18 +217,23 @@ impl<'a> Holders<'a> {
         if list.files.is_empty() || voters == ctx.core.membership().voters {
             return Ok(());
         }
-        let (fingerprint, all) = (list.fingerprint(), list.files.len() as u64);
-        let lacks = |member: &Member| {
+
+        let fingerprint = list.fingerprint();
+        let all = list.files.len() as u64;
+        let missing_files = |member: &Member| {
             let reported = reports.archive_of(ctx, NodeId(member.id)).iter();
             reported.map(|number| number.wrapping_sub(fingerprint)).fold(all, u64::min)
         };
         let lacking: Vec<&Member> =
-            next.present().filter(|it| voters.contains(&NodeId(it.id)) && lacks(it) > 0).collect();
+            next.present().filter(|member| voters.contains(&NodeId(member.id)) && missing_files(member) > 0).collect();
+
         let joining = lacking.iter().find(|member| member.role == MemberRole::Joining);
         let of_majority =
-            lacking.iter().min_by_key(|member| lacks(member)).filter(|_| 2 * lacking.len() >= voters.len());
+            lacking.iter().min_by_key(|member| missing_files(member)).filter(|_| 2 * lacking.len() >= voters.len());
         match joining.or(of_majority) {
-            Some(member) => Err(ChangeRefused::LacksArchive { name: member.name.clone(), files: lacks(member) }),
+            Some(member) => {
+                Err(ChangeRefused::LacksArchive { name: member.name.clone(), files: missing_files(member) })
+            }
             None => Ok(()),
         }
     }

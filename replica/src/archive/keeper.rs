@@ -1,5 +1,5 @@
 //! Maintains a node's archive files: fetches missing files, repairs damaged files and deletes
-//! replaced files. On the leader it also writes new files. The keeper blocks on the disk and on
+//! replaced files. On the leader it also writes new files. The archiver blocks on the disk and on
 //! other nodes, so the daemon runs it on its own thread.
 
 mod placement;
@@ -14,7 +14,7 @@ use graven_wal::{Disk, DiskFile, ReadError, WriteMode};
 pub use self::placement::Placement;
 use self::placement::Unfetched;
 use super::file::{UNFINISHED, assemble, store_as};
-use super::holders::{ArchiveReport, ArchiveTask, Survey};
+use super::holders::{ArchiveReport, ArchiveTask, PlanInput};
 use super::live::LiveRecords;
 use super::lost::stream_in;
 use super::packer::{Paced, Packer};
@@ -33,14 +33,14 @@ const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.r
 /// shrinks to half as many. They are also kept while the archive is at least as large as one
 /// reserve file, because rewriting an archive file needs free space too.
 const RESERVE_SEGMENTS: u64 = 8;
-/// Maximum number of archive files that the keeper fetches from other nodes in one round.
+/// Maximum number of archive files that the archiver fetches from other nodes in one round.
 const FETCHES_MAX: usize = 4;
 /// Maximum number of archive files checked in one search for reclaimable space, such as the records
 /// of trimmed or dropped streams.
-const SURVEYED_MAX: usize = 8;
-const SURVEYED_PRESSED_MAX: usize = 256;
+const SAMPLED_MAX: usize = 8;
+const SAMPLED_PRESSED_MAX: usize = 256;
 
-/// The keeper's access to other nodes, and its disk rate limiter. If the rate limiter grants 0
+/// The archiver's access to other nodes, and its disk rate limiter. If the rate limiter grants 0
 /// bytes, the disk access is cancelled.
 pub trait Peers: Pace {
     /// Fetches a byte range of an archive file from any node whose copy of the range has the
@@ -57,7 +57,8 @@ pub struct Round {
     pub missing: usize,
     /// Number of files that were fetched or repaired.
     pub fetched: usize,
-    /// Number of files that were exchanged for their indexes, or the reverse.
+    /// Number of files that were evicted, leaving only their indexes, or fetched back from the
+    /// bucket.
     pub placed: usize,
     /// Files that this node had stored and has now found damaged or missing.
     pub damaged: Vec<FileId>,
@@ -87,11 +88,11 @@ pub struct ArchiveKeeper<D> {
     stored: Option<BTreeSet<FileId>>,
     /// The files on the disk that are damaged, or not known to be durable.
     unsound: BTreeSet<FileId>,
-    /// The index files on the disk, and whether each is sound.
+    /// The index files on the disk, and whether each is intact and durable.
     indexes: BTreeMap<FileId, bool>,
     /// `None` without a bucket.
     placement: Option<Placement>,
-    /// The last file whose exchange has failed.
+    /// The last file that could not be evicted, or fetched back from the bucket.
     unplaced: Option<FileId>,
     /// The files of [`RESERVE`] that exist.
     reserve: Vec<&'static str>,
@@ -111,10 +112,19 @@ pub struct ArchiveKeeper<D> {
 #[derive(Debug, Default)]
 struct Sampling {
     /// Position in the file list of the next file to sample.
-    next_surveyed: usize,
-    /// Identifies the replica state that the last search for dead records examined. Also counts the
-    /// files sampled since that state last changed.
-    surveyed: ((u64, u64, bool), usize),
+    next_file: usize,
+    /// The state that the last search examined.
+    state: SampledState,
+    /// The number of files sampled since `state` last changed.
+    sampled: usize,
+}
+
+/// The inputs of a search for dead records. While they stay the same, each file is sampled once.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SampledState {
+    as_of: u64,
+    until: u64,
+    is_pressed: bool,
 }
 
 impl Sampling {
@@ -122,35 +132,42 @@ impl Sampling {
     /// freed. Without a `Packer`, the step writes a file of format 1.
     fn next<D: Disk>(
         &mut self,
-        (planner, mut packing): (&Planner<'_, D>, Option<(&Packer<'_, D>, &mut Steps)>),
-        survey: &Survey,
+        planner: &Planner<'_, D>,
+        packer: Option<&Packer<'_, D>>,
+        steps: &mut Steps,
+        input: &PlanInput,
         pace: &mut dyn Pace,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (files, until) = (&planner.list.files, survey.until.min(survey.keeps_from));
-        let (last, sampled) = std::mem::take(&mut self.surveyed);
-        let state = (survey.as_of, until, planner.is_pressed);
+        let files = &planner.list.files;
+        let until = input.until.min(input.keeps_from);
+        let state = SampledState { as_of: input.as_of, until, is_pressed: planner.is_pressed };
+
+        // An early return leaves both fields reset, so the next search starts over.
+        let last = std::mem::take(&mut self.state);
+        let sampled = std::mem::take(&mut self.sampled);
         let sampled = if last == state { sampled } else { 0 };
-        let at_once = if planner.is_pressed { SURVEYED_PRESSED_MAX } else { SURVEYED_MAX };
+        let at_once = if planner.is_pressed { SAMPLED_PRESSED_MAX } else { SAMPLED_MAX };
 
         if sampled < files.len().max(1) {
             for _ in 0..files.len().min(at_once) {
-                self.next_surveyed = (self.next_surveyed + 1) % files.len();
-                let built = match &mut packing {
-                    Some((packer, steps)) => {
-                        match steps.rewrite_dead(packer, &files[self.next_surveyed], &mut Paced::new(pace)) {
-                            // The log's steps never wait for the bucket.
+                self.next_file = (self.next_file + 1) % files.len();
+                let built = match packer {
+                    Some(packer) => {
+                        match steps.rewrite_dead(packer, &files[self.next_file], &mut Paced::new(pace)) {
+                            // Skip the file: archiving the log must not wait for the bucket.
                             Err(RecordReadError::Bucket(_)) => None,
                             built => built?,
                         }
                     }
-                    None => planner.rewrite(self.next_surveyed)?,
+                    None => planner.rewrite(self.next_file)?,
                 };
                 if built.is_some() {
                     return Ok(built);
                 }
             }
-            let built = match (planner.dead_prefix(until)?, packing) {
-                (Some(target), Some((packer, _))) => packer.advance(target, &mut Paced::new(pace))?,
+
+            let built = match (planner.dead_prefix(until)?, packer) {
+                (Some(target), Some(packer)) => packer.advance(target, &mut Paced::new(pace))?,
                 (Some(target), None) => planner.advance(target, pace)?,
                 (None, _) => None,
             };
@@ -158,13 +175,15 @@ impl Sampling {
                 return Ok(built);
             }
         }
-        self.surveyed = (state, sampled.saturating_add(at_once));
+
+        self.state = state;
+        self.sampled = sampled.saturating_add(at_once);
         Ok(None)
     }
 }
 
 impl<D: Disk> ArchiveKeeper<D> {
-    /// Creates a keeper for the archive files on `disk`. `records` is the reader that uses those
+    /// Creates an archiver for the archive files on `disk`. `records` is the reader that uses those
     /// files.
     pub fn new(disk: D, records: RecordReader, segment_bytes: u64) -> ArchiveKeeper<D> {
         ArchiveKeeper {
@@ -186,7 +205,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         }
     }
 
-    /// Makes the keeper maintain its reserve files at all times, even while the log is short.
+    /// Makes the archiver maintain its reserve files at all times, even while the log is short.
     /// Reserve files are deleted to make room on a full disk.
     pub fn reserve_permanently(&mut self) {
         self.has_permanent_reserve = true;
@@ -206,7 +225,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.steps.is_compacting()
     }
 
-    /// Whether the log has outgrown its size by half. Archiving should then stop yielding to
+    /// Whether the log exceeds its size limit by half. Archiving should then stop yielding to
     /// appends, because it might never catch up.
     pub fn is_behind(&self, timing: Timing) -> bool {
         let Timing { after_ms, log_bytes, .. } = self.fit(timing);
@@ -237,27 +256,34 @@ impl<D: Disk> ArchiveKeeper<D> {
         }
         self.maybe_list()?;
         self.note_damage(round);
-        let (list, offered) = (task.archive.list(), task.archive.offered());
+
+        let list = task.archive.list();
+        let offered = task.archive.offered();
         let offered_files = || offered.into_iter().flat_map(Step::files);
         let wanted = || list.files.iter().chain(offered_files());
         let cold = self.cold_files(list);
-        let lacks_room =
-            self.fetch(wanted().filter(|file| !self.has(file)).collect(), &task.archive, &cold, peers, round);
+        let missing = wanted().filter(|file| !self.has(file)).collect();
+        let lacks_room = self.fetch(missing, &task.archive, &cold, peers, round);
+
         round.missing = list.files.iter().filter(|file| !self.has(file)).count();
-        round.report.held.extend((list.serial > 0).then(|| list.fingerprint().wrapping_add(round.missing as u64)));
+        if list.serial > 0 {
+            round.report.held.push(list.fingerprint().wrapping_add(round.missing as u64));
+        }
         let lacks_offered = offered_files().any(|file| !self.has(file));
         if round.missing == 0 && !lacks_offered {
             round.report.held.extend(task.archive.offered_fingerprint());
         }
+
         // Readers keep using the old file list until this node has all files of the new list. They
         // switch earlier if the old list no longer reaches the start of the log, if one of its
         // files is missing or damaged, or if the disk has no room for a new file.
         let old = self.records.list();
         let old_suffices =
-            old.front >= self.records.log().base().next_offset && old.files.iter().all(|it| self.has(it));
+            old.front >= self.records.log().base().next_offset && old.files.iter().all(|file| self.has(file));
         if round.missing == 0 || lacks_room || !old_suffices {
             self.records.set_list(list);
         }
+
         // On a full disk, delete replaced files before fetching new ones. That is safe, because a
         // majority has the listed files.
         if (round.missing == 0 && (!task.is_backed_up || task.is_full)) || lacks_room {
@@ -268,32 +294,34 @@ impl<D: Disk> ArchiveKeeper<D> {
             self.remove(&task.archive, |id| id.serial <= list.serial && !wanted.contains(id))?;
             self.refill_reserve()?;
         }
+
         self.place(task, &cold, peers, round);
         round.report.front = self.front;
         round.report.local_bytes = wanted().filter(|file| self.is_stored(file.id)).map(|file| file.bytes).sum();
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
-        match &task.survey {
+
+        match &task.plan_input {
             // An earlier leader announced an archive step, but no node can supply the step's file.
             // Cancel the step.
             Some(_) if lacks_offered && round.fetched == 0 => {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
-            Some(survey) if offered.is_none() && round.missing == 0 => self.maybe_step(task, survey, peers, round)?,
-            Some(survey) if round.missing > 0 && round.fetched == 0 => self.maybe_forget(task, survey, round),
+            Some(input) if offered.is_none() && round.missing == 0 => self.maybe_step(task, input, peers, round)?,
+            Some(input) if round.missing > 0 && round.fetched == 0 => self.maybe_forget(task, input, round),
             _ => {}
         }
         self.keep_reserve(task)
     }
 
-    /// Marks the files that readers have reported as unsound.
+    /// Marks files as damaged if readers have failed to read them.
     fn note_damage(&mut self, round: &mut Round) {
         for id in self.records.take_damaged() {
             if self.is_stored(id) {
                 if self.unsound.insert(id) {
                     round.damaged.push(id);
                 }
-            // A reader also reports a file if the fault is the bucket's.
             } else if self.indexes.get(&id) == Some(&true) && !has_intact_index(&self.disk, id) {
+                // The index is verified first, because readers also report faults of the bucket.
                 self.indexes.insert(id, false);
                 round.damaged.push(id);
             }
@@ -302,14 +330,13 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     /// Plans an archive step that drops a file which no node can supply, provided that none of the
     /// file's records is live.
-    fn maybe_forget(&self, task: &ArchiveTask, survey: &Survey, round: &mut Round) {
-        let (list, mut needed) = (task.archive.list(), None);
+    fn maybe_forget(&self, task: &ArchiveTask, input: &PlanInput, round: &mut Round) {
+        let list = task.archive.list();
+        let mut needed = None;
         for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file)) {
-            let Some(stream) = stream_in(&self.records, survey, file) else {
-                let (step, replaces) = (
-                    Step { serial: list.serial + 1, as_of: survey.as_of, ..Step::default() },
-                    file.first_offset..file.next_offset,
-                );
+            let Some(stream) = stream_in(&self.records, input, file) else {
+                let step = Step { serial: list.serial + 1, as_of: input.as_of, ..Step::default() };
+                let replaces = file.first_offset..file.next_offset;
                 round.report.step = Some(match file.lane() {
                     Lane::Main => Step { replaces, ..step },
                     Lane::Compacted => {
@@ -320,7 +347,10 @@ impl<D: Disk> ArchiveKeeper<D> {
             };
             needed = Some((file, stream));
         }
-        if let (Some(problem), Some((file, stream))) = (&mut round.problem, needed) {
+
+        if let Some(problem) = &mut round.problem
+            && let Some((file, stream)) = needed
+        {
             *problem = format!("{problem}; the stream {:?} needs {}", stream.info.name, file.id.name());
         }
     }
@@ -343,7 +373,7 @@ impl<D: Disk> ArchiveKeeper<D> {
     }
 
     fn has(&self, file: &ArchiveFile) -> bool {
-        // Readers prefer a whole file to an index, even a damaged one.
+        // Readers prefer a whole file to its index, even if the whole file is damaged.
         if self.is_stored(file.id) {
             self.has_whole(file.id)
         } else {
@@ -373,8 +403,9 @@ impl<D: Disk> ArchiveKeeper<D> {
         // Start at a different file each round, so that unavailable files do not block the others.
         let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
         files.rotate_left(first);
+
         for file in files.into_iter().take(FETCHES_MAX) {
-            let (name, mut fault) = (file.id.name(), None);
+            let mut fault = None;
             if cold.contains(&file.id) && self.may_drop(archive, file) {
                 match self.keep_index(list, file, peers) {
                     Ok(_) => {
@@ -386,6 +417,7 @@ impl<D: Disk> ArchiveKeeper<D> {
                     Err(cause) => return cause.report(file, round),
                 }
             }
+
             let key = list.object_of(file).filter(|_| fault.is_none() && self.placement.is_some());
             let elsewhere = |range: Range<u64>, crc| {
                 peers.fetch(file.id, range.clone(), crc).or_else(|| {
@@ -393,6 +425,7 @@ impl<D: Disk> ArchiveKeeper<D> {
                     read.map_err(|cause| fault = Some(cause)).ok()
                 })
             };
+
             match assemble(&self.disk, file, elsewhere) {
                 Ok(bytes) => match self.store(file.id, &bytes, peers) {
                     Ok(()) => round.fetched += 1,
@@ -404,7 +437,10 @@ impl<D: Disk> ArchiveKeeper<D> {
                     {
                         self.records.note_loss(file.id, loss.clone());
                     }
-                    let (first, next) = (file.first_offset, file.next_offset);
+
+                    let name = file.id.name();
+                    let first = file.first_offset;
+                    let next = file.next_offset;
                     let fault = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
                     round.problem = Some(format!(
                         "no node that answers has the bytes {start} to {end} of {name}, which has records from \
@@ -422,16 +458,17 @@ impl<D: Disk> ArchiveKeeper<D> {
         if let Err(cause) = self.write(&id.name(), bytes, pace) {
             // An index that was complete before the attempt still serves readers.
             if self.indexes.contains_key(&id) {
-                self.remove_whole(|it| *it == id)?;
+                self.remove_whole(|other| *other == id)?;
             }
             return Err(cause);
         }
+
         self.unsound.remove(&id);
         self.records.reopen(id);
-        self.remove_indexes(|it| *it == id)
+        self.remove_indexes(|other| *other == id)
     }
 
-    /// Writes a file durably. On a full disk, the reserve makes room.
+    /// Writes a file durably. On a full disk, deletes reserve files to make room.
     fn write(&mut self, name: &str, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
         while let Err(cause) = store_as(&self.disk, name, bytes, pace) {
             if !is_full(&cause) || self.reserve.is_empty() {
@@ -464,7 +501,7 @@ impl<D: Disk> ArchiveKeeper<D> {
     fn maybe_step(
         &mut self,
         task: &ArchiveTask,
-        survey: &Survey,
+        input: &PlanInput,
         pace: &mut dyn Pace,
         round: &mut Round,
     ) -> io::Result<()> {
@@ -472,7 +509,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         // A leader has all committed entries, so a file with a higher serial number than the file
         // list's is a leftover: this node wrote it but never announced it in the log.
         self.remove(&task.archive, |id| id.serial > list.serial)?;
-        let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
+
+        let Built { step, bytes, has_only_streams } = match self.plan(task, input, pace, round) {
             Ok(Some(built)) => built,
             Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
                 return Ok(());
@@ -486,7 +524,8 @@ impl<D: Disk> ArchiveKeeper<D> {
                 return Ok(());
             }
             Err(RecordReadError::Log(cause)) => {
-                round.damaged_entry = if let ReadError::Damaged(it) = &cause { Some(it.first_index) } else { None };
+                round.damaged_entry =
+                    if let ReadError::Damaged(damage) = &cause { Some(damage.first_index) } else { None };
                 return Err(io::Error::other(cause));
             }
         };
@@ -498,45 +537,48 @@ impl<D: Disk> ArchiveKeeper<D> {
             }
             self.store(file.id, &bytes, pace)?;
         }
+
         round.report.has_only_streams = has_only_streams;
-        round.report.step = Some(Step { serial: list.serial + 1, as_of: survey.as_of, ..step });
+        round.report.step = Some(Step { serial: list.serial + 1, as_of: input.as_of, ..step });
         Ok(())
     }
 
     fn plan(
         &mut self,
         task: &ArchiveTask,
-        survey: &Survey,
+        input: &PlanInput,
         pace: &mut dyn Pace,
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (list, timing) = (task.archive.list(), &self.fit(task.timing));
-        round.is_pressed = self.records.log().stats().bytes > log_bytes_max(survey);
+        let list = task.archive.list();
+        let timing = &self.fit(task.timing);
+        round.is_pressed = self.records.log().stats().bytes > log_bytes_max(input);
         let planner = &Planner {
             is_pressed: round.is_pressed,
             disk: &self.disk,
             records: &self.records,
             list,
-            live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset)
-                .keeping(survey.keeps_from)
-                .expiring(survey.expired_before),
-            first_offset: survey.first_offset,
+            live: &LiveRecords::new(&input.streams, input.last_id, input.first_offset)
+                .keeping(input.keeps_from)
+                .expiring(input.expired_before),
+            first_offset: input.first_offset,
             segment_bytes: self.segment_bytes,
             // The file size limit. It leaves room for the index, so that a new archive file fits
             // into the space of one reserve file.
             file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
         };
-        let compacted = survey.streams.iter().filter(|it| it.may_have_gaps()).map(|it| (it.info.id, ()));
+
+        let compacted = input.streams.iter().filter(|stream| stream.may_have_gaps()).map(|stream| (stream.info.id, ()));
         let packer =
             Packer { planner, compacted: compacted.collect(), omits_before: 0.into(), copied: Default::default() };
-        let packs = survey.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
-        if (survey.has_dead_records || round.is_pressed)
-            && let Some(built) =
-                self.sampling.next((planner, packs.then_some((&packer, &mut self.steps))), survey, pace)?
+        let packs = input.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
+
+        if (input.has_dead_records || round.is_pressed)
+            && let Some(built) = self.sampling.next(planner, packs.then_some(&packer), &mut self.steps, input, pace)?
         {
             return Ok(Some(built));
         }
-        if packs { self.steps.next(&packer, (survey, timing), &mut Paced::new(pace), round) } else { Ok(None) }
+        if packs { self.steps.next(&packer, input, timing, &mut Paced::new(pace), round) } else { Ok(None) }
     }
 
     fn reserve_bytes(&self) -> u64 {
@@ -544,12 +586,14 @@ impl<D: Disk> ArchiveKeeper<D> {
     }
 
     fn keep_reserve(&mut self, task: &ArchiveTask) -> io::Result<()> {
-        let (segments, bytes) = (self.records.log().stats().segments, self.reserve_bytes());
+        let segments = self.records.log().stats().segments;
+        let bytes = self.reserve_bytes();
         let is_permanent = self.has_permanent_reserve || task.archive.list().bytes() >= bytes;
         if segments < RESERVE_SEGMENTS / 2 && !is_permanent {
             self.spent = 0;
             return self.shrink_reserve();
         }
+
         if is_permanent || (task.has_streams && segments >= RESERVE_SEGMENTS) {
             for count in 1..=(RESERVE.len() - self.reserve.len()) as u64 {
                 if task.room > count * bytes && self.disk.free_bytes()? > 2 * bytes {
@@ -629,7 +673,7 @@ mod tests {
                 leads: false,
                 is_full: false,
                 has_streams: true,
-                survey: None,
+                plan_input: None,
             };
             let mut keeper = ArchiveKeeper::new(disk, records, 4096);
             keeper.keep_reserve(&task).expect("no fault");

@@ -47,11 +47,13 @@ impl LiveRecords {
                 ranges.entry(source.id).or_default().push(first..offset + u64::from(bytes > 0));
             }
         }
+
         let mut links = BTreeMap::new();
         for source in streams.iter().filter_map(|stream| stream.info.source).filter(|source| source.place > 0) {
             let end: &mut u64 = links.entry(source.place - 1).or_default();
             *end = source.next_offset().max(*end);
         }
+
         let hidden = streams.iter().filter(|stream| stream.is_hidden()).map(|stream| stream.info.id).collect();
         LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
     }
@@ -75,13 +77,17 @@ impl LiveRecords {
 
     /// The appends in `frame` that must be archived, each with its log offset.
     pub(super) fn appends(&self, frame: &Frame) -> Vec<(u64, Group)> {
-        let placed = frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
-            Some((std::mem::replace(next, *next + u64::from(group.header().count)), group))
-        });
-        let mut appends: Vec<_> = placed.collect();
+        let mut appends = Vec::new();
+        let mut log_offset = frame.header().base_offset;
+        for group in frame.groups().map_while(Result::ok) {
+            let count = u64::from(group.header().count);
+            appends.push((log_offset, group));
+            log_offset += count;
+        }
+
         let links = self.links.range(frame.header().base_offset..frame.next_offset());
         let linked: Vec<_> = links.filter_map(|(link, end)| self.linked(&appends, *link, *end)).collect();
-        appends.retain(|(offset, group)| self.has(*offset, group) || linked.iter().any(|it| it.contains(offset)));
+        appends.retain(|(offset, group)| self.has(*offset, group) || linked.iter().any(|range| range.contains(offset)));
         appends
     }
 
@@ -92,9 +98,10 @@ impl LiveRecords {
     /// the append at the fork point. Readers find the later appends only within the same frame, so
     /// this whole range is kept, including dead appends.
     fn linked(&self, appends: &[(u64, Group)], link: u64, end: u64) -> Option<RangeInclusive<u64>> {
-        let source = appends.iter().find(|(offset, _)| *offset == link)?.1.header().fence;
+        let (_, linked) = appends.iter().find(|(offset, _)| *offset == link)?;
+        let source = linked.header().fence;
         let is_inherited =
-            |group: &Group| group.header().fence == source && number_of(group).is_some_and(|it| it < end);
+            |group: &Group| group.header().fence == source && number_of(group).is_some_and(|number| number < end);
         let (last, _) = appends.iter().rfind(|(offset, group)| is_inherited(group) && self.has(*offset, group))?;
         Some(link..=*last)
     }
@@ -123,8 +130,10 @@ impl LiveRecords {
         if !self.has_any(row.stream, row.offsets.clone(), row.log_end) {
             return row.stored_bytes;
         }
+
         let share = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-        let (Range { start, end }, begins) = (row.offsets.clone(), row.first - 1);
+        let Range { start, end } = row.offsets.clone();
+        let begins = row.first - 1;
         let ranges = self.ranges.get(&row.stream).filter(|_| row.log_end <= self.keeps_from).into_iter().flatten();
         let live = ranges.map(|live| live.end.min(end).saturating_sub(live.start.max(start))).max();
         let of_stream = live.map_or(0.0, |live| 1.0 - share(live, end - start));
@@ -144,7 +153,8 @@ impl LiveRecords {
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
 
-        // The commands of a transaction share the fate of its records.
+        // Only appends are measured, so a transaction's commands count as dead in the same
+        // proportion as its records.
         let all: usize = frame.groups().map_while(Result::ok).map(|group| group.body().len()).sum();
         1.0 - live as f64 / all.max(1) as f64
     }

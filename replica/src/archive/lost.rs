@@ -6,15 +6,15 @@
 
 use graven_protocol::streams::StreamStart;
 
-use super::holders::Survey;
+use super::holders::PlanInput;
 use super::reader::RecordReader;
 use super::table::{ArchiveFile, Lane};
 use crate::streams::reader::StreamCursor;
 use crate::streams::table::Stream;
 
 /// Returns a stream that may still have live records in `file`, if there is one.
-pub(super) fn stream_in<'a>(records: &RecordReader, survey: &'a Survey, file: &ArchiveFile) -> Option<&'a Stream> {
-    let from = file.first_offset.max(survey.first_offset);
+pub(super) fn stream_in<'a>(records: &RecordReader, input: &'a PlanInput, file: &ArchiveFile) -> Option<&'a Stream> {
+    let from = file.first_offset.max(input.first_offset);
     let may_have_records = |stream: &&Stream| {
         // Finds the stream's first record at or after the start of the file.
         let open = || StreamCursor::open(records, stream, from, StreamStart::Beginning);
@@ -22,5 +22,5 @@ pub(super) fn stream_in<'a>(records: &RecordReader, survey: &'a Survey, file: &A
             && (file.lane() == Lane::Main || stream.may_have_gaps())
             && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(|place| place > file.next_offset))
     };
-    survey.streams.iter().map(|stream| &**stream).filter(|stream| !stream.info.is_dropped).find(may_have_records)
+    input.streams.iter().map(|stream| &**stream).filter(|stream| !stream.info.is_dropped).find(may_have_records)
 }

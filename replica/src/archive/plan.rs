@@ -2,7 +2,7 @@
 //! packed files.
 //!
 //! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
-//! evenly spaced byte positions, so that a survey costs the same for a log of any size.
+//! evenly spaced byte positions, so that an estimate costs the same for a log of any size.
 
 use std::ops::Range;
 
@@ -26,9 +26,9 @@ const GAIN_SEGMENTS: u64 = 2;
 const READ_FACTOR: u64 = 8;
 /// Lower bound of the limit on the log bytes that one archive step reads, so that small segments do
 /// not cause many small steps.
-const READ_BYTES_LEAST: u64 = 256 << 20;
+const READ_BYTES_MIN: u64 = 256 << 20;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// One day. Files of the main lane are merged only if they end on the same day, because after a
+/// One day. Files of the main class are merged only if they end on the same day, because after a
 /// restart the log's retention can remove only whole files.
 pub(super) const DAY_MS: u64 = 86_400_000;
 
@@ -72,19 +72,23 @@ impl<D: Disk> Planner<'_, D> {
 
     /// Maximum number of log bytes that one archive step reads.
     pub(super) fn read_bytes_max(&self) -> u64 {
-        (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST)
+        (READ_FACTOR * self.file_bytes).max(READ_BYTES_MIN)
     }
 
     /// Builds an archive step that archives the log up to the offset `target`, or less if the step
     /// reaches its size limits first.
     pub(super) fn advance(&self, target: u64, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
-        let (log, from) = (self.records.log(), self.from());
+        let log = self.records.log();
+        let from = self.from();
         if self.list.files.len() >= FILES_MAX {
             return Ok(None);
         }
         let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
-        let (mut frames, mut front, mut read) = (Frames::default(), from, 0);
-        'log: while front < target && read < self.read_bytes_max() {
+
+        let mut frames = Frames::default();
+        let mut front = from;
+        let mut read_bytes = 0;
+        'log: while front < target && read_bytes < self.read_bytes_max() {
             if pace.admit(BATCH_BYTES) == 0 {
                 return Ok(None);
             }
@@ -94,30 +98,39 @@ impl<D: Disk> Planner<'_, D> {
                 }
                 // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
+                assert!(entry.header().base_offset <= front, "the archive would skip the offset {front}");
+
                 let live = Frames::of(&entry, self.live);
                 if frames.len() > 0 && frames.len() + live.len() > self.file_bytes {
                     break 'log;
                 }
                 frames.append(&live);
-                (index, front, read) = (index + 1, entry.next_offset(), read + entry.encoded_len() as u64);
+                index += 1;
+                front = entry.next_offset();
+                read_bytes += entry.encoded_len() as u64;
             }
             pace.written();
         }
         if front == from {
             return Ok(None);
         }
+
         // Merge the new file with the newest archive files, as long as each is at most twice as
         // large as the result so far. This keeps both the number of small files and the number of
         // rewrites per record logarithmic.
-        let (files, today) = (&self.list.files, log.header(index - 1)?.timestamp_ms / DAY_MS);
-        let (mut first, mut bytes) = (files.len(), frames.len());
+        let files = &self.list.files;
+        let today = log.header(index - 1)?.timestamp_ms / DAY_MS;
+        let mut first = files.len();
+        let mut bytes = frames.len();
         while let Some(file) = files[..first].last()
             && file.bytes <= 2 * bytes
             && bytes + file.bytes <= self.file_bytes
             && file.last_ms / DAY_MS == today
         {
-            (first, bytes) = (first - 1, bytes + file.bytes);
+            first -= 1;
+            bytes += file.bytes;
         }
+
         let mut merged = self.live_in(&files[first..])?;
         merged.append(&frames);
         let start = files.get(first).map_or(self.list.front, |file| file.first_offset);
@@ -133,18 +146,27 @@ impl<D: Disk> Planner<'_, D> {
     /// Finds the prefix of the log that is most worth archiving because its records are mostly
     /// dead. Returns the prefix's end offset, which is at most `until`.
     ///
-    /// Housekeeping is dead too, but counts only under pressure, because archiving limits how far
-    /// back a backup can be restored.
+    /// Entries without visible records are dead too. They count only when disk space is short,
+    /// because archiving limits how far back a backup can be restored.
     pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
             return Ok(None);
         }
-        let (log, bytes) = (self.records.log(), self.records.log().stats().bytes);
-        let least = (GAIN_SEGMENTS * self.segment_bytes * LOG_SAMPLES) as f64 / bytes.max(1) as f64;
-        let (mut count, mut dead, mut last, mut best) = (0.0_f64, 0.0, 0, None::<(f64, u64)>);
-        for position in positions(bytes, LOG_SAMPLES).take_while(|_| least <= LOG_SAMPLES as f64) {
-            let Some(entry) = log.frame_at_byte(position)?.filter(|it| it.next_offset() > offsets.start) else {
+
+        let log = self.records.log();
+        let bytes = log.stats().bytes;
+        let min_dead = (GAIN_SEGMENTS * self.segment_bytes * LOG_SAMPLES) as f64 / bytes.max(1) as f64;
+        if min_dead > LOG_SAMPLES as f64 {
+            return Ok(None);
+        }
+
+        let mut count = 0.0_f64;
+        let mut dead = 0.0;
+        let mut last = 0;
+        let mut best = None::<(f64, u64)>;
+        for position in positions(bytes, LOG_SAMPLES) {
+            let Some(entry) = log.frame_at_byte(position)?.filter(|entry| entry.next_offset() > offsets.start) else {
                 continue;
             };
             if entry.next_offset() > offsets.end {
@@ -153,9 +175,12 @@ impl<D: Disk> Planner<'_, D> {
             if !self.is_pressed && self.live.is_housekeeping(&entry) {
                 continue;
             }
-            (count, dead, last) = (count + 1.0, dead + self.live.dead_share(&entry), entry.next_offset());
+
+            count += 1.0;
+            dead += self.live.dead_share(&entry);
+            last = entry.next_offset();
             let gain = dead - DEAD_SHARE * count;
-            if dead >= least && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
+            if dead >= min_dead && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
                 best = Some((gain, last));
             }
         }
@@ -166,7 +191,11 @@ impl<D: Disk> Planner<'_, D> {
     pub(super) fn sampled_dead_bytes(&self, file: &ArchiveFile) -> Result<u64, RecordReadError> {
         let mut dead = 0.0;
         for position in positions(file.bytes, FILE_SAMPLES) {
-            dead += self.records.frame_in(file, position)?.as_ref().map_or(0.0, |it: &Frame| self.live.dead_share(it));
+            dead += self
+                .records
+                .frame_in(file, position)?
+                .as_ref()
+                .map_or(0.0, |frame: &Frame| self.live.dead_share(frame));
         }
         Ok((file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64)
     }
@@ -174,22 +203,30 @@ impl<D: Disk> Planner<'_, D> {
     /// If at least half of the archive file at position `at` of the file list is dead, rewrites the
     /// file, merging it with small neighbouring files.
     pub(super) fn rewrite(&self, at: usize) -> Result<Option<Built>, RecordReadError> {
-        let (files, file) = (&self.list.files, &self.list.files[at]);
+        let files = &self.list.files;
+        let file = &files[at];
         let freed = self.sampled_dead_bytes(file)?;
         if 2 * freed < file.bytes {
             return Ok(None);
         }
+
         // Merge neighbouring files only while their total size is at most the space that the
         // rewrite frees. This keeps write amplification at about one.
         let mut frames = self.live_in(std::slice::from_ref(file))?;
         let mut room = freed.min(self.file_bytes.saturating_sub(frames.len()));
-        let mut takes = |other: &&ArchiveFile| {
-            let fits = other.bytes <= room && other.last_ms / DAY_MS == file.last_ms / DAY_MS;
-            room -= if fits { other.bytes } else { 0 };
-            fits
-        };
-        let first = at - files[..at].iter().rev().take_while(&mut takes).count();
-        let end = at + 1 + files[at + 1..].iter().take_while(&mut takes).count();
+        let fits =
+            |other: &ArchiveFile, room: u64| other.bytes <= room && other.last_ms / DAY_MS == file.last_ms / DAY_MS;
+        let mut first = at;
+        while first > 0 && fits(&files[first - 1], room) {
+            first -= 1;
+            room -= files[first].bytes;
+        }
+        let mut end = at + 1;
+        while end < files.len() && fits(&files[end], room) {
+            room -= files[end].bytes;
+            end += 1;
+        }
+
         frames.append(&self.live_in(&files[at + 1..end])?);
         let mut merged = self.live_in(&files[first..at])?;
         merged.append(&frames);
@@ -201,7 +238,9 @@ impl<D: Disk> Planner<'_, D> {
         for file in files {
             let bytes =
                 assemble(self.disk, file, |_, _| None).map_err(|_| self.records.damaged(file.id, file.first_offset))?;
-            frames_in(bytes).for_each(|frame| frames.append(&Frames::of(&frame, self.live)));
+            for frame in frames_in(bytes) {
+                frames.append(&Frames::of(&frame, self.live));
+            }
         }
         Ok(frames)
     }

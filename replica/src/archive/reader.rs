@@ -59,14 +59,14 @@ struct Shared {
     /// The offset up to which the log is archived: a copy of the file list's `front` that can be
     /// read without a lock.
     front: AtomicU64,
-    shelf: Mutex<Shelf>,
+    file_table: Mutex<FileTable>,
     directories: Directories,
     cache: Cache,
     windows: Windows,
     remote: Arc<Remote>,
 }
 
-/// Opens a file of the list, or else its index.
+/// Opens a listed file, or its index file if the node has no whole copy.
 type Open = dyn Fn(&ArchiveFile, &FileList, &Arc<Remote>) -> Option<Opened> + Send + Sync;
 
 #[derive(Clone)]
@@ -85,13 +85,15 @@ pub(crate) enum InArchive {
     Nothing,
 }
 
+/// The file list that readers use, with the open files and the known damage.
 #[derive(Default)]
-struct Shelf {
+struct FileTable {
     list: Arc<FileList>,
     open: BTreeMap<FileId, Opened>,
     /// Files that a reader could not read since the last [`RecordReader::take_damaged`].
     damaged: BTreeSet<FileId>,
-    /// Files whose objects a read has found bad since the last [`RecordReader::take_suspects`].
+    /// Files whose objects in the bucket were found missing or damaged since the last
+    /// [`RecordReader::take_suspects`].
     suspects: BTreeSet<FileId>,
     /// Inherited files that neither the bucket nor a node can supply, each with the bucket's fault.
     lost: BTreeMap<FileId, ObjectFault>,
@@ -130,12 +132,17 @@ impl RecordReader {
     }
 
     fn with(log: LogReader, open: Box<Open>, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> RecordReader {
-        let (front, shelf) = (AtomicU64::new(list.front), Mutex::new(Shelf { list, ..Shelf::default() }));
-        let (directories, cache, windows, remote) = Default::default();
-        RecordReader {
-            log,
-            shared: Arc::new(Shared { open, first_offset, front, shelf, directories, cache, windows, remote }),
-        }
+        let shared = Shared {
+            open,
+            first_offset,
+            front: AtomicU64::new(list.front),
+            file_table: Mutex::new(FileTable { list, ..FileTable::default() }),
+            directories: Directories::default(),
+            cache: Cache::default(),
+            windows: Windows::default(),
+            remote: Arc::default(),
+        };
+        RecordReader { log, shared: Arc::new(shared) }
     }
 
     /// Reads from `objects` where this node has only a file's index. Only the first call counts.
@@ -188,7 +195,8 @@ impl RecordReader {
     /// # Errors
     /// [`RecordReadError`].
     pub fn frame_at(&self, offset: u64) -> Result<Option<Frame>, RecordReadError> {
-        let found = self.log.index_of_offset(offset).and_then(|index| index.map(|it| self.log.frame(it)).transpose());
+        let found =
+            self.log.index_of_offset(offset).and_then(|index| index.map(|index| self.log.frame(index)).transpose());
         match found {
             Ok(Some(frame)) if frame.verify(None).is_err() => {
                 Err(RecordReadError::Damaged { index: frame.header().index })
@@ -216,30 +224,22 @@ impl RecordReader {
         place: u64,
         streams: &mut dyn Iterator<Item = u64>,
     ) -> Result<InArchive, RecordReadError> {
-        let (offset, log_begins) = (place - 1, self.log.base().next_offset);
+        let offset = place - 1;
+        let log_begins = self.log.base().next_offset;
         if offset < log_begins && log_begins <= self.first_offset() {
             return Ok(InArchive::Nothing);
         }
-        let mut shelf = self.shelf();
-        let list = Arc::clone(&shelf.list);
-        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut shelf, file))).collect();
-        drop(shelf);
-        let (streams, mut missing) = (Vec::from_iter(streams), offset >= list.front);
+
+        let mut file_table = self.file_table();
+        let list = Arc::clone(&file_table.list);
+        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut file_table, file))).collect();
+        drop(file_table);
+
+        let streams = Vec::from_iter(streams);
+        let mut missing = offset >= list.front;
         let mut loss = None;
         for (file, opened) in opened {
-            let found = match opened {
-                Some(Opened::Mapped(mapped)) => {
-                    let frames = mapped.frames(|point| point.offset <= offset, |it, _| it.next_offset() > offset, 0);
-                    frames.map(|mut it| it.pop().filter(|it| it.header().base_offset <= offset).map(InArchive::Frame))
-                }
-                Some(Opened::Packed(packed)) => {
-                    let mut rows = streams.iter().map(|id| packed.row_at(self.cache(), *id, place));
-                    let row = rows.find(|row| !matches!(row, Some(None))).unwrap_or(Some(None));
-                    row.map(|row| row.map(|row| InArchive::Row(row, Arc::clone(&packed))))
-                }
-                None => None,
-            };
-            match found {
+            match opened.and_then(|opened| self.find_in(opened, place, &streams)) {
                 Some(Some(found)) => return Ok(found),
                 Some(None) => {}
                 None => {
@@ -250,6 +250,27 @@ impl RecordReader {
             }
         }
         if missing { Err(loss.unwrap_or(RecordReadError::Missing { offset })) } else { Ok(InArchive::Nothing) }
+    }
+
+    /// Like [`RecordReader::find`], for one file. Returns `None` if the file is damaged, and
+    /// `Some(None)` if it does not have the append.
+    fn find_in(&self, opened: Opened, place: u64, streams: &[u64]) -> Option<Option<InArchive>> {
+        match opened {
+            Opened::Mapped(mapped) => {
+                let offset = place - 1;
+                let is_wanted = |header: &Header, _| header.next_offset() > offset;
+                let frame = mapped.frames(|point| point.offset <= offset, is_wanted, 0)?.pop();
+                Some(frame.filter(|frame| frame.header().base_offset <= offset).map(InArchive::Frame))
+            }
+            Opened::Packed(packed) => {
+                for stream in streams {
+                    if let Some(row) = packed.row_at(self.cache(), *stream, place)? {
+                        return Some(Some(InArchive::Row(row, packed)));
+                    }
+                }
+                Some(None)
+            }
+        }
     }
 
     /// A lower bound for the log offset at which the append containing `offset` begins: the first
@@ -274,8 +295,10 @@ impl RecordReader {
         if ms > base.timestamp_ms || base.next_offset <= self.first_offset() {
             return Ok(in_log);
         }
-        let (list, mut found) = (self.list(), Vec::new());
-        for files in [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane)) {
+
+        let list = self.list();
+        let mut found = Vec::new();
+        for files in [Lane::Main, Lane::Compacted].map(|class| list.lane(class)) {
             // Compaction may have removed the last records of a file.
             let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
             found.extend(later.map(|file| self.time_in(file, ms)).find_map(Result::transpose).transpose()?);
@@ -288,11 +311,12 @@ impl RecordReader {
     }
 
     fn time_in(&self, file: &ArchiveFile, ms: u64) -> Result<Option<u64>, RecordReadError> {
-        // The shelf is not locked during the search, which may wait for the bucket.
-        let opened = self.open(&mut self.shelf(), file);
+        // The file table is not locked during the search, which may wait for the bucket.
+        let opened = self.open(&mut self.file_table(), file);
         let found = opened.and_then(|opened| match opened {
             Opened::Mapped(mapped) => {
-                let frames = mapped.frames(|point| point.timestamp_ms < ms, |it, _| it.timestamp_ms >= ms, 0)?;
+                let frames =
+                    mapped.frames(|point| point.timestamp_ms < ms, |header, _| header.timestamp_ms >= ms, 0)?;
                 Some(frames.first().map(|frame| frame.header().base_offset))
             }
             Opened::Packed(packed) => packed.offset_of_time(self.cache(), ms),
@@ -314,34 +338,39 @@ impl RecordReader {
     }
 
     fn archived_in(&self, offsets: Range<u64>, max_bytes: usize) -> Result<Archived, RecordReadError> {
-        let (offset, mut shelf) = (offsets.start, self.shelf());
-        let list = Arc::clone(&shelf.list);
+        let offset = offsets.start;
+        let mut file_table = self.file_table();
+        let list = Arc::clone(&file_table.list);
         if offset >= list.front {
             return Err(RecordReadError::Missing { offset });
         }
-        // Stop reading at the next offset where an archive file of either lane begins or ends.
-        let edges =
-            next_files(&list, offset).map(|it| if it.first_offset > offset { it.first_offset } else { it.next_offset });
-        let (end, mut packed) = (edges.fold(offsets.end.min(list.front), u64::min), Vec::new());
-        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut shelf, file))).collect();
-        drop(shelf);
+
+        // Stop reading at the next offset where an archive file of either class begins or ends.
+        let edges = next_files(&list, offset)
+            .map(|file| if file.first_offset > offset { file.first_offset } else { file.next_offset });
+        let end = edges.fold(offsets.end.min(list.front), u64::min);
+        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut file_table, file))).collect();
+        drop(file_table);
+
+        let mut packed = Vec::new();
         for (file, opened) in opened {
             let damaged = || self.damaged(file.id, file.first_offset);
             match opened.ok_or_else(damaged)? {
                 Opened::Packed(file) => packed.push(file),
-                // A format 1 file never overlaps a file of the compacted lane.
+                // A format 1 file never overlaps a file of the compacted class.
                 Opened::Mapped(mapped) => {
                     let is_wanted = |header: &Header, _| header.next_offset() > offset;
                     let mut frames =
-                        mapped.frames(|it| it.offset <= offset, is_wanted, max_bytes).ok_or_else(damaged)?;
+                        mapped.frames(|point| point.offset <= offset, is_wanted, max_bytes).ok_or_else(damaged)?;
                     frames.retain(|frame| frame.header().base_offset < end);
                     let end = frames.last().map_or(end, Frame::next_offset);
                     return Ok(Archived { end, frames: frames.into(), _room: None });
                 }
             }
         }
-        let (files, memory) = (Vec::from_iter(packed.iter().map(Arc::as_ref)), (self.cache(), &self.shared.windows));
-        let read = window::read(&files, memory, offset..end, max_bytes);
+
+        let files = Vec::from_iter(packed.iter().map(Arc::as_ref));
+        let read = window::read(&files, self.cache(), &self.shared.windows, offset..end, max_bytes);
         let Window { frames, end, room } = read.map_err(|file| self.damaged(file.id, file.first_offset))?;
         Ok(Archived { frames: frames.into(), end, _room: room.map(Arc::new) })
     }
@@ -349,7 +378,7 @@ impl RecordReader {
     /// The frame at the byte `position` of a file of format 1, for sampling.
     pub(super) fn frame_in(&self, file: &ArchiveFile, position: u64) -> Result<Option<Frame>, RecordReadError> {
         let is_wanted = |header: &Header, end| end > position || header.next_offset() == file.next_offset;
-        let opened = self.open(&mut self.shelf(), file);
+        let opened = self.open(&mut self.file_table(), file);
         let frames = match opened {
             Some(Opened::Mapped(mapped)) => mapped.frames(|point| point.position <= position, is_wanted, 0),
             _ => None,
@@ -359,23 +388,23 @@ impl RecordReader {
 
     /// Opens a packed archive file for the `ArchiveKeeper`.
     pub(super) fn packed(&self, file: &ArchiveFile) -> Result<Arc<PackedFile>, RecordReadError> {
-        let opened = self.open(&mut self.shelf(), file);
+        let opened = self.open(&mut self.file_table(), file);
         let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset)) };
         Ok(packed)
     }
 
-    /// Opens a file; `None` if it is damaged or missing. The caller must keep `shelf` locked
-    /// between reading the file list and this call. Otherwise the archive keeper could delete the
-    /// file in between.
-    fn open(&self, shelf: &mut Shelf, file: &ArchiveFile) -> Option<Opened> {
-        if !shelf.open.contains_key(&file.id) {
-            if shelf.open.len() >= OPEN_MAX {
-                shelf.open.clear();
+    /// Opens a file; `None` if it is damaged or missing. The caller must keep `file_table` locked
+    /// between reading the file list and this call. Otherwise the archiver could delete the file in
+    /// between.
+    fn open(&self, file_table: &mut FileTable, file: &ArchiveFile) -> Option<Opened> {
+        if !file_table.open.contains_key(&file.id) {
+            if file_table.open.len() >= OPEN_MAX {
+                file_table.open.clear();
             }
-            let opened = (self.shared.open)(file, &shelf.list, &self.shared.remote)?;
-            shelf.open.insert(file.id, opened);
+            let opened = (self.shared.open)(file, &file_table.list, &self.shared.remote)?;
+            file_table.open.insert(file.id, opened);
         }
-        shelf.open.get(&file.id).cloned()
+        file_table.open.get(&file.id).cloned()
     }
 
     /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
@@ -389,69 +418,71 @@ impl RecordReader {
     }
 
     fn loss_of(&self, id: FileId) -> Option<RecordReadError> {
-        self.shelf().lost.get(&id).cloned().map(RecordReadError::Bucket)
+        self.file_table().lost.get(&id).cloned().map(RecordReadError::Bucket)
     }
 
     /// Makes reads of a file fail with `fault`, until the file is stored.
     pub(super) fn note_loss(&self, id: FileId, fault: ObjectFault) {
-        self.shelf().lost.insert(id, fault);
+        self.file_table().lost.insert(id, fault);
     }
 
     pub(super) fn note_fault(&self, id: FileId, fault: &ObjectFault) {
         if matches!(fault, ObjectFault::Damaged(_)) {
-            self.shelf().suspects.insert(id);
+            self.file_table().suspects.insert(id);
         }
     }
 
     /// The files whose objects a read has found missing or damaged since the last call.
     #[must_use]
     pub fn take_suspects(&self) -> BTreeSet<FileId> {
-        std::mem::take(&mut self.shelf().suspects)
+        std::mem::take(&mut self.file_table().suspects)
     }
 
     pub(super) fn note_damage(&self, id: FileId) {
-        self.shelf().damaged.insert(id);
+        self.file_table().damaged.insert(id);
     }
 
     pub(super) fn take_damaged(&self) -> BTreeSet<FileId> {
-        std::mem::take(&mut self.shelf().damaged)
+        std::mem::take(&mut self.file_table().damaged)
     }
 
     /// Closes an archive file that was replaced on the disk, so that the next read opens the new
     /// copy.
     pub(super) fn reopen(&self, id: FileId) {
-        let mut shelf = self.shelf();
-        shelf.open.remove(&id);
-        shelf.damaged.remove(&id);
-        shelf.lost.remove(&id);
+        let mut file_table = self.file_table();
+        file_table.open.remove(&id);
+        file_table.damaged.remove(&id);
+        file_table.lost.remove(&id);
     }
 
     /// The list of archive files that this reader currently uses.
     pub fn list(&self) -> Arc<FileList> {
-        Arc::clone(&self.shelf().list)
+        Arc::clone(&self.file_table().list)
     }
 
     pub(super) fn set_list(&self, list: &Arc<FileList>) {
-        let mut shelf = self.shelf();
-        if !Arc::ptr_eq(&shelf.list, list) {
-            // An open index file knows the key of its object, which changes when it is copied.
-            let object = |list: &FileList, id| list.files.iter().find(|it| it.id == id).map(|it| list.home_of(it));
-            let Shelf { list: old, open, .. } = &mut *shelf;
+        let mut file_table = self.file_table();
+        if !Arc::ptr_eq(&file_table.list, list) {
+            // Close the files that are no longer listed, or whose object was copied to another
+            // folder. An open index file caches its object's key.
+            let object =
+                |list: &FileList, id| list.files.iter().find(|file| file.id == id).map(|file| list.home_of(file));
+            let FileTable { list: old, open, .. } = &mut *file_table;
             open.retain(|id, _| object(list, *id).is_some_and(|home| object(old, *id) == Some(home)));
-            shelf.list = Arc::clone(list);
+            file_table.list = Arc::clone(list);
             self.shared.front.store(list.front, Ordering::Release);
         }
     }
 
-    fn shelf(&self) -> MutexGuard<'_, Shelf> {
-        self.shared.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+    fn file_table(&self) -> MutexGuard<'_, FileTable> {
+        self.shared.file_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// For each of the archive's two lanes, the first file that ends after `offset`.
+/// For each of the archive's two file classes, the first file that ends after `offset`.
 fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
-    let lanes = [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane));
-    lanes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
+    let classes = [Lane::Main, Lane::Compacted].map(|class| list.lane(class));
+    classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
 }
 
 /// The archive files whose offset ranges include `offset`.

@@ -1,8 +1,9 @@
 //! Files of which a node has only the index, and whose blocks it reads from the bucket.
 //!
 //! An index file has the end of a packed file (the pages of its index and the root), and then a
-//! CRC-32 of those bytes. The list verifies the root, the root each page, and a row its block. So
-//! no byte from the bucket is trusted. Format: `snapshot/FORMAT.md`.
+//! CRC-32 of those bytes. The file list has the root's checksum, the root has each page's checksum,
+//! and a row has its block's checksum. So every byte from the bucket is verified. Format:
+//! `snapshot/FORMAT.md`.
 
 use std::cell::Cell;
 use std::io;
@@ -53,8 +54,9 @@ impl std::fmt::Display for ObjectFault {
 }
 
 thread_local! {
-    /// The fault of this thread's last read of a block from the bucket, because a [`PackedFile`]
-    /// reports only that a read has failed. Concurrent readers of one file have different faults.
+    /// Why this thread's last read of a block from the bucket has failed. A [`PackedFile`] reports
+    /// only that a read has failed. The cause is thread-local, because concurrent readers of one
+    /// file may fail for different reasons.
     static FAULT: Cell<Option<(FileId, ObjectFault)>> = const { Cell::new(None) };
 }
 
@@ -63,7 +65,7 @@ pub(super) fn take_fault(id: FileId) -> Option<ObjectFault> {
     FAULT.take().filter(|(failed, _)| *failed == id).map(|(_, fault)| fault)
 }
 
-/// The bucket, as a node's readers share it.
+/// The access to the bucket that all readers of a node share.
 #[derive(Default)]
 pub(super) struct Remote {
     pub(super) objects: OnceLock<Arc<dyn Objects>>,
@@ -83,7 +85,8 @@ impl Remote {
 
     /// Reads and verifies the index of `file`. Returns the bytes of its index file.
     pub(super) fn index(&self, key: &str, file: &ArchiveFile) -> Result<Vec<u8>, ObjectFault> {
-        let (objects, range) = (self.objects()?, file.index());
+        let objects = self.objects()?;
+        let range = file.index();
         let read = objects.read(key, range.clone(), file.bytes);
         objects.discard(key);
         index_file(file, read?).ok_or_else(|| damaged(key, &range))
@@ -103,9 +106,13 @@ impl Remote {
 
     /// Opens the index file of `file`, whose object is `key`.
     pub(super) fn open<D: Disk>(self: &Arc<Self>, disk: &D, file: &ArchiveFile, key: String) -> Option<PackedFile> {
-        let (opened, remote) = (disk.open(&file.id.index_name(), None).ok()?, Arc::clone(self));
-        let (id, index_at) = (file.id, file.index().start);
-        let (objects, announced) = (self.objects.get().cloned(), key.clone());
+        let opened = disk.open(&file.id.index_name(), None).ok()?;
+        let remote = Arc::clone(self);
+        let id = file.id;
+        let index_at = file.index().start;
+        let objects = self.objects.get().cloned();
+        let announced_key = key.clone();
+
         let read = move |range: Range<u64>, crc: u32| {
             if let Some(at) = range.start.checked_sub(index_at) {
                 let mut bytes = vec![0; (range.end - range.start) as usize];
@@ -115,8 +122,9 @@ impl Remote {
             FAULT.set(read.as_ref().err().map(|fault| (id, fault.clone())));
             read.ok().map(Bytes::from)
         };
+
         let mut packed = PackedFile::new(file, Box::new(read))?;
-        packed.announce = objects.map(|objects| Box::new(move |range| objects.announce(&announced, range)) as _);
+        packed.announce = objects.map(|objects| Box::new(move |range| objects.announce(&announced_key, range)) as _);
         Some(packed)
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use graven_wal::Disk;
 
-use super::compaction::{Compaction, KEYS_MAX, Policies};
-use super::holders::Survey;
+use super::compaction::{Compaction, KEYS_MAX, Policies, RoundContext};
+use super::holders::PlanInput;
 use super::keeper::Round;
 use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
@@ -37,7 +37,7 @@ pub struct Timing {
     /// Whether files of format 1 are converted even without regular steps.
     pub converts: bool,
     /// Whether nodes drop old files after their upload, so that every step frees space in the end.
-    /// The keeper sets this.
+    /// The archiver sets this.
     pub drops_files: bool,
     /// For upgrade tests: keep writing format 1 until a feature requires packed files.
     pub keeps_format_1: bool,
@@ -88,16 +88,19 @@ impl Steps {
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
-        (survey, timing): (&Survey, &Timing),
+        input: &PlanInput,
+        timing: &Timing,
         pace: &mut Paced<'_>,
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (planner, policies) = (packer.planner, Policies::of(survey));
-        let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
+        let planner = packer.planner;
+        let policies = Policies::of(input);
+        let timing = &Timing { time_ms: timing.time_ms.max(input.timestamp_ms), ..*timing };
 
-        // Without space for a file, save the reserve files for steps that are likely to free space.
+        // If there is no room for another file, save the reserve files for steps that are likely to
+        // free space.
         let is_promising = (timing.drops_files && timing.after_ms.is_some()) || !policies.is_empty();
-        if !survey.pressure.affords_step && !is_promising && timing.demand.is_none() {
+        if !input.pressure.affords_step && !is_promising && timing.demand.is_none() {
             return Ok(None);
         }
 
@@ -105,14 +108,14 @@ impl Steps {
         let wants_turn = self.is_compacting() || may_begin_pass;
         if self.compaction_rounds == 0 || !wants_turn {
             self.compaction_rounds = 0;
-            let demanded = timing.demand.map_or(0, |demand| demand.until.min(survey.end));
+            let demanded = timing.demand.map_or(0, |demand| demand.until.min(input.end));
             let mut target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?;
 
             // `archive.after = "never"` still allows freeing old values and bookkeeping.
-            if planner.is_pressed && (timing.after_ms.is_some() || !policies.is_empty() || survey.pressure.is_short) {
-                target = target.max(target_for_size(planner, log_bytes_max(survey))?);
+            if planner.is_pressed && (timing.after_ms.is_some() || !policies.is_empty() || input.pressure.is_short) {
+                target = target.max(target_for_size(planner, log_bytes_max(input))?);
             }
-            if let Some(built) = packer.advance(target.min(survey.until).max(demanded), pace)? {
+            if let Some(built) = packer.advance(target.min(input.until).max(demanded), pace)? {
                 self.compaction_rounds = if planner.is_pressed { PRESSED_ROUNDS } else { 1 };
                 return Ok(Some(built));
             }
@@ -120,11 +123,12 @@ impl Steps {
             self.compaction_rounds -= 1;
             round.is_busy = true;
         }
+
         let converts = timing.converts || timing.after_ms.is_some() || timing.demand.is_some();
         match planner.list.files.iter().find(|file| file.packed.is_none()) {
             Some(_) if !converts && policies.is_empty() => Ok(None),
             Some(old) => packer.rewrite(old, &mut Some, pace).map(Some),
-            None => self.compaction.next(packer, (survey, timing, &policies), pace, round),
+            None => self.compaction.next(packer, RoundContext { input, timing, policies: &policies }, pace, round),
         }
     }
 
@@ -145,6 +149,7 @@ impl Steps {
         if 2 * dead_bytes < file.raw_bytes() || self.declined.get(&file.id) == Some(&dead_bytes) {
             return Ok(None);
         }
+
         let built = packer.rewrite(file, &mut Some, pace)?;
         // Check how much the rewrite really frees. The estimate is too high if an append has both
         // dead and live records.
@@ -152,6 +157,7 @@ impl Steps {
         if after.raw_bytes() + file.raw_bytes() / 4 < list.raw_bytes() || after.files.len() < list.files.len() {
             return Ok(Some(built));
         }
+
         self.declined.retain(|id, _| list.files.iter().any(|file| file.id == *id));
         self.declined.insert(file.id, dead_bytes);
         Ok(None)
@@ -161,10 +167,13 @@ impl Steps {
 /// The offset up to which the log is due for archiving because of its age or size; 0 if nothing is
 /// due. `lag_ms_max` is the lowest maximum compaction lag of the streams with unarchived records.
 fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max: u64) -> Result<u64, RecordReadError> {
-    let (log, from) = (planner.records.log(), planner.from());
+    let log = planner.records.log();
+    let from = planner.from();
     let Some(after_ms) = timing.after_ms.map(|after_ms| after_ms.min(lag_ms_max)) else { return Ok(0) };
     let Some(oldest) = log.index_of_offset(from)? else { return Ok(0) };
-    let (mut target, newest_ms) = (0, timing.time_ms.saturating_sub(after_ms));
+
+    let mut target = 0;
+    let newest_ms = timing.time_ms.saturating_sub(after_ms);
     if log.header(oldest)?.timestamp_ms + (after_ms / SLACK_PARTS).min(SLACK_MS_MAX) < newest_ms {
         let young = log.index_of_time(newest_ms)?.map(|index| log.header(index)).transpose()?;
         target = young.map_or(u64::MAX, |header| header.base_offset);
@@ -172,10 +181,10 @@ fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max
     Ok(target.max(target_for_size(planner, timing.log_bytes)?))
 }
 
-/// The size of log that the nodes can afford. It falls to nothing as their room runs out, so that
-/// dead bytes of every kind are gone by then.
-pub(super) fn log_bytes_max(survey: &Survey) -> u64 {
-    survey.pressure.room.saturating_mul(2)
+/// The largest log for which the nodes have room. The limit falls to 0 as their room runs out, so
+/// that all dead bytes are freed before a disk is full.
+pub(super) fn log_bytes_max(input: &PlanInput) -> u64 {
+    input.pressure.room.saturating_mul(2)
 }
 
 /// The offset up to which the log is due for archiving if only `log_bytes` may stay; 0 if nothing

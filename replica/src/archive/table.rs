@@ -88,11 +88,13 @@ pub struct Packed {
     pub index_bytes: u64,
     pub root_bytes: u64,
     pub root_crc: u32,
-    /// 0 if the file is not in the bucket, else one more than its position in [`FileList::homes`].
+    /// 0 if the file is not in the bucket, else one more than the position of its folder's cluster
+    /// in [`FileList::homes`].
     pub prefix: u16,
 }
 
-/// The archive has two parallel sequences of files, called lanes. Both cover the same log offsets.
+/// The class of an archive file. The files of each class form a sequence, and both sequences cover
+/// the same log offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Lane {
@@ -124,7 +126,7 @@ impl ArchiveFile {
         ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
     }
 
-    /// The file's lane. Format 1 files are always in the main lane.
+    /// The file's class. Format 1 files are always in the main class.
     #[must_use]
     pub fn lane(&self) -> Lane {
         self.packed.map_or(Lane::Main, |packed| packed.lane)
@@ -160,17 +162,17 @@ pub struct FileList {
     pub serial: u64,
     /// The offset up to which the log is archived.
     pub front: u64,
-    /// The index of the log entry at which the archived records were judged live. Records that were
+    /// The index of the log entry whose state decided which records are live. Records that were
     /// trimmed or dropped up to that entry may be missing from the files.
     pub as_of: u64,
     /// The number of offsets just before `front` for which the archive has every record, including
     /// trimmed and dropped ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub whole_offsets: u64,
-    /// The files, sorted by lane and then by offset.
+    /// The files, sorted by class and then by offset.
     pub files: Vec<ArchiveFile>,
-    /// The ids of the clusters in whose folders of the [bucket](crate::bucket) files are. A backup
-    /// has none.
+    /// The ids of the clusters whose folders in the [bucket](crate::bucket) hold listed files.
+    /// Empty in a backup to a directory.
     #[serde(skip)]
     pub homes: Vec<u128>,
 }
@@ -188,7 +190,11 @@ impl FileList {
         self.weight() <= FILES_MAX * PACKED_PER_FILE
             && self.whole_offsets <= self.front
             && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
-            && self.files.iter().filter_map(|file| file.packed).all(|it| usize::from(it.prefix) <= self.homes.len())
+            && self
+                .files
+                .iter()
+                .filter_map(|file| file.packed)
+                .all(|packed| usize::from(packed.prefix) <= self.homes.len())
             && self.files.is_sorted_by(is_before)
     }
 
@@ -209,18 +215,18 @@ impl FileList {
         self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())
     }
 
-    /// The files of one lane, ascending by offset.
+    /// The files of one class, ascending by offset.
     #[must_use]
-    pub fn lane(&self, lane: Lane) -> &[ArchiveFile] {
+    pub fn lane(&self, class: Lane) -> &[ArchiveFile] {
         let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == Lane::Main));
-        if lane == Lane::Main { main } else { compacted }
+        if class == Lane::Main { main } else { compacted }
     }
 
-    /// The files of both lanes, by descending end offset.
+    /// The files of both file classes, by descending end offset.
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
-        let mut lanes = [Lane::Main, Lane::Compacted].map(|lane| self.lane(lane));
+        let mut classes = [Lane::Main, Lane::Compacted].map(|class| self.lane(class));
         std::iter::from_fn(move || {
-            lanes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
+            classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
         })
     }
 
@@ -246,25 +252,26 @@ impl FileList {
     /// The file list that results from applying `step`.
     #[must_use]
     pub fn after(&self, step: &Step) -> FileList {
-        let second = step.packed.clone().unwrap_or_default();
+        let compacted = step.packed.clone().unwrap_or_default();
         let mut files = Vec::with_capacity(self.files.len() + 2);
-        for (lane, replaces, new) in
-            [(Lane::Main, &step.replaces, &step.file), (Lane::Compacted, &second.replaces, &second.file)]
+        for (class, replaces, new) in
+            [(Lane::Main, &step.replaces, &step.file), (Lane::Compacted, &compacted.replaces, &compacted.file)]
         {
-            let before = self.lane(lane).iter().filter(|file| file.first_offset < replaces.start);
-            let behind = self.lane(lane).iter().filter(|file| file.first_offset >= replaces.end);
-            files.extend(before.chain(new).chain(behind).cloned());
+            let before = self.lane(class).iter().filter(|file| file.first_offset < replaces.start);
+            let after = self.lane(class).iter().filter(|file| file.first_offset >= replaces.end);
+            files.extend(before.chain(new).chain(after).cloned());
         }
+
         let front = self.front.max(step.replaces.end);
         let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
-        let (as_of, homes) = (self.as_of.max(step.as_of), self.homes.clone());
-        FileList { serial: step.serial, front, as_of, whole_offsets, files, homes }
+        let as_of = self.as_of.max(step.as_of);
+        FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
     }
 
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
     pub(super) fn is_split_by(&self, step: &Step) -> bool {
-        let splits = |lane, range: &Range<u64>| {
-            self.lane(lane).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
+        let splits = |class, range: &Range<u64>| {
+            self.lane(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };
         splits(Lane::Main, &step.replaces)
             || step.packed.as_ref().is_some_and(|packed| splits(Lane::Compacted, &packed.replaces))
@@ -280,18 +287,18 @@ impl FileList {
 }
 
 /// A change of the archive: the live records in a range of offsets move into one new file in each
-/// lane.
+/// class.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
     /// The step's serial number. The step is ignored unless this is one more than
     /// [`FileList::serial`].
     pub serial: u64,
-    /// The step replaces the main lane's files in this range of log offsets. Afterwards the log is
+    /// The step replaces the main class's files in this range of log offsets. Afterwards the log is
     /// archived at least up to the end of the range.
     pub replaces: Range<u64>,
     /// The index of the log entry whose state decided which records the step keeps.
     pub as_of: u64,
-    /// The new file of the main lane; `None` if no record in the range is live.
+    /// The new file of the main class; `None` if no record in the range is live.
     pub file: Option<ArchiveFile>,
     /// The additional fields for packed files; `None` if older nodes must understand the step.
     pub packed: Option<PackedStep>,
@@ -300,9 +307,9 @@ pub struct Step {
 /// The fields that a [`Step`] has only if it writes packed files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackedStep {
-    /// The step replaces the compacted lane's files in this range of log offsets.
+    /// The step replaces the compacted class's files in this range of log offsets.
     pub replaces: Range<u64>,
-    /// The new file of the compacted lane.
+    /// The new file of the compacted class.
     pub file: Option<ArchiveFile>,
     /// The log offset after the last record that the step leaves out of its files; 0 if no record
     /// is left out.
@@ -310,7 +317,7 @@ pub struct PackedStep {
 }
 
 impl Step {
-    /// The step's new files, main lane first.
+    /// The step's new files, main class first.
     pub fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
         self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
     }
@@ -377,6 +384,7 @@ impl Change {
             (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
             (command, _) => Change::Command(command),
         };
+
         let is_valid = match &change {
             Change::Command(ArchiveCommand::Offer(step)) | Change::StreamOffer(step) => {
                 step.files().all(ArchiveFile::is_valid)
@@ -392,14 +400,20 @@ impl Change {
 #[derive(Debug, Clone, Default)]
 pub struct Archive {
     list: Arc<FileList>,
-    /// The pending archive step, and the fingerprint that the file list will have after it. A step
-    /// is pending until a majority of the voters has its files.
-    offered: Option<(Arc<Step>, u64)>,
+    offered: Option<PendingStep>,
     /// The files, in the file list or in the pending step, whose records are known to all belong to
     /// streams.
     stream_files: Arc<BTreeSet<FileId>>,
     pub(crate) claims: Claims,
     pub(crate) findings: Arc<Findings>,
+}
+
+/// An announced step. It is pending until a majority of the voters has its files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PendingStep {
+    step: Arc<Step>,
+    /// The fingerprint that the file list will have after the step.
+    fingerprint: u64,
 }
 
 impl Archive {
@@ -412,7 +426,7 @@ impl Archive {
     /// The archive step that was announced in the log but is not completed yet, if any.
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
-        self.offered.as_ref().map(|(step, _)| &**step)
+        self.offered.as_ref().map(|pending| &*pending.step)
     }
 
     /// The files that are listed or offered.
@@ -428,7 +442,7 @@ impl Archive {
 
     /// The fingerprint that the file list will have once the pending archive step is completed.
     pub(crate) fn offered_fingerprint(&self) -> Option<u64> {
-        self.offered.as_ref().map(|(_, fingerprint)| *fingerprint)
+        self.offered.as_ref().map(|pending| pending.fingerprint)
     }
 
     /// The value that [`FileList::whole_from`] will have once the pending archive step is
@@ -441,7 +455,7 @@ impl Archive {
     fn offer(&mut self, step: Option<Arc<Step>>) {
         self.offered = step.and_then(|step| {
             let after = self.list.after(&step);
-            after.is_valid().then(|| (step, after.fingerprint()))
+            after.is_valid().then(|| PendingStep { step, fingerprint: after.fingerprint() })
         });
     }
 
@@ -467,19 +481,19 @@ impl Archive {
     }
 
     fn complete(&mut self) {
-        if let Some((step, _)) = self.offered.take() {
+        if let Some(PendingStep { step, .. }) = self.offered.take() {
             self.list = Arc::new(self.list.after(&step));
         }
     }
 
     fn trim(&mut self, before: u64, index: u64) {
-        let is_trimmed = |lane| self.list.lane(lane).first().is_some_and(|file| file.next_offset <= before);
+        let is_trimmed = |class| self.list.lane(class).first().is_some_and(|file| file.next_offset <= before);
         if is_trimmed(Lane::Main) || is_trimmed(Lane::Compacted) {
             let list = Arc::make_mut(&mut self.list);
             list.files.retain(|file| file.next_offset > before);
             list.as_of = index;
             let offered = self.offered.take();
-            self.offer(offered.map(|(step, _)| step));
+            self.offer(offered.map(|pending| pending.step));
             self.prune();
         }
     }
@@ -512,7 +526,8 @@ impl Table for Archive {
             Change::Command(ArchiveCommand::Complete(serial)) if *serial == self.list.serial => self.complete(),
             Change::Command(ArchiveCommand::Set(list)) => {
                 let serial = list.serial.max(self.list.serial);
-                (self.list, self.offered) = (Arc::new(FileList { serial, ..list.clone() }), None);
+                self.list = Arc::new(FileList { serial, ..list.clone() });
+                self.offered = None;
             }
             Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(home, files))) => {
                 Arc::make_mut(&mut self.list).set_home(*home, |file| files.contains(&file.id));

@@ -1,4 +1,4 @@
-//! Tests of packed file sizes and of the compaction rules, on a node with an archive keeper.
+//! Tests of packed file sizes and of the compaction rules, on a node with an archiver.
 
 pub(crate) mod golden;
 mod remote;
@@ -42,7 +42,7 @@ impl Peers for Alone {
     }
 }
 
-struct Archiver {
+struct Fixture {
     disk: SimDisk,
     node: TestNode,
     reader: RecordReader,
@@ -50,20 +50,20 @@ struct Archiver {
     timing: Timing,
 }
 
-impl Archiver {
-    fn at_level(level: u32) -> Archiver {
+impl Fixture {
+    fn at_level(level: u32) -> Fixture {
         let disk = SimDisk::new(1);
         let node = TestNode::start_at_level(&disk, 1, START, level);
         let reader = node.replica.record_reader(node.wal.reader(), disk.clone());
         let keeper = ArchiveKeeper::new(disk.clone(), reader.clone(), 4 << 20);
-        Archiver { disk, node, reader, keeper, timing: Timing::default() }
+        Fixture { disk, node, reader, keeper, timing: Timing::default() }
     }
 
     /// A node with the compacted topic `a`, whose id is 1.
-    fn with_topic(settings: &[(&str, &str)]) -> Archiver {
-        let mut archiver = Archiver::at_level(PACKED_LEVEL);
-        archiver.create("a", &[settings, &[(CLEANUP_POLICY, "compact")]].concat());
-        archiver
+    fn with_topic(settings: &[(&str, &str)]) -> Fixture {
+        let mut fixture = Fixture::at_level(PACKED_LEVEL);
+        fixture.create("a", &[settings, &[(CLEANUP_POLICY, "compact")]].concat());
+        fixture
     }
 
     /// Returns whether the command was accepted.
@@ -116,7 +116,7 @@ impl Archiver {
         self.flush();
     }
 
-    /// Runs a round of the keeper. Returns the last archiving request that it completed.
+    /// Runs a round of the archiver. Returns the last archiving request that it completed.
     fn round(&mut self) -> Option<Demand> {
         let mut task = self.node.replica.archive_task(Some(u64::MAX));
         task.timing = Timing { time_ms: self.node.now.wall_ms, ..self.timing };
@@ -160,9 +160,9 @@ impl Archiver {
 
 #[test]
 fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
-    let (mut archiver, mut state, mut payload_bytes) = (Archiver::at_level(PACKED_LEVEL), 1_u64, 0);
+    let (mut fixture, mut state, mut payload_bytes) = (Fixture::at_level(PACKED_LEVEL), 1_u64, 0);
     let names: Vec<String> = (0..12).map(|number| format!("s{number}")).collect();
-    names.iter().for_each(|name| archiver.create(name, &[]));
+    names.iter().for_each(|name| fixture.create(name, &[]));
     for _ in 0..20 {
         for name in &names {
             let mut step = |_| {
@@ -173,14 +173,14 @@ fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
             };
             let event: String = (0..14).map(&mut step).collect();
             payload_bytes += event.len() as u64;
-            archiver.queue(name, &event);
+            fixture.queue(name, &event);
         }
-        archiver.flush();
+        fixture.flush();
     }
-    archiver.archive_now();
-    let list = archiver.node.replica.archive();
+    fixture.archive_now();
+    let list = fixture.node.replica.archive();
     assert!(list.bytes() < payload_bytes / 5, "{} of {payload_bytes} bytes", list.bytes());
-    let rows = archiver.reader.packed(&list.files[0]).expect("opens").rows().expect("intact");
+    let rows = fixture.reader.packed(&list.files[0]).expect("opens").rows().expect("intact");
     assert_eq!(rows.len(), names.len());
     assert!(rows.is_sorted_by(|one, next| one.block < next.block), "{rows:?}");
 }
@@ -188,12 +188,12 @@ fn events_shrink_to_a_fifth_and_a_stream_has_blocks_of_its_own() {
 #[test]
 fn the_front_follows_the_age_and_the_size_of_the_log_unless_that_is_turned_off() {
     let front_after = |timing: Timing, wait_ms: u64| {
-        let mut archiver = Archiver { timing, ..Archiver::at_level(PACKED_LEVEL) };
-        (0..10).for_each(|_| assert!(archiver.node.append()));
-        archiver.node.pass(wait_ms);
-        (0..10).for_each(|_| assert!(archiver.node.append()));
-        archiver.rounds();
-        archiver.node.replica.archive().front
+        let mut fixture = Fixture { timing, ..Fixture::at_level(PACKED_LEVEL) };
+        (0..10).for_each(|_| assert!(fixture.node.append()));
+        fixture.node.pass(wait_ms);
+        (0..10).for_each(|_| assert!(fixture.node.append()));
+        fixture.rounds();
+        fixture.node.replica.archive().front
     };
     let by_age = Timing { after_ms: Some(8000), ..Timing::default() };
     assert_eq!([8500, 9100].map(|ms| front_after(by_age, ms)), [0, 10], "steps wait for an eighth more");
@@ -204,161 +204,161 @@ fn the_front_follows_the_age_and_the_size_of_the_log_unless_that_is_turned_off()
 #[test]
 fn only_replaced_records_go_also_if_the_keys_take_several_passes() {
     for keys_max in [1, 100] {
-        let mut archiver = Archiver::with_topic(&[]);
-        archiver.timing.keys_max = keys_max;
-        ["a=1 b=1 plain a=2", "c=1", "b=2 c=2 d=1", "c=3 plain"].into_iter().for_each(|words| archiver.append(words));
-        archiver.archive_now();
-        assert_eq!(archiver.offsets(), [2, 3, 5, 7, 8, 9]);
-        archiver.append("a=3");
-        archiver.rounds();
-        assert_eq!(archiver.offsets(), [2, 3, 5, 7, 8, 9, 10], "a record after the front replaces none");
+        let mut fixture = Fixture::with_topic(&[]);
+        fixture.timing.keys_max = keys_max;
+        ["a=1 b=1 plain a=2", "c=1", "b=2 c=2 d=1", "c=3 plain"].into_iter().for_each(|words| fixture.append(words));
+        fixture.archive_now();
+        assert_eq!(fixture.offsets(), [2, 3, 5, 7, 8, 9]);
+        fixture.append("a=3");
+        fixture.rounds();
+        assert_eq!(fixture.offsets(), [2, 3, 5, 7, 8, 9, 10], "a record after the front replaces none");
     }
 }
 
 #[test]
 fn a_tombstone_outlives_its_values_and_waits_for_cursors_and_the_last_record_stays() {
-    let mut archiver = Archiver::with_topic(&[("delete.retention.ms", "1000")]);
-    archiver.append("a=1 b=1 c=1 a- b- c-");
-    archiver.node.pass(5000);
-    archiver.archive_now();
-    archiver.node.pass(900);
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [3, 4, 5], "the time counts from the removal of the values");
-    assert!(archiver.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(4))));
-    archiver.node.pass(200);
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [4, 5]);
-    assert!(archiver.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Set(6))));
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [5]);
+    let mut fixture = Fixture::with_topic(&[("delete.retention.ms", "1000")]);
+    fixture.append("a=1 b=1 c=1 a- b- c-");
+    fixture.node.pass(5000);
+    fixture.archive_now();
+    fixture.node.pass(900);
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [3, 4, 5], "the time counts from the removal of the values");
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Create(4))));
+    fixture.node.pass(200);
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [4, 5]);
+    assert!(fixture.submit(CursorCommand::new(1, "slow".to_owned(), CursorChange::Set(6))));
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [5]);
 }
 
 #[test]
 fn the_lags_delay_and_force_compaction() {
-    let mut archiver = Archiver::with_topic(&[("min.compaction.lag.ms", "1000"), ("max.compaction.lag.ms", "4000")]);
-    archiver.timing.after_ms = Some(1 << 40);
-    archiver.append("a=1 a=2 b=1 c=1 d=1");
-    archiver.node.pass(1100);
-    archiver.append("a=3");
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [1, 2, 3, 4, 5]);
-    archiver.append("b=2");
+    let mut fixture = Fixture::with_topic(&[("min.compaction.lag.ms", "1000"), ("max.compaction.lag.ms", "4000")]);
+    fixture.timing.after_ms = Some(1 << 40);
+    fixture.append("a=1 a=2 b=1 c=1 d=1");
+    fixture.node.pass(1100);
+    fixture.append("a=3");
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [1, 2, 3, 4, 5]);
+    fixture.append("b=2");
     for (ms, offsets) in [(3000, &[1, 2, 3, 4, 5, 6][..]), (2000, &[3, 4, 5, 6])] {
-        archiver.node.pass(ms);
-        archiver.rounds();
-        assert_eq!(archiver.offsets(), offsets);
+        fixture.node.pass(ms);
+        fixture.rounds();
+        assert_eq!(fixture.offsets(), offsets);
     }
 }
 
 #[test]
 fn a_compacted_stream_counts_and_keeps_only_the_bytes_that_are_left() {
-    let mut archiver = Archiver::with_topic(&[]);
-    archiver.append("a=1");
-    let one = archiver.row("a").kept_bytes();
-    ["b=1", "c=1", "c=2 c=3", "c=4"].into_iter().for_each(|words| archiver.append(words));
-    archiver.archive_now();
-    assert_eq!((archiver.row("a").kept_bytes(), archiver.row("a").first_offset()), (3 * one, 0));
-    let joined = Joined { stream: archiver.row("a").clone().into(), floor: 0, misses: Misses::Nothing };
-    let last_two = LastRecords::new(vec![joined], 2, 6).step(&mut Entries::new(&archiver.reader, 0));
+    let mut fixture = Fixture::with_topic(&[]);
+    fixture.append("a=1");
+    let one = fixture.row("a").kept_bytes();
+    ["b=1", "c=1", "c=2 c=3", "c=4"].into_iter().for_each(|words| fixture.append(words));
+    fixture.archive_now();
+    assert_eq!((fixture.row("a").kept_bytes(), fixture.row("a").first_offset()), (3 * one, 0));
+    let joined = Joined { stream: fixture.row("a").clone().into(), floor: 0, misses: Misses::Nothing };
+    let last_two = LastRecords::new(vec![joined], 2, 6).step(&mut Entries::new(&fixture.reader, 0));
     assert_eq!(last_two.expect("readable"), Some(1));
     for (records, first) in [(2, 1), (1, 2)] {
         let changes = StreamChanges { keep_bytes: Some(Some(records * one - 2)), ..StreamChanges::default() };
-        assert!(archiver.submit(StreamCommand::Set { id: 1, changes }));
-        archiver.node.replica.due_streams(archiver.node.now, RequestId(3), 1);
-        archiver.node.settle();
-        let due = archiver.node.answers.pop().expect("an answer").expect("leads");
-        let (trims, _) = due.typed::<crate::streams::trim::DueStreams>().expect("typed").plan(&archiver.reader);
-        assert!(archiver.submit(trims));
-        assert_eq!(archiver.row("a").first_offset(), first, "the gap before the first record stays");
+        assert!(fixture.submit(StreamCommand::Set { id: 1, changes }));
+        fixture.node.replica.due_streams(fixture.node.now, RequestId(3), 1);
+        fixture.node.settle();
+        let due = fixture.node.answers.pop().expect("an answer").expect("leads");
+        let (trims, _) = due.typed::<crate::streams::trim::DueStreams>().expect("typed").plan(&fixture.reader);
+        assert!(fixture.submit(trims));
+        assert_eq!(fixture.row("a").first_offset(), first, "the gap before the first record stays");
     }
 }
 
 #[test]
 fn a_topic_from_before_the_upgrade_is_compacted_only_when_asked() {
-    let mut archiver = Archiver::at_level(PACKED_LEVEL - 1);
-    archiver.create("a", &[(CLEANUP_POLICY, "compact")]);
-    archiver.append("a=1 a=2");
-    archiver.node.replica.knows_level(PACKED_LEVEL);
-    (0..3).for_each(|_| archiver.node.pass(10));
-    let settings = Some(archiver.row("a").settings().clone());
-    assert!(archiver.submit(TopicCommand::Change(ChangeTopic {
+    let mut fixture = Fixture::at_level(PACKED_LEVEL - 1);
+    fixture.create("a", &[(CLEANUP_POLICY, "compact")]);
+    fixture.append("a=1 a=2");
+    fixture.node.replica.knows_level(PACKED_LEVEL);
+    (0..3).for_each(|_| fixture.node.pass(10));
+    let settings = Some(fixture.row("a").settings().clone());
+    assert!(fixture.submit(TopicCommand::Change(ChangeTopic {
         id: 1,
         partitions: Some(2),
         settings,
         ..Default::default()
     })));
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [0, 1]);
-    assert!(archiver.submit(TopicCommand::Compact(1, true)) && archiver.row("a/1").is_compacted());
-    archiver.append("a=3");
-    archiver.archive_now();
-    let lanes: Vec<Lane> = archiver.node.replica.archive().files.iter().map(|file| file.lane()).collect();
-    assert_eq!((archiver.offsets(), lanes), (vec![2], vec![Lane::Main, Lane::Compacted]));
-    assert!(archiver.submit(TopicCommand::Compact(1, false)));
-    archiver.append("a=4");
-    archiver.archive_now();
-    assert_eq!(archiver.offsets(), [2, 3]);
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [0, 1]);
+    assert!(fixture.submit(TopicCommand::Compact(1, true)) && fixture.row("a/1").is_compacted());
+    fixture.append("a=3");
+    fixture.archive_now();
+    let lanes: Vec<Lane> = fixture.node.replica.archive().files.iter().map(|file| file.lane()).collect();
+    assert_eq!((fixture.offsets(), lanes), (vec![2], vec![Lane::Main, Lane::Compacted]));
+    assert!(fixture.submit(TopicCommand::Compact(1, false)));
+    fixture.append("a=4");
+    fixture.archive_now();
+    assert_eq!(fixture.offsets(), [2, 3]);
 }
 
 #[test]
 fn forks_and_work_queues_exclude_compaction() {
-    let mut archiver = Archiver::with_topic(&[]);
-    ["source", "queue"].into_iter().for_each(|name| archiver.create(name, &[]));
-    archiver.queue("queue", "job");
-    archiver.flush();
+    let mut fixture = Fixture::with_topic(&[]);
+    ["source", "queue"].into_iter().for_each(|name| fixture.create(name, &[]));
+    fixture.queue("queue", "job");
+    fixture.flush();
     let fork = |id| {
         let source = Some(StreamSource { id, offset: 0, bytes: 0, place: 0 });
         StreamCommand::Create(NewStream { name: "fork".to_owned(), source, ..NewStream::default() })
     };
-    let take = |archiver: &mut Archiver, id| {
+    let take = |fixture: &mut Fixture, id| {
         let terms = Terms { max: 1, attempts: 1, lease_ms: 1000, ..Terms::default() };
-        assert!(archiver.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Create(0))));
-        archiver.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Take { terms, first: 0, end: 0 }))
+        assert!(fixture.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Create(0))));
+        fixture.submit(CursorCommand::new(id, "workers".to_owned(), CursorChange::Take { terms, first: 0, end: 0 }))
     };
-    assert_eq!([archiver.submit(fork(1)), take(&mut archiver, 1)], [false; 2]);
-    assert_eq!([archiver.submit(fork(2)), take(&mut archiver, 3)], [true; 2]);
-    assert_eq!([2, 3, 4].map(|id| archiver.submit(TopicCommand::Compact(id, true))), [false; 3]);
+    assert_eq!([fixture.submit(fork(1)), take(&mut fixture, 1)], [false; 2]);
+    assert_eq!([fixture.submit(fork(2)), take(&mut fixture, 3)], [true; 2]);
+    assert_eq!([2, 3, 4].map(|id| fixture.submit(TopicCommand::Compact(id, true))), [false; 3]);
 }
 
 #[test]
 fn a_topic_reader_within_an_append_fails_while_its_node_does_not_know_the_archive() {
-    let mut archiver = Archiver::at_level(PACKED_LEVEL);
-    archiver.create("a", &[]);
-    archiver.append("0 1 2");
-    let unaware = archiver.node.replica.record_reader(archiver.node.wal.reader(), archiver.disk.clone());
+    let mut fixture = Fixture::at_level(PACKED_LEVEL);
+    fixture.create("a", &[]);
+    fixture.append("0 1 2");
+    let unaware = fixture.node.replica.record_reader(fixture.node.wal.reader(), fixture.disk.clone());
     let filler = "x".repeat(4000);
-    archiver.create("b", &[]);
+    fixture.create("b", &[]);
     for _ in 0..80 {
-        archiver.queue("b", &filler);
-        archiver.flush();
+        fixture.queue("b", &filler);
+        fixture.flush();
     }
-    archiver.archive_now();
-    archiver.rounds();
+    fixture.archive_now();
+    fixture.rounds();
     assert!(unaware.log().base().next_offset > 3, "the append is only in the archive");
     let read = |reader: &RecordReader| {
         let mut cursor = SetCursor::new(1);
-        cursor.update(vec![Joined { stream: archiver.row("a").clone().into(), floor: 0, misses: Misses::Nothing }], 83);
+        cursor.update(vec![Joined { stream: fixture.row("a").clone().into(), floor: 0, misses: Misses::Nothing }], 83);
         cursor
             .read(&mut Entries::new(reader, 0), 83, 4096)
             .map(|frames| frames.iter().map(|it| it.header().count).sum())
     };
-    assert!(matches!(read(&archiver.reader), Ok(2_u32)));
+    assert!(matches!(read(&fixture.reader), Ok(2_u32)));
     assert!(matches!(read(&unaware), Err(RecordReadError::Missing { .. })));
 }
 
 #[test]
 fn any_damaged_byte_is_an_error_and_never_a_gap() {
-    let mut archiver = Archiver::with_topic(&[]);
-    ["a=1 b=1 a=2 c=1", "b=2"].into_iter().for_each(|words| archiver.append(words));
-    archiver.archive_now();
-    let (file, intact) = (archiver.node.replica.archive().files[0].clone(), archiver.try_read("a").expect("readable"));
-    let bytes = assemble(&archiver.disk, &file, |_, _| None).expect("intact");
+    let mut fixture = Fixture::with_topic(&[]);
+    ["a=1 b=1 a=2 c=1", "b=2"].into_iter().for_each(|words| fixture.append(words));
+    fixture.archive_now();
+    let (file, intact) = (fixture.node.replica.archive().files[0].clone(), fixture.try_read("a").expect("readable"));
+    let bytes = assemble(&fixture.disk, &file, |_, _| None).expect("intact");
     assert_eq!(Vec::from_iter(frames_at(&file, bytes, &[0, 1, 2, 4]).iter().map(|(at, _)| *at)), [2, 4]);
     for at in 0..file.bytes {
-        archiver.disk.rot(&file.id.name(), at, |byte| *byte ^= 1);
-        archiver.reader = archiver.node.replica.record_reader(archiver.node.wal.reader(), archiver.disk.clone());
-        assert!(assemble(&archiver.disk, &file, |_, _| None).is_err(), "byte {at}");
-        assert!(archiver.try_read("a").map_or(true, |frames| frames == intact), "byte {at}");
-        archiver.disk.rot(&file.id.name(), at, |byte| *byte ^= 1);
+        fixture.disk.rot(&file.id.name(), at, |byte| *byte ^= 1);
+        fixture.reader = fixture.node.replica.record_reader(fixture.node.wal.reader(), fixture.disk.clone());
+        assert!(assemble(&fixture.disk, &file, |_, _| None).is_err(), "byte {at}");
+        assert!(fixture.try_read("a").map_or(true, |frames| frames == intact), "byte {at}");
+        fixture.disk.rot(&file.id.name(), at, |byte| *byte ^= 1);
     }
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use super::keeper::Settings;
 
-/// The longest first pause. Short intervals of uploads have a shorter one.
+/// Upper limit of a job's first pause, which is otherwise an eighth of the upload interval.
 const FIRST_PAUSE_MS_MAX: u64 = 1000;
 
 /// The jobs that are waiting for another attempt.
 #[derive(Debug)]
-pub(super) struct Backoff<J>(BTreeMap<J, Pause>);
+pub(super) struct Backoff<J> {
+    pauses: BTreeMap<J, Pause>,
+}
 
 #[derive(Debug)]
 struct Pause {
@@ -19,24 +21,24 @@ struct Pause {
 
 impl<J> Default for Backoff<J> {
     fn default() -> Self {
-        Backoff(BTreeMap::new())
+        Backoff { pauses: BTreeMap::new() }
     }
 }
 
 impl<J: Ord> Backoff<J> {
     /// The time from which `job` may be tried; 0 if it was never postponed.
     pub(super) fn due_ms(&self, job: &J) -> u64 {
-        self.0.get(job).map_or(0, |pause| pause.until_ms)
+        self.pauses.get(job).map_or(0, |pause| pause.until_ms)
     }
 
     /// Postpones `job` by twice its last pause, but at most by `max_ms`.
     pub(super) fn postpone(&mut self, job: J, now_ms: u64, settings: &Settings, max_ms: u64) {
         let first_ms = (settings.every_ms / 8).clamp(1, FIRST_PAUSE_MS_MAX);
-        let length_ms = self.0.get(&job).map_or(first_ms, |pause| 2 * pause.length_ms).min(max_ms);
-        self.0.insert(job, Pause { length_ms, until_ms: now_ms + length_ms });
+        let length_ms = self.pauses.get(&job).map_or(first_ms, |pause| 2 * pause.length_ms).min(max_ms);
+        self.pauses.insert(job, Pause { length_ms, until_ms: now_ms + length_ms });
     }
 
     pub(super) fn retain(&mut self, is_open: impl Fn(&J) -> bool) {
-        self.0.retain(|job, _| is_open(job));
+        self.pauses.retain(|job, _| is_open(job));
     }
 }

@@ -1,16 +1,16 @@
-//! The lane that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
+//! The task that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
 
 use bytes::Bytes;
 use graven_snapshot::body::{self, BodyReader};
-use graven_wal::Disk;
+use graven_wal::{Disk, LogBase};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::backoff::Backoff;
 use super::findings::Problem;
-use super::keeper::{BucketKeeper, Ledger, Settings, Time};
+use super::keeper::{BucketKeeper, Inventory, Settings, Time};
 use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store, put_verified};
@@ -19,6 +19,7 @@ use super::table::BucketCommand;
 use super::task::BucketTask;
 use crate::archive::file::assemble;
 use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::log_view::Mark;
 use crate::snapshots::table::SnapshotMeta;
 
 /// Maximum size of one object of a snapshot.
@@ -28,7 +29,7 @@ const UPLOADED_MAX: usize = 64;
 /// A failing job pauses for at most three intervals of uploads, and at most this long.
 const PAUSE_MS_MAX: u64 = 30_000;
 
-/// A piece of work that fails and is retried independently of all others.
+/// A unit of work that fails and is retried independently of all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
     Listing,
@@ -49,22 +50,23 @@ impl Job {
     }
 }
 
-/// The state of the lane that uploads everything but the log.
+/// The state of the task that uploads everything but the log.
 #[derive(Debug, Default)]
 pub struct FilesLane {
     term: u64,
     pub(super) sweeps: Sweeps,
     /// The files that were read back in this term, and whose `Uploaded` is not committed.
     verified: BTreeSet<FileId>,
-    /// The base that waits for its claim and its entries.
-    planned: Option<(Base, Bytes)>,
+    /// The next base. It is written once its claim is committed and its entries are uploaded.
+    planned: Option<PlannedBase>,
     /// The error of each job whose last attempt has failed.
     failed: BTreeMap<Job, BucketError>,
     backoff: Backoff<Job>,
     /// The jobs that have failed in the last round. Their pauses begin with the next round,
     /// because a failure may take longer than its pause.
     just_failed: Vec<Job>,
-    /// When a claim may be repeated next. The log's time may ignore a leader whose clock is ahead.
+    /// The earliest time for repeating a claim. Repeats are rate-limited, because the log's
+    /// timestamps may not follow a leader whose clock is ahead.
     next_repeat_ms: u64,
     /// The inherited files that the newest base of their source cluster refers to; reset to `None`
     /// by each listing. They are copied last, because that cluster deletes the other files first.
@@ -108,6 +110,13 @@ impl FilesLane {
     }
 }
 
+/// A base with its encoding.
+#[derive(Debug)]
+struct PlannedBase {
+    base: Base,
+    bytes: Bytes,
+}
+
 enum Work<'a> {
     File(&'a ArchiveFile),
     Snapshot(&'a SnapshotMeta),
@@ -122,7 +131,8 @@ fn first_part(meta: &SnapshotMeta) -> Name {
 /// The files of the newest base of each cluster from which files are inherited. Best effort,
 /// because they only decide the order of copies.
 async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId> {
-    let (list, mut files) = (task.archive.list(), BTreeSet::new());
+    let list = task.archive.list();
+    let mut files = BTreeSet::new();
     let homes: BTreeSet<u128> = list.files.iter().filter_map(|file| list.home_of(file)).collect();
     for home in homes.into_iter().filter(|home| *home != task.cluster) {
         let keys = store.list(format!("{}/base", folder(home))).await.unwrap_or_default();
@@ -135,8 +145,8 @@ async fn lasting_files(store: &dyn Store, task: &BucketTask) -> BTreeSet<FileId>
     files
 }
 
-/// Copies `file` from the folder of `home` to that of `cluster`, unless it is intact there. An
-/// operator may have put it there because the source is damaged.
+/// Copies `file` from the folder of `home` to that of `cluster`, unless an intact copy is already
+/// there. An operator may have supplied that copy because the source is damaged.
 async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &ArchiveFile) -> Result<(), BucketError> {
     match read_file(store, cluster, file).await {
         Err(cause) if cause.is_loss() => {}
@@ -147,67 +157,69 @@ async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &Arc
     store.copy(name.key(home), name.key(cluster)).await?;
     let Err(cause) = read_file(store, cluster, file).await else { return Ok(()) };
 
-    // Name the source if the damage is there, because only it has an earlier version.
+    // Report the source if it is damaged too, because only the source has an earlier version that
+    // an operator could restore.
     read_file(store, home, file).await?;
     Err(cause)
 }
 
 impl<D: Disk> BucketKeeper<D> {
-    /// Does one piece of work. `task` must be newer than the end of the lane's last round. Returns
-    /// a command for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
+    /// Runs one job. `task` must have been created after the previous call ended. Returns a command
+    /// for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
     pub async fn files_round(
         &self,
-        lane: &mut FilesLane,
+        uploads: &mut FilesLane,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
     ) -> Option<BucketCommand> {
-        if lane.term != task.term() {
-            *lane = FilesLane { term: task.term(), sweeps: lane.sweeps.for_new_term(), ..FilesLane::default() };
+        if uploads.term != task.term() {
+            *uploads = FilesLane { term: task.term(), sweeps: uploads.sweeps.for_new_term(), ..FilesLane::default() };
         }
-        lane.pause_failed_jobs(time, &self.settings);
-        if let Some(mut ledger) = self.ledger(task) {
-            ledger.review(task);
+        uploads.pause_failed_jobs(time, &self.settings);
+        if let Some(mut inventory) = self.inventory(task) {
+            inventory.review(task);
         }
 
-        lane.is_busy = false;
-        if lane.is_due(Job::Listing, time) {
-            let surveyed = self.survey(lane, store, task, time).await;
+        uploads.is_busy = false;
+        if uploads.is_due(Job::Listing, time) {
+            let listed = self.list_or_evaluate(uploads, store, task, time).await;
             // A listing has succeeded only when the next round has evaluated it.
-            lane.is_busy = lane.sweeps.has_listing() || lane.record(Job::Listing, surveyed);
+            uploads.is_busy = uploads.sweeps.has_listing() || uploads.record(Job::Listing, listed);
         }
-        if !lane.is_busy {
-            lane.is_busy = self.upload(lane, store, task, time).await;
+        if !uploads.is_busy {
+            uploads.is_busy = self.upload(uploads, store, task, time).await;
         }
 
-        let command = self.conclude(lane, task, time);
-        lane.is_busy |= command.is_some();
+        let command = self.conclude(uploads, task, time);
+        uploads.is_busy |= command.is_some();
         command
     }
 
     /// Updates the progress after a round, and chooses the command to propose.
-    fn conclude(&self, lane: &mut FilesLane, task: &BucketTask, time: Time) -> Option<BucketCommand> {
+    fn conclude(&self, uploads: &mut FilesLane, task: &BucketTask, time: Time) -> Option<BucketCommand> {
         let mut shared = self.shared(task)?;
-        shared.progress.files_problem = lane.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
-        shared.progress.failing = lane.failed.iter().map(|(job, cause)| (job.task(), cause.clone())).collect();
+        shared.progress.files_problem = uploads.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
+        shared.progress.failing = uploads.failed.iter().map(|(job, cause)| (job.task(), cause.clone())).collect();
 
         let list = task.archive.list();
         let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
         shared.progress.inherited_files = elsewhere().filter(|file| list.home_of(file).is_some()).count() as u64;
-        let objects = shared.ledger.as_ref().map(|ledger| &ledger.objects);
-        let snapshots = task.snapshots.iter().filter(|meta| objects.is_some_and(|it| it.parts_of(meta).is_none()));
+        let objects = shared.inventory.as_ref().map(|inventory| &inventory.objects);
+        let snapshots =
+            task.snapshots.iter().filter(|meta| objects.is_some_and(|objects| objects.parts_of(meta).is_none()));
         shared.progress.waiting_file_bytes =
             elsewhere().map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
 
-        let ledger = shared.ledger.as_ref()?;
-        let objects = &ledger.objects;
-        let is_verified = |file: &&ArchiveFile| lane.verified.contains(&file.id) && objects.has_file(file);
-        lane.verified = elsewhere().filter(is_verified).map(|file| file.id).collect();
-        let claim = lane.planned.as_ref().map(|(base, _)| base.name).filter(|it| !task.archive.claims.contains(it));
-        let files: Vec<FileId> = lane.verified.iter().copied().take(UPLOADED_MAX).collect();
+        let inventory = shared.inventory.as_ref()?;
+        let objects = &inventory.objects;
+        let is_verified = |file: &&ArchiveFile| uploads.verified.contains(&file.id) && objects.has_file(file);
+        uploads.verified = elsewhere().filter(is_verified).map(|file| file.id).collect();
+        let claim = uploads.planned().map(|base| base.name).filter(|name| !task.archive.claims.contains(name));
+        let files: Vec<FileId> = uploads.verified.iter().copied().take(UPLOADED_MAX).collect();
         let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
 
-        let findings = ledger.published(task.cluster);
+        let findings = inventory.published(task.cluster);
         let has_news = task.replicates_findings && findings != *task.archive.findings;
         let findings = has_news.then_some(BucketCommand::Findings(findings));
 
@@ -215,87 +227,100 @@ impl<D: Disk> BucketKeeper<D> {
             return Some(command);
         }
 
-        // Bases are written and expire by the log's time. A repeated claim moves it on.
+        // Bases are written and expire according to the log's timestamps. In a quiet log, repeating
+        // a claim appends an entry with a newer timestamp.
         let is_quiet = time.wall_ms.saturating_sub(task.at.timestamp_ms) >= self.settings.base_ms;
-        let newest = ledger.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= lane.next_repeat_ms)?;
-        lane.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
+        let newest = inventory.newest.as_ref().filter(|_| is_quiet && time.steady_ms >= uploads.next_repeat_ms)?;
+        uploads.next_repeat_ms = time.steady_ms + self.settings.sweep_ms;
         Some(BucketCommand::Claim(newest.name))
     }
 
     /// Deletes some objects, and uploads one. Returns whether either has succeeded.
-    async fn upload(&self, lane: &mut FilesLane, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
+    async fn upload(&self, uploads: &mut FilesLane, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
         // Deletions go first, because a full bucket refuses the uploads.
         let mut has_deleted = false;
-        if lane.is_due(Job::Deletion, time) {
-            let deleted = self.delete_some(lane, store, task).await;
+        if uploads.is_due(Job::Deletion, time) {
+            let deleted = self.delete_some(uploads, store, task).await;
             has_deleted = deleted == Ok(true);
-            lane.record(Job::Deletion, deleted.map(|_| true));
+            uploads.record(Job::Deletion, deleted.map(|_| true));
         }
 
-        if lane.is_due(Job::Base, time) {
-            let written = self.maybe_write_base(lane, store, task).await;
-            if lane.record(Job::Base, written) {
+        if uploads.is_due(Job::Base, time) {
+            let written = self.maybe_write_base(uploads, store, task).await;
+            if uploads.record(Job::Base, written) {
                 return true;
             }
         }
 
-        if lane.lasting.is_none() && self.ledger(task).is_some() {
-            lane.lasting = Some(lasting_files(store, task).await);
+        if uploads.lasting.is_none() && self.inventory(task).is_some() {
+            uploads.lasting = Some(lasting_files(store, task).await);
         }
-        let work = self.ledger(task).map_or(Work::Nothing, |ledger| self.next_work(lane, &ledger, task, time));
+        let work =
+            self.inventory(task).map_or(Work::Nothing, |inventory| self.next_work(uploads, &inventory, task, time));
         let (job, done) = match work {
             Work::File(file) => {
                 let done = self.upload_file(store, task, file).await;
-                lane.verified.extend(done.is_ok().then_some(file.id));
+                if done.is_ok() {
+                    uploads.verified.insert(file.id);
+                }
                 (Job::Upload(Name::Archive(file.id)), done)
             }
             Work::Snapshot(meta) => (Job::Upload(first_part(meta)), self.upload_snapshot(store, task, meta).await),
-            Work::Base => (Job::Base, self.plan_base(lane, store, task).await),
+            Work::Base => (Job::Base, self.plan_base(uploads, store, task).await),
             Work::Nothing => return has_deleted,
         };
-        lane.record(job, done.map(|()| true)) || has_deleted
+        uploads.record(job, done.map(|()| true)) || has_deleted
     }
 
-    /// Chooses the next upload, and forgets the failures of those that are no longer wanted.
-    fn next_work<'a>(&self, lane: &mut FilesLane, ledger: &Ledger, task: &'a BucketTask, time: Time) -> Work<'a> {
+    /// Chooses the next upload, and forgets the failures of jobs that are no longer wanted.
+    fn next_work<'a>(
+        &self,
+        uploads: &mut FilesLane,
+        inventory: &Inventory,
+        task: &'a BucketTask,
+        time: Time,
+    ) -> Work<'a> {
         let list = task.archive.list();
         let job_of = |file: &ArchiveFile| Job::Upload(Name::Archive(file.id));
         let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
-        // Only another node or an operator can bring such a file back, so nothing waits for it.
+        // A file is lost if its object is bad and this node has no copy. Only another node or an
+        // operator can bring it back, so no base waits for it.
         let is_lost = |file: &ArchiveFile| {
             list.home_of(file) == Some(task.cluster)
-                && ledger.findings.contains_key(&Name::Archive(file.id))
+                && inventory.findings.contains_key(&Name::Archive(file.id))
                 && self.disk.open(&file.id.name(), None).is_err()
         };
         let is_open = |file: &&ArchiveFile| {
-            let is_there = list.home_of(file) == Some(task.cluster) || lane.verified.contains(&file.id);
-            file.packed.is_some() && !(is_there && ledger.objects.has_file(file)) && !is_lost(file)
+            let is_there = list.home_of(file) == Some(task.cluster) || uploads.verified.contains(&file.id);
+            file.packed.is_some() && !(is_there && inventory.objects.has_file(file)) && !is_lost(file)
         };
         let is_settled = |file: &ArchiveFile| {
-            let is_tried = ledger.objects.has_file(file) || lane.failed.contains_key(&job_of(file));
+            let is_tried = inventory.objects.has_file(file) || uploads.failed.contains_key(&job_of(file));
             is_inherited(file) || (list.home_of(file).is_some() && is_tried) || is_lost(file)
         };
 
         let files: Vec<&ArchiveFile> = list.files.iter().filter(is_open).collect();
-        let mut snapshots = task.snapshots.iter().filter(|meta| ledger.objects.parts_of(meta).is_none());
-        let wants_base = lane.planned.is_none()
-            && (list.files.iter().all(is_settled) || self.is_first_base(ledger))
-            && self.is_base_due(&lane.sweeps, ledger, task, time);
+        let mut snapshots = task.snapshots.iter().filter(|meta| inventory.objects.parts_of(meta).is_none());
+        let wants_base = uploads.planned.is_none()
+            && (list.files.iter().all(is_settled) || self.is_first_base(inventory))
+            && self.is_base_due(&uploads.sweeps, inventory, task, time);
 
         let mut open = BTreeSet::from([Job::Listing, Job::Deletion]);
         open.extend(files.iter().map(|file| job_of(file)));
         open.extend(snapshots.clone().map(|meta| Job::Upload(first_part(meta))));
-        open.extend((wants_base || lane.planned.is_some()).then_some(Job::Base));
-        lane.failed.retain(|job, _| open.contains(job));
+        if wants_base || uploads.planned.is_some() {
+            open.insert(Job::Base);
+        }
+        uploads.failed.retain(|job, _| open.contains(job));
 
-        if let Some(meta) = snapshots.find(|meta| lane.is_due(Job::Upload(first_part(meta)), time)) {
+        if let Some(meta) = snapshots.find(|meta| uploads.is_due(Job::Upload(first_part(meta)), time)) {
             Work::Snapshot(meta)
-        } else if wants_base && lane.is_due(Job::Base, time) {
+        } else if wants_base && uploads.is_due(Job::Base, time) {
             Work::Base
         } else {
-            let lasts = |file: &ArchiveFile| lane.lasting.as_ref().is_some_and(|lasting| lasting.contains(&file.id));
-            let rank = |file: &&ArchiveFile| (lane.backoff.due_ms(&job_of(file)), is_inherited(file), lasts(file));
-            let due = files.into_iter().filter(|file| lane.is_due(job_of(file), time));
+            let lasts = |file: &ArchiveFile| uploads.lasting.as_ref().is_some_and(|lasting| lasting.contains(&file.id));
+            let rank = |file: &&ArchiveFile| (uploads.backoff.due_ms(&job_of(file)), is_inherited(file), lasts(file));
+            let due = files.into_iter().filter(|file| uploads.is_due(job_of(file), time));
             due.min_by_key(rank).map_or(Work::Nothing, Work::File)
         }
     }
@@ -312,10 +337,10 @@ impl<D: Disk> BucketKeeper<D> {
                 let copied = copy_inherited(store, home, task.cluster, file).await;
                 if let Err(cause) = &copied
                     && cause.is_loss()
-                    && let Some(mut ledger) = self.ledger(task)
+                    && let Some(mut inventory) = self.inventory(task)
                 {
-                    ledger.report(name, Problem::of(cause));
-                    ledger.review(task);
+                    inventory.report(name, Problem::of(cause));
+                    inventory.review(task);
                 }
                 copied?;
             }
@@ -333,41 +358,50 @@ impl<D: Disk> BucketKeeper<D> {
         let file = body::file_of(meta.id);
         let unreadable = || BucketError::Local(file.clone());
         let mut reader = BodyReader::open(&self.disk, &file).map_err(|_| unreadable())?;
+
         for part in 0..meta.bytes.div_ceil(PART_BYTES).max(1) {
             let mut bytes = Vec::new();
             reader.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|_| unreadable())?;
-            let (name, size) = (Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part }, bytes.len());
-            if size as u64 != PART_BYTES.min(meta.bytes - part * PART_BYTES) {
+            let name = Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part };
+            let size = bytes.len() as u64;
+            if size != PART_BYTES.min(meta.bytes - part * PART_BYTES) {
                 return Err(unreadable());
             }
-            if self.ledger(task).is_some_and(|ledger| ledger.objects.0.get(&name) != Some(&(size as u64))) {
+            if self.inventory(task).is_some_and(|inventory| inventory.objects.0.get(&name) != Some(&size)) {
                 put_verified(store, name.key(task.cluster), bytes.into()).await?;
-                self.note(task, name, size as u64);
+                self.note(task, name, size);
             }
         }
         Ok(())
     }
 
     /// Whether the next base is the first, and can restore every point in time since entry 1.
-    fn is_first_base(&self, ledger: &Ledger) -> bool {
-        self.log.base().index == 0 && ledger.objects.bases().is_empty()
+    fn is_first_base(&self, inventory: &Inventory) -> bool {
+        self.log.base().index == 0 && inventory.objects.bases().is_empty()
     }
 
-    fn is_base_due(&self, sweeps: &Sweeps, ledger: &Ledger, task: &BucketTask, time: Time) -> bool {
-        let Some(base) = ledger.continued(&self.log).filter(|_| !ledger.needs_new_base) else {
+    fn is_base_due(&self, sweeps: &Sweeps, inventory: &Inventory, task: &BucketTask, time: Time) -> bool {
+        let Some(base) = inventory.continued(&self.log).filter(|_| !inventory.needs_new_base) else {
             return task.checkpoint.is_some() || self.log.base().index == 0;
         };
+
         let list = task.archive.list();
         let logged_age_ms = task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms);
         let age_ms = logged_age_ms.max(sweeps.counted_age_ms(base.name, time).unwrap_or(0));
 
-        // Entries differ in size, and some have no records, so both measures count.
+        // A new base is due if it halves the log that a restore replays. Both entries and records
+        // are counted, because entries differ in size and some have no records.
         let halves = |old: u64, new: u64, end: u64| new > old && new - old >= end.saturating_sub(new);
         let halves_restore = halves(base.name.checkpoint, task.checkpoint.unwrap_or(0), task.at.index)
-            || halves(base.checkpoint.map_or(0, |it| it.next_offset), task.checkpoint_offset, task.at.next_offset);
+            || halves(
+                base.checkpoint.map_or(0, |checkpoint| checkpoint.next_offset),
+                task.checkpoint_offset,
+                task.at.next_offset,
+            );
         // The pause grows with the number of bases, which keeps that number in the hundreds.
         let has_rested =
-            age_ms >= self.settings.every_ms.saturating_mul((ledger.objects.bases().len() as u64).saturating_sub(1));
+            age_ms >= self.settings.every_ms.saturating_mul((inventory.objects.bases().len() as u64).saturating_sub(1));
+
         let is_own = |list: &FileList| list.files.iter().all(|file| list.home_of(file) == Some(task.cluster));
         age_ms >= self.settings.base_ms
             || (halves_restore && has_rested)
@@ -383,38 +417,46 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// Uploads the checkpoint of the next base, and describes that base.
-    async fn plan_base(&self, lane: &mut FilesLane, store: &dyn Store, task: &BucketTask) -> Result<(), BucketError> {
-        let Some((is_first, before)) = self.ledger(task).map(|ledger| {
-            let before = ledger.continued(&self.log).filter(|_| !ledger.needs_new_base);
-            (self.is_first_base(&ledger), before.and_then(|base| base.checkpoint))
+    async fn plan_base(
+        &self,
+        uploads: &mut FilesLane,
+        store: &dyn Store,
+        task: &BucketTask,
+    ) -> Result<(), BucketError> {
+        let Some((is_first, before)) = self.inventory(task).map(|inventory| {
+            let before = inventory.continued(&self.log).filter(|_| !inventory.needs_new_base);
+            (self.is_first_base(&inventory), before.and_then(|base| base.checkpoint))
         }) else {
             return Ok(());
         };
+
         let newer = task.checkpoint.filter(|index| !is_first && before.is_none_or(|before| before.index < *index));
         let checkpoint = match newer {
             Some(index) => Some(self.upload_checkpoint(store, task, index).await?),
             None => before,
         };
-        let mut at = (task.at.index, task.at.timestamp_ms, task.at.next_offset);
-        if is_first {
+
+        let at = if is_first {
             let first = self.log.header(1).map_err(|_| BucketError::Local("the entry 1".to_owned()))?;
-            at = (1, first.timestamp_ms, first.next_offset());
-        }
+            Mark::from(LogBase::after(&first))
+        } else {
+            task.at
+        };
         let needs_files = checkpoint.is_some_and(|checkpoint| checkpoint.next_offset > task.first_offset);
         let mut base = Base {
             name: BaseName {
-                index: at.0,
-                timestamp_ms: at.1,
-                checkpoint: checkpoint.map_or(0, |it| it.index),
+                index: at.index,
+                timestamp_ms: at.timestamp_ms,
+                checkpoint: checkpoint.map_or(0, |checkpoint| checkpoint.index),
                 digest: 0,
             },
-            next_offset: at.2,
+            next_offset: at.next_offset,
             checkpoint,
             snapshots: task.snapshots.iter().map(|meta| meta.id).collect(),
             list: if needs_files { FileList::clone(task.archive.list()) } else { FileList::default() },
         };
         let bytes = base.seal();
-        lane.planned = Some((base, bytes));
+        uploads.planned = Some(PlannedBase { base, bytes });
         Ok(())
     }
 
@@ -436,20 +478,25 @@ impl<D: Disk> BucketKeeper<D> {
     /// Writes the planned base, once its claim is committed and its entries are uploaded.
     async fn maybe_write_base(
         &self,
-        lane: &mut FilesLane,
+        uploads: &mut FilesLane,
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
-        let Some((base, bytes)) = &lane.planned else { return Ok(false) };
-        // The log's lane continues from the anchor, so it fills no gap before that.
-        let is_viable = |ledger: &Ledger| {
-            ledger.runs.end(base.name.checkpoint) >= ledger.anchor(&self.log, task)
-                && !ledger.lacks_avoidably(base, task)
+        let Some(PlannedBase { base, bytes }) = &uploads.planned else { return Ok(false) };
+        // Log uploads continue from the anchor, so a gap before the anchor would never be filled.
+        let is_viable = |inventory: &Inventory| {
+            inventory.runs.end(base.name.checkpoint) >= inventory.anchor(&self.log, task)
+                && !inventory.lacks_avoidably(base, task)
         };
-        let Some(is_reached) = self.ledger(task).filter(|it| is_viable(it)).map(|it| it.runs.reach(&base.name)) else {
-            lane.planned = None;
+        let Some(is_reached) = self
+            .inventory(task)
+            .filter(|inventory| is_viable(inventory))
+            .map(|inventory| inventory.runs.reach(&base.name))
+        else {
+            uploads.planned = None;
             return Ok(false);
         };
+
         if !task.archive.claims.contains(&base.name) {
             return Ok(false);
         }
@@ -459,13 +506,17 @@ impl<D: Disk> BucketKeeper<D> {
             }
             return Ok(false);
         }
+
         put_verified(store, Name::Base(base.name).key(task.cluster), bytes.clone()).await?;
-        if let (Some(mut ledger), Some((base, bytes))) = (self.ledger(task), lane.planned.take()) {
-            ledger.add(Name::Base(base.name), bytes.len() as u64);
-            ledger.newest = Some(base);
-            ledger.review(task);
+        let written = uploads.planned.take();
+        if let Some(mut inventory) = self.inventory(task)
+            && let Some(PlannedBase { base, bytes }) = written
+        {
+            inventory.add(Name::Base(base.name), bytes.len() as u64);
+            inventory.newest = Some(base);
+            inventory.review(task);
             // The new base may make bad objects unneeded.
-            ledger.wants_sweep |= !ledger.findings.is_empty();
+            inventory.wants_sweep |= !inventory.findings.is_empty();
         }
         Ok(true)
     }
@@ -474,6 +525,6 @@ impl<D: Disk> BucketKeeper<D> {
 impl FilesLane {
     /// The base that is not written yet, whose objects a sweep must keep.
     pub(super) fn planned(&self) -> Option<&Base> {
-        self.planned.as_ref().map(|(base, _)| base)
+        self.planned.as_ref().map(|planned| &planned.base)
     }
 }

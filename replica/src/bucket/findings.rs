@@ -1,7 +1,7 @@
 //! Findings: needed objects that are missing, damaged or refused.
 //!
 //! The leader relies on no object that a finding names. It replicates its findings, so that they
-//! outlast elections and restarts, and so that every node can [mend](super::mend) them. A finding
+//! outlast elections and restarts, and so that every node can [repair](super::mend) them. A finding
 //! ends when its object is read back intact, or when nothing needs the object any more.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,8 @@ use super::store::{BucketError, Store};
 
 /// The lowest feature level at which findings are replicated.
 pub(super) const FINDINGS_LEVEL: u32 = 13;
-/// Maximum number of replicated findings. Further ones follow as these are mended.
+/// Maximum number of replicated findings. Further findings are replicated as earlier ones are
+/// repaired.
 const FINDINGS_MAX: usize = 256;
 
 /// What is wrong with an object. Part of the log format.
@@ -50,7 +51,8 @@ impl Problem {
 /// The findings about one cluster's folder. Part of the log format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Findings {
-    /// A restored cluster inherits the table, but has another folder.
+    /// The owner of the folder. A restored cluster inherits the findings, but they do not apply to
+    /// its own folder.
     cluster: u128,
     objects: BTreeMap<Name, Problem>,
 }
@@ -94,8 +96,9 @@ impl Findings {
     }
 }
 
-/// Reads an object, and tells its own faults from those of the bucket or the network. The object
-/// has a problem if two reads fail, and the bucket is known to have answered between them.
+/// Reads an object, and distinguishes a fault of the object from a fault of the bucket or the
+/// network. The object has a problem if two reads fail, and the bucket is known to have answered
+/// between them.
 pub(super) async fn inspect<T>(
     store: &dyn Store,
     cluster: u128,

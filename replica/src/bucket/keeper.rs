@@ -1,5 +1,6 @@
-//! The state that the leader's lanes share. One uploads the [log](super::log), one everything else,
-//! so that large files do not delay the recovery point, and one [mends](super::mend).
+//! The state that the uploader's three tasks share. One task uploads the [log](super::log). A
+//! second uploads everything else, so that large files do not delay the recovery point. A third
+//! [repairs](super::mend) objects.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,7 @@ use super::objects::Base;
 use super::store::BucketError;
 use super::task::BucketTask;
 
-/// When the keeper uploads and deletes.
+/// When the uploader uploads and deletes.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
     /// The interval between two log objects.
@@ -34,7 +35,7 @@ pub struct Settings {
     pub scrub_ms: u64,
 }
 
-/// The clocks at the start of a round, read before its task.
+/// The clocks at the start of a round, read before its [`BucketTask`] is created.
 #[derive(Debug, Clone, Copy)]
 pub struct Time {
     /// Milliseconds since 1970.
@@ -58,7 +59,7 @@ pub struct Progress {
     pub waiting_file_bytes: u64,
     /// Number of listed files that are only in another cluster's folder.
     pub inherited_files: u64,
-    /// The error of the log lane's last round.
+    /// The error of the log task's last round.
     pub log_problem: Option<BucketError>,
     /// The first error of the other tasks, or else the first finding.
     pub files_problem: Option<BucketError>,
@@ -77,34 +78,36 @@ pub struct BucketKeeper<D> {
     shared: RefCell<Shared>,
 }
 
-/// Never borrowed across a request.
+/// The tasks' shared state in one term. It is never borrowed across a request to the bucket.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     term: u64,
     cluster: u128,
-    /// `None` until the names in the bucket were found to fit the log. Nothing is written then.
-    pub(super) ledger: Option<Ledger>,
+    /// `None` until a listing of the bucket has proved consistent with the log. Nothing is written
+    /// before that.
+    pub(super) inventory: Option<Inventory>,
     pub(super) progress: Progress,
-    /// The log object that is being uploaded. It is repeated unchanged, which replaces a bad copy.
+    /// The log object that is being uploaded. A retry sends the same object, and so overwrites any
+    /// bad copy.
     pub(super) sending: Option<(LogName, Bytes)>,
     pub(super) next_log_ms: u64,
-    /// Number of rounds of the log's lane that have failed in a row.
+    /// Number of rounds of the log task that have failed in a row.
     pub(super) failures: u32,
     pub(super) scrub_problem: Option<BucketError>,
 }
 
 /// The objects that this leader relies on.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct Inventory {
     pub(super) objects: Listing,
     pub(super) runs: Runs,
     /// The objects that were added since the last listing began.
     pub(super) fresh: BTreeSet<Name>,
     /// The newest base that can be read, and whose entries are uploaded.
     pub(super) newest: Option<Base>,
-    /// Whether that base lacks an object.
+    /// Whether `newest` lacks an object.
     pub(super) is_spoiled: bool,
-    /// Whether that base lacks an object that a new base would not need.
+    /// Whether `newest` lacks an object that a new base would not need.
     pub(super) needs_new_base: bool,
     /// The needed objects that are bad. None of them is in `objects`.
     pub(super) findings: BTreeMap<Name, Problem>,
@@ -118,7 +121,7 @@ pub(super) struct Ledger {
     pub(super) found_snapshots: BTreeSet<u64>,
 }
 
-impl Ledger {
+impl Inventory {
     pub(super) fn add(&mut self, name: Name, bytes: u64) {
         self.objects.0.insert(name, bytes);
         self.fresh.insert(name);
@@ -128,7 +131,7 @@ impl Ledger {
         }
     }
 
-    /// Records a finding. [`Ledger::review`] must follow.
+    /// Records a finding. [`Inventory::review`] must follow.
     pub(super) fn report(&mut self, name: Name, problem: Problem) {
         self.fresh.remove(&name);
         self.findings.entry(name).or_insert(problem);
@@ -137,7 +140,8 @@ impl Ledger {
         }
     }
 
-    /// Records a finding, if this leader relies on the object. A snapshot is bad as a whole.
+    /// Records a finding, if this leader relies on the object. A bad part of a snapshot causes
+    /// findings for all its parts.
     pub(super) fn distrust(&mut self, name: Name, problem: Problem, task: &BucketTask) {
         for (name, _) in self.objects.siblings(name).collect::<Vec<_>>() {
             self.report(name, problem);
@@ -145,8 +149,8 @@ impl Ledger {
         self.review(task);
     }
 
-    /// Ends the findings of log objects whose needed entries are in other objects, and judges the
-    /// newest base.
+    /// Ends the findings of log objects whose needed entries are in other objects, and checks
+    /// whether the newest base lacks any object.
     pub(super) fn review(&mut self, task: &BucketTask) {
         let checkpoint = |name: &Name| if let Name::Base(base) = name { Some(base.checkpoint) } else { None };
         let checkpoints = self.objects.0.keys().map_while(checkpoint).chain(self.findings.keys().map_while(checkpoint));
@@ -161,7 +165,8 @@ impl Ledger {
         self.needs_new_base = is_gone || (self.is_spoiled && self.lacks_avoidably(base, task));
     }
 
-    /// Whether `base` lacks anything but files of the current list, which every new base needs too.
+    /// Whether `base` lacks an object that a new base would not need. Every new base needs the
+    /// files of the current list.
     pub(super) fn lacks_avoidably(&self, base: &Base, task: &BucketTask) -> bool {
         let unavoidable: BTreeSet<Name> = self.objects.lacks_files(task.archive.list(), task.cluster).collect();
         self.objects.lacks(base, task.cluster).any(|name| !unavoidable.contains(&name))
@@ -176,7 +181,8 @@ impl Ledger {
         Findings::new(cluster, self.findings.iter().map(|(name, problem)| (*name, *problem)))
     }
 
-    /// The newest base, unless `log` has lost entries that must follow it in the bucket.
+    /// The newest base, if log uploads can continue it without a gap. `None` if `log` has already
+    /// deleted entries that are not uploaded.
     pub(super) fn continued(&self, log: &LogReader) -> Option<&Base> {
         self.newest.as_ref().filter(|base| self.runs.end(base.name.checkpoint) >= log.base().index)
     }
@@ -192,7 +198,7 @@ impl Ledger {
 }
 
 impl<D: Disk> BucketKeeper<D> {
-    /// A keeper of the files on `disk`, and of `log`.
+    /// Creates an uploader for `log` and the files on `disk`.
     pub fn new(disk: D, log: LogReader, settings: Settings) -> BucketKeeper<D> {
         BucketKeeper { disk, log, settings, shared: RefCell::default() }
     }
@@ -205,8 +211,8 @@ impl<D: Disk> BucketKeeper<D> {
         }
 
         let mut progress = shared.progress.clone();
-        if let Some(ledger) = &shared.ledger {
-            progress.findings = ledger.published(shared.cluster);
+        if let Some(inventory) = &shared.inventory {
+            progress.findings = inventory.published(shared.cluster);
         }
         progress.failing.extend(shared.scrub_problem.clone().map(|cause| ("scrub", cause)));
         let failure = progress.files_problem.take().or_else(|| progress.failing.values().next().cloned());
@@ -216,7 +222,7 @@ impl<D: Disk> BucketKeeper<D> {
 
     /// The backup manifests (bases) that are marked for deletion after their grace period.
     pub fn unneeded_bases(&self) -> BTreeSet<Name> {
-        self.shared.borrow().ledger.as_ref().map(|ledger| ledger.unneeded_bases.clone()).unwrap_or_default()
+        self.shared.borrow().inventory.as_ref().map(|inventory| inventory.unneeded_bases.clone()).unwrap_or_default()
     }
 
     /// The shared state of the task's term; `None` if a later term has begun.
@@ -228,14 +234,14 @@ impl<D: Disk> BucketKeeper<D> {
         Some(shared).filter(|shared| shared.term == task.term())
     }
 
-    pub(super) fn ledger(&self, task: &BucketTask) -> Option<RefMut<'_, Ledger>> {
-        RefMut::filter_map(self.shared(task)?, |shared| shared.ledger.as_mut()).ok()
+    pub(super) fn inventory(&self, task: &BucketTask) -> Option<RefMut<'_, Inventory>> {
+        RefMut::filter_map(self.shared(task)?, |shared| shared.inventory.as_mut()).ok()
     }
 
     /// Notes an object that was read back.
     pub(super) fn note(&self, task: &BucketTask, name: Name, bytes: u64) {
-        if let Some(mut ledger) = self.ledger(task) {
-            ledger.add(name, bytes);
+        if let Some(mut inventory) = self.inventory(task) {
+            inventory.add(name, bytes);
         }
     }
 }

@@ -8,8 +8,8 @@ use super::store::{BucketError, Store};
 use crate::archive::table::{ArchiveFile, FileList};
 use crate::snapshots::table::SnapshotMeta;
 
-/// The objects of one cluster, with their sizes. Keys that are no [`Name`] are left out, and so
-/// are never deleted.
+/// The objects of one cluster, with their sizes. Keys that do not parse as a [`Name`] are left out,
+/// and so are never deleted.
 #[derive(Debug, Clone, Default)]
 pub struct Listing(pub BTreeMap<Name, u64>);
 
@@ -19,8 +19,15 @@ impl Listing {
     /// # Errors
     /// [`BucketError`].
     pub async fn read(store: &dyn Store, cluster: u128) -> Result<Listing, BucketError> {
-        let own = |(key, size): (String, u64)| Name::of_key(&key).filter(|it| it.0 == cluster).map(|it| (it.1, size));
-        Ok(Listing(store.list(folder(cluster)).await?.into_iter().filter_map(own).collect()))
+        let mut objects = BTreeMap::new();
+        for (key, size) in store.list(folder(cluster)).await? {
+            if let Some((owner, name)) = Name::of_key(&key)
+                && owner == cluster
+            {
+                objects.insert(name, size);
+            }
+        }
+        Ok(Listing(objects))
     }
 
     /// The bases, oldest first.
@@ -37,7 +44,9 @@ impl Listing {
     /// The entries in the log objects.
     pub(super) fn runs(&self) -> Runs {
         let mut runs = Runs::default();
-        self.logs().for_each(|log| runs.add(log));
+        for log in self.logs() {
+            runs.add(log);
+        }
         runs
     }
 
@@ -54,7 +63,8 @@ impl Listing {
         is_whole.then(|| parts.into_iter().map(|(name, _)| *name).collect())
     }
 
-    /// The listed parts of the same snapshot with their sizes, or else only `name` if it is listed.
+    /// The listed objects that belong with `name`, and their sizes: all parts of a snapshot, or
+    /// else just the object itself.
     pub(super) fn siblings(&self, name: Name) -> impl Iterator<Item = (Name, u64)> + '_ {
         let with_part = |part| match name {
             Name::Snapshot { id, timestamp_ms, .. } => Name::Snapshot { id, timestamp_ms, part },
@@ -77,16 +87,19 @@ impl Listing {
     }
 }
 
-/// Ranges of entries without gaps: the last index of each, by the index before its first.
+/// Contiguous ranges of log entries. Maps the index before a range's first entry to the index of
+/// its last entry.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Runs(BTreeMap<u64, u64>);
 
 impl Runs {
     pub(super) fn add(&mut self, log: LogName) {
-        let (mut after, mut last) = (log.first - 1, log.last);
+        let mut after = log.first - 1;
+        let mut last = log.last;
         while let Some((&start, &end)) = self.0.range(..=last).next_back().filter(|(_, end)| **end >= after) {
             self.0.remove(&start);
-            (after, last) = (after.min(start), last.max(end));
+            after = after.min(start);
+            last = last.max(end);
         }
         self.0.insert(after, last);
     }
@@ -96,7 +109,7 @@ impl Runs {
         self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
     }
 
-    /// Whether the entries from the checkpoint of `base` up to its index are there.
+    /// Whether the entries from the checkpoint of `base` up to its index are all covered.
     pub(super) fn reach(&self, base: &BaseName) -> bool {
         self.end(base.checkpoint) >= base.index
     }

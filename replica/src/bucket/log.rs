@@ -1,4 +1,4 @@
-//! The lane that uploads committed entries, and so moves the recovery point.
+//! The task that uploads committed entries, and so advances the recovery point.
 
 use bytes::Bytes;
 use graven_wal::Disk;
@@ -20,13 +20,15 @@ impl<D: Disk> BucketKeeper<D> {
             }
             Err(cause) => Err(cause),
         };
+
         let Some(mut shared) = self.shared(task) else { return false };
         shared.failures = if sent.is_err() { shared.failures.saturating_add(1) } else { 0 };
         shared.progress.log_problem = sent.as_ref().err().cloned();
         let Ok(Some((name, size))) = sent else { return false };
+
         shared.sending = None;
-        if let Some(ledger) = &mut shared.ledger {
-            ledger.add(Name::Log(name), size);
+        if let Some(inventory) = &mut shared.inventory {
+            inventory.add(Name::Log(name), size);
         }
         if name.last >= task.at.index {
             shared.next_log_ms = time.steady_ms + self.settings.every_ms;
@@ -36,7 +38,8 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// Uploads the committed entries after `uploaded` up to `committed`, for a node that stops. The
-    /// caller must know that the folder fits this log, and has the entries up to `uploaded`.
+    /// caller must know that the folder is consistent with this log, and has the entries up to
+    /// `uploaded`.
     ///
     /// # Errors
     /// [`BucketError`].
@@ -61,7 +64,7 @@ impl<D: Disk> BucketKeeper<D> {
         let Some(uploaded) = self.measure(&mut shared, task, time) else { return Ok(None) };
         let is_due = time.steady_ms >= shared.next_log_ms
             || shared.progress.waiting_log_bytes >= LOG_OBJECT_BYTES
-            // The log up to that checkpoint is only kept for this upload.
+            // Only this upload keeps the log before the checkpoint from being deleted.
             || task.checkpoint.is_some_and(|checkpoint| checkpoint > uploaded);
         if shared.sending.is_none() && uploaded < task.at.index && is_due {
             let built = build_log(&self.log, uploaded + 1, task.at.index);
@@ -72,30 +75,35 @@ impl<D: Disk> BucketKeeper<D> {
 
     /// Updates the progress. Returns the entry after which the upload continues.
     fn measure(&self, shared: &mut Shared, task: &BucketTask, time: Time) -> Option<u64> {
-        let Shared { ledger, progress, .. } = shared;
-        let ledger = ledger.as_ref()?;
-        let uploaded = ledger.runs.end(ledger.anchor(&self.log, task));
+        let Shared { inventory, progress, .. } = shared;
+        let inventory = inventory.as_ref()?;
+        let uploaded = inventory.runs.end(inventory.anchor(&self.log, task));
         let next = self.log.header(uploaded + 1).ok().filter(|_| uploaded < task.at.index);
         progress.uploaded = Some(uploaded);
         progress.waiting_log_bytes = next.map_or(0, |next| self.bytes_from(next.index).max(next.frame_len() as u64));
-        // The moments in a gap of the log cannot be restored, so the promise begins after the last.
-        let newest = ledger.newest.as_ref().map_or(0, |base| base.name.index);
-        let mut bases = ledger.objects.bases().into_iter();
-        let earliest = bases.find(|base| ledger.runs.end(base.checkpoint) >= newest.max(base.index));
+
+        // A point in time within a gap of the log cannot be restored, so the restorable period
+        // begins after the last gap.
+        let newest = inventory.newest.as_ref().map_or(0, |base| base.name.index);
+        let mut bases = inventory.objects.bases().into_iter();
+        let earliest = bases.find(|base| inventory.runs.end(base.checkpoint) >= newest.max(base.index));
         progress.earliest_ms = earliest.map(|base| base.timestamp_ms + 1);
 
-        let continued = ledger.continued(&self.log).filter(|base| !ledger.is_spoiled && uploaded >= base.name.index);
+        let continued =
+            inventory.continued(&self.log).filter(|base| !inventory.is_spoiled && uploaded >= base.name.index);
         progress.recovery_point_ms = match (continued, next) {
             (Some(_), None) if uploaded >= task.at.index => Some(time.wall_ms),
             (Some(_), Some(next)) => Some(next.timestamp_ms.saturating_sub(1)),
             _ => {
-                let intact = ledger.newest.as_ref().filter(|base| !ledger.is_spoiled && ledger.runs.reach(&base.name));
+                let intact =
+                    inventory.newest.as_ref().filter(|base| !inventory.is_spoiled && inventory.runs.reach(&base.name));
                 intact.and_then(|base| progress.recovery_point_ms.max(Some(base.name.timestamp_ms)))
             }
         };
+
         // A restore drops the name of a snapshot that is not uploaded.
-        for meta in task.snapshots.iter().filter(|meta| !ledger.found_snapshots.contains(&meta.id)) {
-            if ledger.objects.parts_of(meta).is_none() {
+        for meta in task.snapshots.iter().filter(|meta| !inventory.found_snapshots.contains(&meta.id)) {
+            if inventory.objects.parts_of(meta).is_none() {
                 progress.recovery_point_ms = progress.recovery_point_ms.min(Some(meta.timestamp_ms.saturating_sub(1)));
             }
         }
@@ -105,7 +113,8 @@ impl<D: Disk> BucketKeeper<D> {
     /// The size of the log from the entry `index` on, to within a thousandth of the whole log.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let total = self.log.stats().bytes;
-        let (mut low, mut high) = (0, total);
+        let mut low = 0;
+        let mut high = total;
         while high - low > (total / 1024).max(4096) {
             let middle = low.midpoint(high);
             match self.log.frame_at_byte(middle) {

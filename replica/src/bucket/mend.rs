@@ -1,10 +1,11 @@
-//! The lane that finds and mends bad objects. It runs on every node.
+//! The task that finds and repairs bad objects. It runs on every node.
 //!
 //! Each node uploads its own copy of an object that a [finding](super::findings) names. The leader
 //! also reads those objects again, to end their findings, and scrubs all others.
 //!
-//! The scrub keeps no position that a restart could lose. The hash of an object's key gives it a
-//! fixed moment in each period of the wall clock, and the leader reads it when that moment passes.
+//! The scrub keeps no position that a restart could lose. The hash of an object's key gives the
+//! object a fixed time in each period of the wall clock. The leader reads the object when that time
+//! passes.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ use crate::archive::table::FileId;
 /// The scrub looks for due objects this many times in a period.
 const SCRUB_STEPS: u64 = 1024;
 
-/// The state of the lane that scrubs and mends.
+/// The state of the task that scrubs and repairs.
 #[derive(Debug, Default)]
 pub struct MendLane {
     /// The objects in which this node's own reads have met damage.
@@ -39,7 +40,7 @@ pub struct MendLane {
 }
 
 impl MendLane {
-    /// Has the objects of these files checked next; see
+    /// Schedules the objects of these files to be checked next; see
     /// [`RecordReader::take_suspects`](crate::archive::RecordReader::take_suspects).
     pub fn suspect(&mut self, files: BTreeSet<FileId>) {
         self.suspects.extend(files.into_iter().map(Name::Archive));
@@ -49,30 +50,30 @@ impl MendLane {
 impl<D: Disk> BucketKeeper<D> {
     /// Uploads one object again. A leader also rechecks one finding, and scrubs one object. Returns
     /// whether the next round should follow soon.
-    pub async fn mend_round(&self, lane: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
-        lane.due.extend(&lane.suspects);
-        let has_mended = self.maybe_mend(lane, store, task, time).await;
+    pub async fn mend_round(&self, repairs: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
+        repairs.due.extend(&repairs.suspects);
+        let has_repaired = self.maybe_repair(repairs, store, task, time).await;
 
         let Some(task) = &task.leading else {
-            lane.due.clear();
-            lane.scrubbed_ms = None;
-            return has_mended;
+            repairs.due.clear();
+            repairs.scrubbed_ms = None;
+            return has_repaired;
         };
         let has_rechecked = self.maybe_recheck(store, task, time).await;
-        let scrubbed = self.maybe_scrub(lane, store, task, time).await;
+        let scrubbed = self.maybe_scrub(repairs, store, task, time).await;
 
         if let Some(mut shared) = self.shared(task) {
             shared.scrub_problem = scrubbed.clone().err();
         }
-        scrubbed.is_ok_and(|has_scrubbed| has_scrubbed || has_rechecked || has_mended)
+        scrubbed.is_ok_and(|has_scrubbed| has_scrubbed || has_rechecked || has_repaired)
     }
 
-    /// Takes in the losses that a [verification](super::restore::verify) has found. All findings
-    /// are then rechecked, because an operator may have put their objects back.
+    /// Records the losses that a [verification](super::restore::verify) has found. All findings are
+    /// then rechecked, because an operator may have put their objects back.
     pub fn on_verified(&self, task: &BucketTask, losses: &[BucketError]) {
-        let Some(mut ledger) = self.ledger(task) else { return };
-        ledger.rechecks = Backoff::default();
-        ledger.wants_sweep |= !losses.is_empty() || !ledger.findings.is_empty();
+        let Some(mut inventory) = self.inventory(task) else { return };
+        inventory.rechecks = Backoff::default();
+        inventory.wants_sweep |= !losses.is_empty() || !inventory.findings.is_empty();
 
         for loss in losses {
             let (key, problem) = match loss {
@@ -81,32 +82,34 @@ impl<D: Disk> BucketKeeper<D> {
                 _ => continue,
             };
             if let Some((_, name)) = Name::of_key(key).filter(|(cluster, _)| *cluster == task.cluster) {
-                ledger.distrust(name, problem, task);
+                inventory.distrust(name, problem, task);
             }
         }
     }
 
-    async fn maybe_mend(&self, lane: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
+    async fn maybe_repair(&self, repairs: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
         let found = task.archive.findings.of(task.cluster).map(|(name, _)| name);
-        let wanted: BTreeSet<Name> = found.chain(lane.suspects.iter().copied()).collect();
-        lane.uploads.retain(|name| wanted.contains(name));
+        let wanted: BTreeSet<Name> = found.chain(repairs.suspects.iter().copied()).collect();
+        repairs.uploads.retain(|name| wanted.contains(name));
 
-        let next = wanted.into_iter().min_by_key(|name| lane.uploads.due_ms(name));
-        let Some(wanted) = next.filter(|name| lane.uploads.due_ms(name) <= time.steady_ms) else { return false };
-        lane.uploads.postpone(wanted, time.steady_ms, &self.settings, self.settings.sweep_ms);
+        let next = wanted.into_iter().min_by_key(|name| repairs.uploads.due_ms(name));
+        let Some(wanted) = next.filter(|name| repairs.uploads.due_ms(name) <= time.steady_ms) else { return false };
+        repairs.uploads.postpone(wanted, time.steady_ms, &self.settings, self.settings.sweep_ms);
 
-        // Another node may have been faster. A failed upload is repeated after its pause.
+        // Read the object first, because another node may have repaired it already. A failed upload
+        // is repeated after its pause.
         if let Some((name, bytes)) = self.local_copy(task, wanted)
             && read_object(store, task.cluster, name).await.is_err()
             && put_verified(store, name.key(task.cluster), bytes).await.is_err()
         {
             return false;
         }
-        lane.suspects.remove(&wanted);
+        repairs.suspects.remove(&wanted);
         true
     }
 
-    /// Builds an object from this node's verified data. The name differs only for a gap in the log.
+    /// Builds an object from this node's verified data. The returned name differs from `name` only
+    /// if `name` stands for a gap in the log.
     fn local_copy(&self, task: &MendTask, name: Name) -> Option<(Name, Bytes)> {
         match name {
             Name::Archive(id) => {
@@ -132,26 +135,26 @@ impl<D: Disk> BucketKeeper<D> {
         let Ok(bytes) = read_object(store, task.cluster, name).await else { return false };
 
         // A sweep may have found the object unneeded meanwhile. Nothing may rely on it then.
-        if let Some(mut ledger) = self.ledger(task).filter(|ledger| ledger.findings.contains_key(&name)) {
-            ledger.add(name, bytes.len() as u64);
+        if let Some(mut inventory) = self.inventory(task).filter(|inventory| inventory.findings.contains_key(&name)) {
+            inventory.add(name, bytes.len() as u64);
         }
         true
     }
 
     fn next_recheck(&self, task: &BucketTask, time: Time) -> Option<Name> {
-        let mut ledger = self.ledger(task)?;
+        let mut inventory = self.inventory(task)?;
         // A single part of a snapshot has no checksum.
         let checkable =
-            ledger.findings.iter().filter(|found| !matches!(found, (Name::Snapshot { .. }, Problem::Damaged)));
-        let name = checkable.map(|(name, _)| *name).min_by_key(|name| ledger.rechecks.due_ms(name))?;
-        if ledger.rechecks.due_ms(&name) > time.steady_ms {
+            inventory.findings.iter().filter(|found| !matches!(found, (Name::Snapshot { .. }, Problem::Damaged)));
+        let name = checkable.map(|(name, _)| *name).min_by_key(|name| inventory.rechecks.due_ms(name))?;
+        if inventory.rechecks.due_ms(&name) > time.steady_ms {
             return None;
         }
 
-        ledger.rechecks.postpone(name, time.steady_ms, &self.settings, self.settings.sweep_ms);
+        inventory.rechecks.postpone(name, time.steady_ms, &self.settings, self.settings.sweep_ms);
         if matches!(name, Name::Log(log) if log.is_gap()) {
             // Only a listing shows the name of an object that fills the gap.
-            ledger.wants_sweep = true;
+            inventory.wants_sweep = true;
             return None;
         }
         Some(name)
@@ -159,35 +162,35 @@ impl<D: Disk> BucketKeeper<D> {
 
     async fn maybe_scrub(
         &self,
-        lane: &mut MendLane,
+        repairs: &mut MendLane,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
     ) -> Result<bool, BucketError> {
-        if lane.due.is_empty() {
-            self.queue_due(lane, task, time);
+        if repairs.due.is_empty() {
+            self.queue_due(repairs, task, time);
         }
-        let Some(name) = lane.due.first().copied() else { return Ok(false) };
+        let Some(name) = repairs.due.first().copied() else { return Ok(false) };
 
-        if self.ledger(task).is_some_and(|ledger| ledger.objects.0.contains_key(&name))
+        if self.inventory(task).is_some_and(|inventory| inventory.objects.0.contains_key(&name))
             && let Err(problem) = inspect(store, task.cluster, async || self.check(store, task, name).await).await?
-            && let Some(mut ledger) = self.ledger(task)
+            && let Some(mut inventory) = self.inventory(task)
         {
-            ledger.distrust(name, problem, task);
+            inventory.distrust(name, problem, task);
         }
-        lane.due.remove(&name);
+        repairs.due.remove(&name);
         Ok(true)
     }
 
-    /// Queues the objects whose moments have passed since the last call.
-    fn queue_due(&self, lane: &mut MendLane, task: &BucketTask, time: Time) {
-        let Some(ledger) = self.ledger(task) else { return };
+    /// Queues the objects whose scrub times have passed since the last call.
+    fn queue_due(&self, repairs: &mut MendLane, task: &BucketTask, time: Time) {
+        let Some(inventory) = self.inventory(task) else { return };
         let period_ms = self.settings.scrub_ms.max(1);
         let step_ms = period_ms / SCRUB_STEPS;
 
         // A new leader repeats the steps that its predecessor may not have finished.
-        let from_ms = lane.scrubbed_ms.unwrap_or(time.wall_ms.saturating_sub(2 * step_ms)).min(time.wall_ms);
-        lane.scrubbed_ms = Some(from_ms);
+        let from_ms = repairs.scrubbed_ms.unwrap_or(time.wall_ms.saturating_sub(2 * step_ms)).min(time.wall_ms);
+        repairs.scrubbed_ms = Some(from_ms);
         if time.wall_ms - from_ms < step_ms {
             return;
         }
@@ -196,8 +199,8 @@ impl<D: Disk> BucketKeeper<D> {
             let moment_ms = xxh3_64(name.key(task.cluster).as_bytes()) % period_ms;
             (moment_ms + period_ms - from_ms % period_ms) % period_ms < time.wall_ms - from_ms
         };
-        lane.due.extend(ledger.objects.0.keys().filter(is_due));
-        lane.scrubbed_ms = Some(time.wall_ms);
+        repairs.due.extend(inventory.objects.0.keys().filter(is_due));
+        repairs.scrubbed_ms = Some(time.wall_ms);
     }
 
     /// Reads and verifies an object. The first part of a current snapshot stands for all its parts.
@@ -205,8 +208,10 @@ impl<D: Disk> BucketKeeper<D> {
         let meta = task.snapshots.iter().find(|meta| matches!(name, Name::Snapshot { id, .. } if id == meta.id));
         let Some(meta) = meta else { return read_object(store, task.cluster, name).await.map(drop) };
 
-        let parts =
-            self.ledger(task).map(|ledger| Listing(ledger.objects.siblings(name).collect())).unwrap_or_default();
+        let parts = self
+            .inventory(task)
+            .map(|inventory| Listing(inventory.objects.siblings(name).collect()))
+            .unwrap_or_default();
         if parts.parts_of(meta).is_some_and(|parts| parts[0] == name) {
             read_snapshot((store, task.cluster, &parts), meta, &mut |_| {}).await?;
         }

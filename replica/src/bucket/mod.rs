@@ -1,14 +1,16 @@
 //! The bucket: a continuous backup, and a home for the [archive](crate::archive)'s files.
 //!
 //! The leader's [`BucketKeeper`] uploads the committed log, the archive's files, named snapshots
-//! and bases, and sweeps. It reaches the bucket only through a [`Store`], so the simulator runs the
-//! same code as the daemon. Invariants:
+//! and backup manifests (*bases*). Its *sweeps* delete the objects that are no longer needed. The
+//! uploader reaches the bucket only through a [`Store`], so the simulator runs the same code as the
+//! daemon. Invariants:
 //!
 //! - A [`Name`] determines its content, and only committed data is uploaded. So a deposed leader's
 //!   late write is harmless.
-//! - An object counts only after it was read back, and while no [finding](Findings) names it.
-//! - A cluster writes and deletes only in its own folder, and only while the names there fit its
-//!   own log.
+//! - The leader relies on an object only after reading it back, and while no [finding](Findings)
+//!   names it.
+//! - A cluster writes and deletes only in its own folder, and only while the object names there are
+//!   consistent with its own log.
 //! - An object outlives every base that needs it by at least [`Settings::grace_ms`].
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/bucket.md`.

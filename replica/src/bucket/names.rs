@@ -40,12 +40,12 @@ impl LogName {
     }
 }
 
-/// The name of a base, from which every moment after one entry can be restored.
+/// The name of a base, a backup manifest for restoring to any point from one log entry on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BaseName {
-    /// The index of that entry.
+    /// The index of the earliest entry to which the base can restore.
     pub index: u64,
-    /// Its timestamp.
+    /// The timestamp of the entry `index`.
     pub timestamp_ms: u64,
     /// The index of the base's checkpoint, after which it needs the log; 0 if it has none.
     pub checkpoint: u64,
@@ -92,8 +92,11 @@ impl Name {
     #[must_use]
     pub fn of_key(key: &str) -> Option<(u128, Name)> {
         let (cluster, rest) = key.split_once('/')?;
-        let (cluster, (kind, numbers)) = (u128::from_str_radix(cluster, 16).ok()?, rest.split_once('/')?);
-        let numbers: Vec<u64> = numbers.split('-').map(|it| u64::from_str_radix(it, 16).ok()).collect::<Option<_>>()?;
+        let cluster = u128::from_str_radix(cluster, 16).ok()?;
+        let (kind, numbers) = rest.split_once('/')?;
+        let numbers: Vec<u64> =
+            numbers.split('-').map(|hex| u64::from_str_radix(hex, 16).ok()).collect::<Option<_>>()?;
+
         let name = match (kind, &numbers[..]) {
             ("archive", &[serial, crc]) => Name::Archive(FileId { serial, crc: crc.try_into().ok()? }),
             ("base", &[index, timestamp_ms, checkpoint, digest]) => {

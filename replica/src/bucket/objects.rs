@@ -20,9 +20,9 @@ const LOG_HEAD: &[u8] = b"GRVNLOGS\x01\0\0\0";
 const BASE_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
 /// Entries are compressed in blocks of up to this size, or singly if they are larger.
 const BLOCK_BYTES: usize = 1 << 20;
-/// A log object ends with the block that takes its entries to this size.
+/// A log object is full once its entries reach this size.
 pub(super) const LOG_OBJECT_BYTES: u64 = 128 << 20;
-/// A log object also ends with the block that takes it to this size after compression.
+/// A log object is also full once it reaches this size after compression.
 const LOG_STORED_BYTES: usize = 64 << 20;
 
 /// A backup manifest. A restore needs it and the log objects after its checkpoint.
@@ -53,13 +53,26 @@ impl BaseCheckpoint {
     }
 }
 
-type StoredBase = (u64, Option<BaseCheckpoint>, Vec<u64>, Vec<u8>);
+/// The stored form of a [`Base`]. The field order is part of the format.
+#[derive(Serialize, Deserialize)]
+struct StoredBase {
+    next_offset: u64,
+    checkpoint: Option<BaseCheckpoint>,
+    snapshots: Vec<u64>,
+    /// The file list, encoded as an [`ArchiveCommand::Set`].
+    list: Vec<u8>,
+}
 
 impl Base {
     /// Encodes the base, and sets the digest in its name.
     pub(super) fn seal(&mut self) -> Bytes {
         let list = encode_command(&ArchiveCommand::Set(self.list.clone()));
-        let stored = (self.next_offset, self.checkpoint, &self.snapshots, list);
+        let stored = StoredBase {
+            next_offset: self.next_offset,
+            checkpoint: self.checkpoint,
+            snapshots: self.snapshots.clone(),
+            list,
+        };
         let bytes = [BASE_HEAD, &wire::encode::<BASE_BYTES_MAX>(&stored).expect("the list is bounded")].concat();
         self.name.digest = xxh3_64(&bytes);
         bytes.into()
@@ -67,7 +80,7 @@ impl Base {
 
     fn decode(name: BaseName, bytes: &[u8]) -> Option<Base> {
         let stored = bytes.strip_prefix(BASE_HEAD).filter(|_| xxh3_64(bytes) == name.digest)?;
-        let (next_offset, checkpoint, snapshots, list) = wire::decode::<BASE_BYTES_MAX, StoredBase>(stored).ok()?;
+        let StoredBase { next_offset, checkpoint, snapshots, list } = wire::decode::<BASE_BYTES_MAX, _>(stored).ok()?;
         let (ArchiveCommand::Set(list), _) = decode_command(&list)? else { return None };
         list.is_valid().then_some(Base { name, next_offset, checkpoint, snapshots, list })
     }
@@ -97,16 +110,25 @@ impl Base {
 /// Builds the log object that begins with the entry `first`, and ends with `last` or when it is
 /// full. `Err` has the index of an entry that cannot be read.
 pub(super) fn build_log(log: &LogReader, first: u64, last: u64) -> Result<(LogName, Bytes), u64> {
-    let (mut name, mut out, mut raw_bytes) = (LogName { first, last: first - 1, chain: 0 }, LOG_HEAD.to_vec(), 0);
+    let mut name = LogName { first, last: first - 1, chain: 0 };
+    let mut out = LOG_HEAD.to_vec();
+    let mut raw_bytes = 0;
     while name.last < last && raw_bytes < LOG_OBJECT_BYTES && out.len() < LOG_STORED_BYTES {
-        let (frames, mut raw) = (log.frames(name.last + 1, last, BLOCK_BYTES).unwrap_or_default(), Vec::new());
+        let frames = log.frames(name.last + 1, last, BLOCK_BYTES).unwrap_or_default();
+        let mut raw = Vec::new();
         for frame in &frames {
             frame.verify(None).map_err(|_| frame.header().index)?;
             raw.extend_from_slice(frame.head());
-            frame.body().chunks().iter().for_each(|chunk| raw.extend_from_slice(chunk));
+            for chunk in frame.body().chunks() {
+                raw.extend_from_slice(chunk);
+            }
         }
+
         let end = frames.last().ok_or(name.last + 1)?.header();
-        (name.last, name.chain, raw_bytes) = (end.index, end.chain.0, raw_bytes + raw.len() as u64);
+        name.last = end.index;
+        name.chain = end.chain.0;
+        raw_bytes += raw.len() as u64;
+
         let (extent, block) = Extent::compress(&raw);
         put_numbers(&mut out, extent.numbers(), [0; 4]);
         out.extend(block);
@@ -115,7 +137,8 @@ pub(super) fn build_log(log: &LogReader, first: u64, last: u64) -> Result<(LogNa
 }
 
 fn decode_log(name: LogName, bytes: &[u8]) -> Option<Vec<Frame>> {
-    let (mut from, mut frames) = (Fields::new(bytes.strip_prefix(LOG_HEAD)?), Vec::<Frame>::new());
+    let mut from = Fields::new(bytes.strip_prefix(LOG_HEAD)?);
+    let mut frames = Vec::<Frame>::new();
     while !from.rest().is_empty() {
         let extent = Extent::of(read_numbers(&mut from, [0; 4])?);
         let mut raw = extent.decompress(from.bytes(usize::try_from(extent.range().end).ok()?)?)?;
@@ -126,7 +149,9 @@ fn decode_log(name: LogName, bytes: &[u8]) -> Option<Vec<Frame>> {
             raw = raw.slice(len..);
         }
     }
-    let (first, last) = (frames.first()?.header(), frames.last()?.header());
+
+    let first = frames.first()?.header();
+    let last = frames.last()?.header();
     (LogName { first: first.index, last: last.index, chain: last.chain.0 } == name).then_some(frames)
 }
 

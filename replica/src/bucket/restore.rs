@@ -29,10 +29,12 @@ impl Listing {
         self.bases().into_iter().rev().filter(|base| runs.reach(base)).collect()
     }
 
-    /// The files of `base`, with `cluster` as the home of those that it has copied since.
+    /// The files of `base`, with `cluster` as the home of each inherited file that `cluster` has
+    /// copied since the base was written.
     ///
     /// # Errors
-    /// [`BucketError::Missing`]: this listing of that cluster lacks an object of the base.
+    /// [`BucketError::Missing`]: this listing, which must be of `cluster`, lacks an object of the
+    /// base.
     pub fn files_of(&self, base: &Base, cluster: u128) -> Result<FileList, BucketError> {
         if let Some(name) = self.lacks(base, cluster).next() {
             return Err(BucketError::Missing(name.key(cluster)));
@@ -81,7 +83,8 @@ impl<'a> LogWalk<'a> {
     /// [`BucketError::Missing`] or [`BucketError::Damaged`] if the log goes on, but no intact
     /// object has the next entry.
     pub async fn next(&mut self, at: &LogBase) -> Result<Vec<Frame>, BucketError> {
-        let (next, mut failure) = (at.index + 1, None);
+        let next = at.index + 1;
+        let mut failure = None;
         // An overlapping object may stand in for a refused one.
         let mut refusal = None;
         while let Some((name, _)) = self.left.front().copied().filter(|(name, _)| name.first <= next) {
@@ -90,6 +93,7 @@ impl<'a> LogWalk<'a> {
             }
             self.left.pop_front();
             let Some(bytes) = self.fetched.remove(&name).filter(|_| name.last >= next) else { continue };
+
             match bytes.and_then(|bytes| log_in(self.cluster, name, &bytes)) {
                 Ok(mut frames) => {
                     frames.retain(|frame| frame.header().index >= next);
@@ -109,13 +113,15 @@ impl<'a> LogWalk<'a> {
     }
 
     async fn fetch_ahead(&mut self) {
-        let (store, mut requests, mut bytes) = (self.store, Vec::new(), 0);
+        let mut requests = Vec::new();
+        let mut bytes = 0;
         for (name, size) in self.left.iter().take(AHEAD_MAX) {
             if bytes < AHEAD_BYTES {
-                requests.push((*name, store.get(Name::Log(*name).key(self.cluster))));
+                requests.push((*name, self.store.get(Name::Log(*name).key(self.cluster))));
             }
             bytes += size;
         }
+
         std::future::poll_fn(|context| {
             requests.retain_mut(|(name, request)| {
                 let Poll::Ready(result) = request.as_mut().poll(context) else { return true };
@@ -153,7 +159,7 @@ pub async fn read_snapshot(
 pub struct Verified {
     /// Number of objects in the cluster's folder.
     pub objects: u64,
-    /// Their total size.
+    /// Total size of the objects.
     pub bytes: u64,
     /// The objects that are needed, but missing or damaged.
     pub losses: Vec<BucketError>,
@@ -195,8 +201,11 @@ pub async fn verify_without(
     let mut found = Verified { objects: listing.0.len() as u64, bytes: listing.0.values().sum(), losses: Vec::new() };
     listing.0.retain(|name, _| !unneeded.contains(name));
 
-    let (bases, runs) = (listing.bases(), listing.runs());
-    let (mut files, mut snapshots, mut state) = (BTreeSet::new(), BTreeSet::new(), None::<ReplayedState>);
+    let bases = listing.bases();
+    let runs = listing.runs();
+    let mut files = BTreeSet::new();
+    let mut snapshots = BTreeSet::new();
+    let mut state = None::<ReplayedState>;
     for (at, name) in bases.iter().enumerate() {
         let Some(base) = found.check(Base::read(store, cluster, *name).await)? else { continue };
         let Some(checkpoint) = found.check(base.read_checkpoint(store, cluster).await)? else { continue };
@@ -204,7 +213,8 @@ pub async fn verify_without(
             state = ReplayedState::new(checkpoint.as_ref()).ok();
         }
         let Some(state) = &mut state else { continue };
-        // A gap after a base is an outage, if another base follows.
+
+        // A gap in the log between two bases counts as an outage of the uploads, not as a loss.
         let until = bases.get(at + 1).map_or(u64::MAX, |next| runs.end(name.checkpoint).clamp(name.index, next.index));
         let mut walk = LogWalk::new(store, cluster, &listing);
         while state.at().index < until {
@@ -216,15 +226,19 @@ pub async fn verify_without(
         if state.at().index < name.index && found.losses.is_empty() {
             found.losses.push(BucketError::Missing(log_keys(cluster, state.at().index + 1)));
         }
+
         let current = (until == u64::MAX).then(|| state.archive());
         for list in std::iter::once(&base.list).chain(current) {
             for file in &list.files {
                 let home = list.home_of(file).map(|home| if listing.has_file(file) { cluster } else { home });
-                if let Some(home) = home.filter(|_| files.insert(file.id)) {
+                if let Some(home) = home
+                    && files.insert(file.id)
+                {
                     found.check(read_file(store, home, file).await)?;
                 }
             }
         }
+
         for (_, meta) in state.snapshots() {
             if listing.parts_of(&meta).is_some() && snapshots.insert(meta.id) {
                 found.check(read_snapshot((store, cluster, &listing), &meta, &mut |_| {}).await)?;

@@ -1,4 +1,4 @@
-//! The keeper's and the restore's access to a bucket.
+//! The uploader's and the restore's access to a bucket.
 
 use std::pin::Pin;
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 /// The result of a request to a [`Store`].
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + 'a>>;
 
-/// A bucket. Keys are relative to its prefix. A request that fails may take effect all the same,
-/// also later.
+/// A bucket. Keys are relative to its prefix. A request that fails may still take effect, even
+/// after the failure.
 pub trait Store {
     /// Writes an object, in place of any with that key.
     fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()>;
@@ -34,7 +34,7 @@ pub enum BucketError {
     /// The content of the object with this key does not match its name.
     #[error("the object {0} is damaged")]
     Damaged(String),
-    /// The object with this key does not fit this cluster's log.
+    /// The object with this key is inconsistent with this cluster's log.
     #[error(
         "the object {0} is not from this cluster's log, so nothing is written or deleted; a copy of a data directory runs with the same cluster id, or this is the copy"
     )]

@@ -1,4 +1,4 @@
-//! Compares the bucket with the leader's log, and deletes what nothing needs.
+//! Compares the bucket with the leader's log, and deletes the objects that are no longer needed.
 //!
 //! | object | is needed |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! the log are needed. An incomplete base is not needed if the log leads from an earlier complete
 //! base to a later one. A base is incomplete if a finding names any of its objects.
 //!
-//! Every base in the listing counts, also one that is about to be deleted. An object is deleted
-//! when it was unneeded in all sweeps for [`Settings::grace_ms`].
+//! Every listed base keeps its objects, even a base that is about to be deleted. An object is
+//! deleted when it was unneeded in all sweeps for [`Settings::grace_ms`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,7 +21,7 @@ use graven_wal::Disk;
 
 use super::files::FilesLane;
 use super::findings::{Problem, inspect};
-use super::keeper::{BucketKeeper, Ledger, Settings, Time};
+use super::keeper::{BucketKeeper, Inventory, Settings, Time};
 use super::listing::{Listing, Runs};
 use super::names::{BaseName, LogName, Name};
 use super::objects::{Base, read_log};
@@ -43,34 +43,34 @@ pub(super) struct Sweeps {
     listed_ms: u64,
     /// When the next listing is due.
     next_ms: u64,
-    /// A listing from this time on leads to a sweep. An earlier one only updates the ledger.
+    /// A listing from this time on leads to a sweep. An earlier one only updates the inventory.
     next_sweep_ms: u64,
     /// Number of listings since the last sweep.
     retries: u32,
     /// A listing that the next round evaluates, against a state that is newer than the listing.
     listing: Option<Listing>,
-    /// An object that does not fit this cluster's log.
+    /// An object that is inconsistent with this cluster's log.
     pub(super) foreign: Option<Name>,
     /// A log object that contradicts a committed entry. Remembered, because the entry may be
     /// deleted.
     contradiction: Option<Name>,
-    /// The unneeded objects, each with the time of the sweep that first found it so.
+    /// The unneeded objects, each with the time of the sweep that first found it unneeded.
     unneeded: BTreeMap<Name, u64>,
     /// The bases whose times are far ahead of this node's clock, each with the time of the sweep
     /// that first found it. The log's time stands still after a wrong clock was corrected, so these
     /// bases age by the node's running time.
     ahead: BTreeMap<Name, u64>,
-    /// The objects to delete.
-    doomed: VecDeque<Name>,
+    to_delete: VecDeque<Name>,
 }
 
 impl FilesLane {
-    /// A lane that continues the grace periods of an earlier process; see [`FilesLane::unneeded`].
+    /// Creates a state that continues the grace periods of an earlier process; see
+    /// [`FilesLane::unneeded`].
     #[must_use]
     pub fn resuming(unneeded: BTreeMap<Name, u64>) -> FilesLane {
-        let mut lane = FilesLane::default();
-        lane.sweeps.unneeded = unneeded;
-        lane
+        let mut uploads = FilesLane::default();
+        uploads.sweeps.unneeded = unneeded;
+        uploads
     }
 
     /// Continues the ages that an earlier process has counted; see [`FilesLane::ahead`].
@@ -78,8 +78,8 @@ impl FilesLane {
         self.sweeps.ahead = ahead;
     }
 
-    /// The bases whose times are far ahead of the clock, each with the [`Time::steady_ms`] since
-    /// which it is known.
+    /// The bases whose times are far ahead of the clock, each with the [`Time::steady_ms`] at which
+    /// a sweep first saw it.
     #[must_use]
     pub fn ahead(&self) -> &BTreeMap<Name, u64> {
         &self.sweeps.ahead
@@ -102,7 +102,8 @@ impl Sweeps {
         }
     }
 
-    /// For how long `base` is known, if its own time says nothing about its age.
+    /// The time since a sweep first saw `base`. `None` unless the base's timestamp was far ahead of
+    /// the clock, and so says nothing about its age.
     pub(super) fn counted_age_ms(&self, base: BaseName, time: Time) -> Option<u64> {
         self.ahead.get(&Name::Base(base)).map(|since_ms| time.steady_ms.saturating_sub(*since_ms))
     }
@@ -127,9 +128,10 @@ impl Sweeps {
 
     fn mark(&mut self, unneeded: impl Iterator<Item = Name>, now_ms: u64, grace_ms: u64) {
         self.unneeded = unneeded.map(|name| (name, self.unneeded.get(&name).copied().unwrap_or(now_ms))).collect();
-        // The listing may be much older than `now_ms`, and knows no base that was written since.
+        // Compare with the time of the listing, which may be long before `now_ms`. A base that was
+        // written since then may need the object.
         let is_due = |since_ms: u64| since_ms + grace_ms.max(1) <= self.listed_ms;
-        self.doomed = self.unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(name, _)| *name).collect();
+        self.to_delete = self.unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(name, _)| *name).collect();
     }
 }
 
@@ -157,13 +159,21 @@ impl Needs {
     /// interval, and that a replay from the previous base reaches without a gap.
     fn surplus(&self, runs: &Runs, interval_ms: u64) -> BTreeSet<BaseName> {
         let interval = |base: BaseName| base.timestamp_ms / interval_ms.max(1);
-        let is_surplus =
-            |it: &&[BaseName]| interval(it[0]) == interval(it[2]) && runs.end(it[0].checkpoint) >= it[1].index;
-        let surplus = self.complete.windows(3).filter(is_surplus).map(|it| it[1]);
-        surplus.filter(|base| !self.counted_ages_ms.contains_key(base)).collect()
+        let mut surplus = BTreeSet::new();
+        for window in self.complete.windows(3) {
+            if let [previous, base, next] = *window
+                && interval(previous) == interval(next)
+                && runs.end(previous.checkpoint) >= base.index
+                && !self.counted_ages_ms.contains_key(&base)
+            {
+                surplus.insert(base);
+            }
+        }
+        surplus
     }
 
-    /// Whether `base` is incomplete, and the complete bases around it restore all its moments.
+    /// Whether `base` is incomplete, and the complete bases around it can restore every point in
+    /// time that it covers.
     fn is_bridged(&self, base: &BaseName, runs: &Runs) -> bool {
         let Err(at @ 1..) = self.complete.binary_search(base) else { return false };
         self.complete.get(at).is_some_and(|later| runs.end(self.complete[at - 1].checkpoint) >= later.index)
@@ -204,56 +214,78 @@ impl Needs {
 }
 
 impl<D: Disk> BucketKeeper<D> {
-    /// Lists the bucket if due, or evaluates the last round's listing. Returns whether it did.
-    pub(super) async fn survey(
+    /// Lists the bucket if due, or evaluates the last round's listing. Returns whether it did
+    /// either.
+    pub(super) async fn list_or_evaluate(
         &self,
-        lane: &mut FilesLane,
+        uploads: &mut FilesLane,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
     ) -> Result<bool, BucketError> {
-        if let Some(listing) = lane.sweeps.listing.take() {
-            lane.sweeps.foreign = self.foreign_in(&listing, &mut lane.sweeps, task);
-            if lane.sweeps.foreign.is_some() {
-                if let Some(mut shared) = self.shared(task) {
-                    (shared.ledger, shared.progress.recovery_point_ms) = (None, None);
-                }
-                (lane.sweeps.unneeded, lane.sweeps.doomed, lane.sweeps.next_sweep_ms) = Default::default();
-                lane.sweeps.next_ms = time.steady_ms + RETRY_INTERVALS * self.settings.every_ms;
-            } else {
-                lane.lasting = None;
-                self.update_ledger(&listing, store, task).await?;
-                lane.sweeps.retries += 1;
-                if lane.sweeps.listed_ms >= lane.sweeps.next_sweep_ms {
-                    self.sweep(lane, &listing, store, task, time).await?;
-                    (lane.sweeps.next_sweep_ms, lane.sweeps.retries) = (time.steady_ms + self.settings.sweep_ms, 0);
-                }
-                lane.sweeps.next_ms = lane.sweeps.next_sweep_ms;
-            }
+        if let Some(listing) = uploads.sweeps.listing.take() {
+            self.evaluate(uploads, &listing, store, task, time).await?;
             return Ok(true);
         }
+
         if self.shared(task).is_some_and(|shared| shared.failures >= FAILURES_MAX) {
-            lane.sweeps.hasten(time, &self.settings);
+            uploads.sweeps.hasten(time, &self.settings);
         }
-        if let Some(mut ledger) = self.ledger(task).filter(|ledger| ledger.wants_sweep) {
-            ledger.wants_sweep = false;
-            lane.retry_uploads();
-            lane.sweeps.next_ms = 0;
-            lane.sweeps.next_sweep_ms = 0;
+        if let Some(mut inventory) = self.inventory(task).filter(|inventory| inventory.wants_sweep) {
+            inventory.wants_sweep = false;
+            uploads.retry_uploads();
+            uploads.sweeps.next_ms = 0;
+            uploads.sweeps.next_sweep_ms = 0;
         }
-        if time.steady_ms < lane.sweeps.next_ms {
+        if time.steady_ms < uploads.sweeps.next_ms {
             return Ok(false);
         }
-        if let Some(mut ledger) = self.ledger(task) {
-            lane.sweeps.doomed.retain(|name| !ledger.fresh.contains(name));
-            ledger.fresh.clear();
+
+        if let Some(mut inventory) = self.inventory(task) {
+            uploads.sweeps.to_delete.retain(|name| !inventory.fresh.contains(name));
+            inventory.fresh.clear();
         }
-        lane.sweeps.listing = Some(Listing::read(store, task.cluster).await?);
-        lane.sweeps.listed_ms = time.steady_ms;
+        uploads.sweeps.listing = Some(Listing::read(store, task.cluster).await?);
+        uploads.sweeps.listed_ms = time.steady_ms;
         Ok(true)
     }
 
-    /// An object that no node of this log can have written before `task`.
+    /// Checks that `listing` is consistent with the log, updates the inventory, and sweeps if due.
+    async fn evaluate(
+        &self,
+        uploads: &mut FilesLane,
+        listing: &Listing,
+        store: &dyn Store,
+        task: &BucketTask,
+        time: Time,
+    ) -> Result<(), BucketError> {
+        uploads.sweeps.foreign = self.foreign_in(listing, &mut uploads.sweeps, task);
+        if uploads.sweeps.foreign.is_some() {
+            if let Some(mut shared) = self.shared(task) {
+                shared.inventory = None;
+                shared.progress.recovery_point_ms = None;
+            }
+            uploads.sweeps.unneeded.clear();
+            uploads.sweeps.to_delete.clear();
+            uploads.sweeps.next_sweep_ms = 0;
+            uploads.sweeps.next_ms = time.steady_ms + RETRY_INTERVALS * self.settings.every_ms;
+            return Ok(());
+        }
+
+        uploads.lasting = None;
+        self.update_inventory(listing, store, task).await?;
+        uploads.sweeps.retries += 1;
+
+        if uploads.sweeps.listed_ms >= uploads.sweeps.next_sweep_ms {
+            self.sweep(uploads, listing, store, task, time).await?;
+            uploads.sweeps.next_sweep_ms = time.steady_ms + self.settings.sweep_ms;
+            uploads.sweeps.retries = 0;
+        }
+        uploads.sweeps.next_ms = uploads.sweeps.next_sweep_ms;
+        Ok(())
+    }
+
+    /// Finds an object that no node with this log can have written before `task` was created.
     fn foreign_in(&self, listing: &Listing, sweeps: &mut Sweeps, task: &BucketTask) -> Option<Name> {
         let base = self.log.base();
         let contradicts = |log: &LogName| match log.last {
@@ -263,23 +295,29 @@ impl<D: Disk> BucketKeeper<D> {
         };
         sweeps.contradiction = sweeps.contradiction.filter(|name| listing.0.contains_key(name));
         sweeps.contradiction = sweeps.contradiction.or_else(|| listing.logs().find(contradicts).map(Name::Log));
+
         let ahead = listing.logs().find(|log| log.last > task.commit).map(Name::Log);
         let unclaimed = listing.bases().into_iter().find(|base| task.archive.claims.excludes(base)).map(Name::Base);
         sweeps.contradiction.or(ahead).or(unclaimed)
     }
 
-    /// Removes lost objects from the ledger, so that they are uploaded again. Creates it after an
-    /// election.
-    async fn update_ledger(&self, listing: &Listing, store: &dyn Store, task: &BucketTask) -> Result<(), BucketError> {
-        if self.ledger(task).is_none() {
-            let ledger = first_ledger(listing.clone(), store, task).await?;
+    /// Removes lost objects from the inventory, so that they are uploaded again. Creates the
+    /// inventory after an election.
+    async fn update_inventory(
+        &self,
+        listing: &Listing,
+        store: &dyn Store,
+        task: &BucketTask,
+    ) -> Result<(), BucketError> {
+        if self.inventory(task).is_none() {
+            let inventory = first_inventory(listing.clone(), store, task).await?;
             if let Some(mut shared) = self.shared(task) {
-                shared.ledger = Some(ledger);
+                shared.inventory = Some(inventory);
             }
         }
-        if let Some(mut ledger) = self.ledger(task) {
-            // Objects of other leaders are not added, because nobody may have read them back.
-            let Ledger { objects, runs, fresh, findings, .. } = &mut *ledger;
+        if let Some(mut inventory) = self.inventory(task) {
+            // Objects of other leaders are not added, because they may never have been read back.
+            let Inventory { objects, runs, fresh, findings, .. } = &mut *inventory;
             let problem = |name: &Name| if listing.0.contains_key(name) { Problem::Damaged } else { Problem::Missing };
             objects.0.retain(|name, bytes| {
                 let is_there = listing.0.get(name) == Some(bytes) || fresh.contains(name);
@@ -290,98 +328,99 @@ impl<D: Disk> BucketKeeper<D> {
             });
             *runs = objects.runs();
 
-            for name in ledger.objects.lacks_files(task.archive.list(), task.cluster).collect::<Vec<_>>() {
-                ledger.report(name, problem(&name));
+            for name in inventory.objects.lacks_files(task.archive.list(), task.cluster).collect::<Vec<_>>() {
+                inventory.report(name, problem(&name));
             }
             // An object that may fill a gap counts as missing until it is rechecked.
             for log in listing.logs() {
-                if !ledger.objects.0.contains_key(&Name::Log(log)) && ledger.has_finding_in(log) {
-                    ledger.report(Name::Log(log), Problem::Missing);
+                if !inventory.objects.0.contains_key(&Name::Log(log)) && inventory.has_finding_in(log) {
+                    inventory.report(Name::Log(log), Problem::Missing);
                 }
             }
-            ledger.review(task);
+            inventory.review(task);
         }
         Ok(())
     }
 
     async fn sweep(
         &self,
-        lane: &mut FilesLane,
+        uploads: &mut FilesLane,
         listing: &Listing,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
     ) -> Result<(), BucketError> {
         let mut sound = listing.clone();
-        if let Some(ledger) = self.ledger(task) {
-            sound.0.retain(|name, _| !ledger.findings.contains_key(name));
+        if let Some(inventory) = self.inventory(task) {
+            sound.0.retain(|name, _| !inventory.findings.contains_key(name));
         }
         let runs = sound.runs();
         let ReadBases { mut needs, newest, found, gaps } = read_bases(store, task.cluster, listing, &sound).await?;
         needs.add_current(task);
-        if let Some(planned) = lane.planned() {
+        if let Some(planned) = uploads.planned() {
             needs.add(planned);
         }
 
-        lane.sweeps.note_ahead(listing, time, &self.settings);
-        let counted = |base: &BaseName| Some((*base, lane.sweeps.counted_age_ms(*base, time)?));
+        uploads.sweeps.note_ahead(listing, time, &self.settings);
+        let counted = |base: &BaseName| Some((*base, uploads.sweeps.counted_age_ms(*base, time)?));
         needs.counted_ages_ms = needs.complete.iter().filter_map(counted).collect();
 
-        let Some(mut ledger) = self.ledger(task) else { return Ok(()) };
-        ledger.findings.retain(|name, _| !matches!(name, Name::Log(log) if log.is_gap()));
+        let Some(mut inventory) = self.inventory(task) else { return Ok(()) };
+        inventory.findings.retain(|name, _| !matches!(name, Name::Log(log) if log.is_gap()));
         for (name, problem) in found {
-            if !ledger.fresh.contains(&name) {
-                ledger.report(name, problem);
+            if !inventory.fresh.contains(&name) {
+                inventory.report(name, problem);
             }
         }
         for gap in gaps {
-            if !ledger.has_finding_in(gap) {
-                ledger.report(Name::Log(gap), Problem::Missing);
+            if !inventory.has_finding_in(gap) {
+                inventory.report(Name::Log(gap), Problem::Missing);
             }
         }
 
         // A missing object expires like a listed one. An operator may put a missing base back.
         let mut known = listing.clone();
-        known.0.extend(ledger.findings.keys().map(|name| (*name, 0)));
+        known.0.extend(inventory.findings.keys().map(|name| (*name, 0)));
         needs.is_uncertain |= known.bases() != listing.bases();
         let mut unneeded = needs.unneeded(&known, &runs, task, time, &self.settings);
 
         // The next base may begin earlier than all others, if this node's log is longer.
-        let begins = lane.planned().map_or(u64::MAX, |base| base.name.checkpoint).min(ledger.anchor(&self.log, task));
+        let begins =
+            uploads.planned().map_or(u64::MAX, |base| base.name.checkpoint).min(inventory.anchor(&self.log, task));
         unneeded.retain(|name| !matches!(name, Name::Log(log) if log.last > begins));
         assert_spared(newest.as_ref(), &unneeded);
 
         // Nothing may come to rely on an object that this or another leader is about to delete.
         for name in &unneeded {
-            ledger.objects.0.remove(name);
-            ledger.findings.remove(name);
+            inventory.objects.0.remove(name);
+            inventory.findings.remove(name);
         }
-        ledger.unneeded_bases = unneeded.iter().copied().filter(|name| matches!(name, Name::Base(_))).collect();
-        ledger.findings.retain(|name, _| match name {
+        inventory.unneeded_bases = unneeded.iter().copied().filter(|name| matches!(name, Name::Base(_))).collect();
+        inventory.findings.retain(|name, _| match name {
             Name::Archive(_) | Name::Checkpoint { .. } => needs.is_uncertain || needs.named.contains(name),
             _ => true,
         });
-        ledger.runs = ledger.objects.runs();
-        ledger.review(task);
+        inventory.runs = inventory.objects.runs();
+        inventory.review(task);
 
         unneeded.retain(|name| listing.0.contains_key(name));
-        lane.sweeps.mark(unneeded.into_iter(), time.steady_ms, self.settings.grace_ms);
+        uploads.sweeps.mark(unneeded.into_iter(), time.steady_ms, self.settings.grace_ms);
         Ok(())
     }
 
     /// Deletes some objects whose grace period has expired. Returns whether there were any.
     pub(super) async fn delete_some(
         &self,
-        lane: &mut FilesLane,
+        uploads: &mut FilesLane,
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
-        let sweeps = &mut lane.sweeps;
-        let count = sweeps.doomed.len().min(DELETES_MAX);
+        let sweeps = &mut uploads.sweeps;
+        let count = sweeps.to_delete.len().min(DELETES_MAX);
         for _ in 0..count {
-            let Some(name) = sweeps.doomed.pop_front() else { break };
+            let Some(name) = sweeps.to_delete.pop_front() else { break };
             // An object that this leader has written again since the listing is needed again.
-            if self.ledger(task).is_none_or(|ledger| ledger.fresh.contains(&name)) {
+            if self.inventory(task).is_none_or(|inventory| inventory.fresh.contains(&name)) {
                 continue;
             }
 
@@ -390,7 +429,7 @@ impl<D: Disk> BucketKeeper<D> {
             assert!(grace_ends_ms <= sweeps.listed_ms, "{name:?} is in its grace period");
 
             if let Err(cause) = store.delete(name.key(task.cluster)).await {
-                sweeps.doomed.push_back(name);
+                sweeps.to_delete.push_back(name);
                 return Err(cause);
             }
         }
@@ -460,9 +499,9 @@ async fn read_bases(
     Ok(read)
 }
 
-/// The ledger of a new leader. The last objects of earlier leaders may not have been read back, so
-/// this reads each log object that no other continues.
-async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask) -> Result<Ledger, BucketError> {
+/// The inventory of a new leader. The last objects of earlier leaders may not have been read back,
+/// so each log object without a successor is verified here.
+async fn first_inventory(mut objects: Listing, store: &dyn Store, task: &BucketTask) -> Result<Inventory, BucketError> {
     let mut findings: BTreeMap<Name, Problem> = task.archive.findings.of(task.cluster).collect();
     objects.0.retain(|name, _| !findings.contains_key(name));
 
@@ -480,7 +519,8 @@ async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask
         }
     }
 
-    let found_snapshots = task.snapshots.iter().filter(|it| objects.parts_of(it).is_some()).map(|it| it.id).collect();
+    let found_snapshots =
+        task.snapshots.iter().filter(|meta| objects.parts_of(meta).is_some()).map(|meta| meta.id).collect();
     // The parts of a snapshot are uploaded in order. The last one that exists is uploaded again.
     for meta in &task.snapshots {
         let last = objects.0.keys().rfind(|name| matches!(name, Name::Snapshot { id, .. } if *id == meta.id));
@@ -488,7 +528,9 @@ async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask
             objects.0.remove(&last);
         }
     }
-    let (runs, mut newest) = (objects.runs(), None);
+
+    let runs = objects.runs();
+    let mut newest = None;
     for name in objects.bases().into_iter().rev().filter(|base| runs.reach(base)) {
         match inspect(store, task.cluster, async || Base::read(store, task.cluster, name).await).await? {
             Ok(base) => {
@@ -501,5 +543,5 @@ async fn first_ledger(mut objects: Listing, store: &dyn Store, task: &BucketTask
             }
         }
     }
-    Ok(Ledger { objects, runs, newest, findings, found_snapshots, ..Ledger::default() })
+    Ok(Inventory { objects, runs, newest, findings, found_snapshots, ..Inventory::default() })
 }

@@ -1,5 +1,5 @@
-//! The replicated part: which archive files are in the bucket, which bases are this cluster's, and
-//! the findings. All are stored in the [archive's table](crate::archive::table).
+//! The bucket's replicated state: which archive files are in the bucket, which bases are this
+//! cluster's, and the findings. All are stored in the [archive's table](crate::archive::table).
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +13,8 @@ const CLAIMS_MAX: usize = 16;
 /// A change that needs [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketCommand {
-    /// The files were read back from the folder of the cluster with this id. Ignores those that are
-    /// not listed.
+    /// The files were read back from the folder of the cluster with this id. Files that are not
+    /// listed are ignored.
     Uploaded(u128, Vec<FileId>),
     /// The leader is about to write this base.
     Claim(BaseName),
@@ -48,15 +48,16 @@ impl Claims {
         self.newest.contains(base)
     }
 
-    /// Whether no leader has announced `base`, as far as this table reaches.
+    /// Whether `base` is known to be unannounced. Always false for a base that is so old that its
+    /// claim may have been forgotten.
     pub(super) fn excludes(&self, base: &BaseName) -> bool {
         base.index > self.forgotten && !self.contains(base)
     }
 }
 
 impl FileList {
-    /// The id of the cluster in whose folder of the bucket `file` is; `None` if it is not uploaded.
-    /// Another id than the node's own means that the file is inherited, and may vanish there.
+    /// The id of the cluster whose folder in the bucket holds `file`; `None` if the file is not
+    /// uploaded. A file in another cluster's folder is *inherited*, and that cluster may delete it.
     #[must_use]
     pub fn home_of(&self, file: &ArchiveFile) -> Option<u128> {
         self.homes.get(usize::from(file.packed?.prefix).checked_sub(1)?).copied()

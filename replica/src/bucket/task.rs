@@ -25,7 +25,7 @@ pub struct BucketTask {
     pub(super) first_offset: u64,
     /// The newest local checkpoint from which a base may begin.
     pub(super) checkpoint: Option<u64>,
-    /// The log offset after that checkpoint; 0 without one.
+    /// The log offset after `checkpoint`; 0 if there is no checkpoint.
     pub(super) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
     pub(super) snapshots: Vec<SnapshotMeta>,
@@ -38,14 +38,18 @@ impl BucketTask {
         if ctx.not_serving().is_some() || !ctx.knows_its_term() || ctx.feature_level() < BUCKET_LEVEL {
             return None;
         }
-        let (archive, first_offset) = (tables.archive.visible().clone(), tables.trims.visible().first_offset);
-        let (at, staged) = (ctx.log.readable(), tables.transactional_ids.visible().first_needed());
+
+        let archive = tables.archive.visible().clone();
+        let first_offset = tables.trims.visible().first_offset;
+        let at = ctx.log.readable();
+        let staged = tables.transactional_ids.visible().first_needed();
+
         // A restore has only the archive for the records before the checkpoint.
         let is_usable = |kept: &&Kept| {
             kept.next_offset <= first_offset.max(archive.list().front) && kept.index < staged.unwrap_or(at.index)
         };
         let usable = kept.iter().rfind(is_usable);
-        let (checkpoint, checkpoint_offset) = (usable.map(|it| it.index), usable.map_or(0, |it| it.next_offset));
+
         let named = tables.snapshots.visible().iter();
         let snapshots = named.flat_map(|(_, named)| named.current.into_iter().chain(named.offered)).collect();
         Some(BucketTask {
@@ -54,8 +58,8 @@ impl BucketTask {
             commit: ctx.core.commit().0,
             archive,
             first_offset,
-            checkpoint,
-            checkpoint_offset,
+            checkpoint: usable.map(|kept| kept.index),
+            checkpoint_offset: usable.map_or(0, |kept| kept.next_offset),
             snapshots,
             replicates_findings: ctx.feature_level() >= FINDINGS_LEVEL,
         })
@@ -89,7 +93,7 @@ impl MendTask {
 }
 
 impl Replica {
-    /// The work for the lane that scrubs and mends the bucket.
+    /// The work for the task that scrubs and repairs the bucket.
     #[must_use]
     pub fn mend_task(&self) -> MendTask {
         MendTask {
@@ -102,8 +106,8 @@ impl Replica {
 }
 
 impl BucketCommand {
-    /// The entry for this command, if this node still leads in `term`. The keeper repeats a command
-    /// until it is committed.
+    /// The entry for this command, if this node still leads in `term`. The uploader repeats a
+    /// command until it is committed.
     pub(crate) fn entry(self, ctx: &Context, tables: &Tables, term: u64) -> Option<ControlEntry> {
         let is_settled = tables.archive.pending().next().is_none();
         (ctx.not_serving().is_none() && ctx.core.term().0 == term && is_settled)
@@ -115,7 +119,7 @@ impl BucketCommand {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogHold {
     pub(crate) after: u64,
-    /// The hold gives way when it would keep more than this many checkpoints.
+    /// The hold is ignored when it would keep more than this many checkpoints.
     pub(crate) checkpoints_max: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The keeper of a single node, with a bucket in memory.
+//! The uploader of a single node, with a bucket in memory.
 
 mod findings;
 mod sweeps;
@@ -132,8 +132,8 @@ impl Peers for Alone {
 struct Leader {
     node: TestNode,
     keeper: BucketKeeper<SimDisk>,
-    lane: FilesLane,
-    mender: MendLane,
+    uploads: FilesLane,
+    repairs: MendLane,
     /// Named snapshots that each task gets, and that have no files.
     snapshots: Vec<SnapshotMeta>,
 }
@@ -147,14 +147,14 @@ impl Leader {
         let disk = SimDisk::new(1);
         let node = TestNode::start(&disk, 1, START);
         let keeper = BucketKeeper::new(disk, node.wal.reader(), settings);
-        Leader { node, keeper, lane: FilesLane::default(), mender: MendLane::default(), snapshots: Vec::new() }
+        Leader { node, keeper, uploads: FilesLane::default(), repairs: MendLane::default(), snapshots: Vec::new() }
     }
 
     /// Forgets what a new leader does not know.
     fn restart_keeper(&mut self) {
         self.keeper = BucketKeeper::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
-        self.lane = FilesLane::default();
-        self.mender = MendLane::default();
+        self.uploads = FilesLane::default();
+        self.repairs = MendLane::default();
     }
 
     fn task(&self) -> (BucketTask, Time) {
@@ -168,8 +168,8 @@ impl Leader {
             self.node.pass(10);
             let (task, time) = self.task();
             at_once(self.keeper.log_round(bucket, &task, time));
-            at_once(self.keeper.mend_round(&mut self.mender, bucket, &self.node.replica.mend_task(), time));
-            if let Some(command) = at_once(self.keeper.files_round(&mut self.lane, bucket, &task, time)) {
+            at_once(self.keeper.mend_round(&mut self.repairs, bucket, &self.node.replica.mend_task(), time));
+            if let Some(command) = at_once(self.keeper.files_round(&mut self.uploads, bucket, &task, time)) {
                 self.node.replica.bucket_kept(self.node.now, task.term(), command);
                 self.node.settle();
             }

@@ -28,11 +28,11 @@ pub(super) use self::keys::KEYS_MAX;
 use self::keys::Keys;
 pub(super) use self::policy::Policies;
 use self::policy::Policy;
-use super::holders::Survey;
+use super::holders::PlanInput;
 use super::keeper::Round;
 use super::packed::{CLEAN, DIRTY, Piece, Record, Row};
 use super::packer::{Paced, Packer};
-use super::plan::{Built, DAY_MS};
+use super::plan::{Built, DAY_MS, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::steps::{Demand, Timing};
 use super::table::{ArchiveFile, FileId, FileList, Lane};
@@ -69,12 +69,10 @@ pub(super) struct Compaction {
 #[derive(Debug)]
 struct Pass {
     phase: Phase,
-    /// The progress of the compaction pass in its current phase: the lane and end offset of the
-    /// last archive file processed.
-    position: (Lane, u64),
-    /// The archive file written by the last proposed rewrite, and the value that `position` gets
-    /// once that rewrite commits.
-    proposed: Option<(FileId, (Lane, u64))>,
+    /// The end of the last archive file that the current phase has processed.
+    position: Position,
+    /// The last rewrite, until the next round finds out whether it was committed.
+    proposed: Option<ProposedRewrite>,
     time_ms: u64,
     /// Start time of the previous compaction pass.
     last_ms: u64,
@@ -90,6 +88,29 @@ struct Pass {
     keys: Keys,
     is_partial: bool,
     files_counted: u64,
+}
+
+/// A position in the file list, which is sorted by file class and then by offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    class: Lane,
+    offset: u64,
+}
+
+impl Position {
+    const START: Position = Position { class: Lane::Main, offset: 0 };
+
+    fn after(file: &ArchiveFile) -> Position {
+        Position { class: file.lane(), offset: file.next_offset }
+    }
+}
+
+#[derive(Debug)]
+struct ProposedRewrite {
+    /// The file that the rewrite has written.
+    file: FileId,
+    /// The position of the pass once the rewrite is committed.
+    position: Position,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +143,12 @@ struct Member {
 }
 
 /// The inputs of one round of compaction.
-type Inputs<'a> = (&'a Survey, &'a Timing, &'a Policies<'a>);
+#[derive(Clone, Copy)]
+pub(super) struct RoundContext<'a> {
+    pub(super) input: &'a PlanInput,
+    pub(super) timing: &'a Timing,
+    pub(super) policies: &'a Policies<'a>,
+}
 
 impl Compaction {
     pub(super) fn is_under_way(&self) -> bool {
@@ -134,23 +160,25 @@ impl Compaction {
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
-        inputs: Inputs<'_>,
+        context: RoundContext<'_>,
         pace: &mut Paced<'_>,
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (survey, timing, policies) = inputs;
+        let RoundContext { input, timing, policies } = context;
         let demand = timing.demand.filter(|demand| demand.until <= packer.planner.from());
         let demand = demand.filter(|demand| self.served != Some(*demand));
         let next_ms = if packer.planner.is_pressed { self.ended_ms + PAUSE_MS } else { self.next_ms };
         if self.pass.is_none() && (demand.is_some() || self.is_behind || timing.time_ms >= next_ms) {
-            self.pass = Some(self.begin(packer.planner.list, inputs, demand));
+            self.pass = Some(self.begin(packer.planner.list, context, demand));
         }
+
         let mut built = None;
         if let Some(pass) = &mut self.pass {
-            pass.limit = pass.limit.min(survey.keeps_from);
-            pass.members.retain(|id, _| policies.0.contains_key(id));
-            built = pass.go_on(packer, inputs, pace, round)?;
+            pass.limit = pass.limit.min(input.keeps_from);
+            pass.members.retain(|id, _| policies.by_stream.contains_key(id));
+            built = pass.advance(packer, context, pace, round)?;
         }
+
         if let Some(pass) = self.pass.take_if(|pass| pass.members.is_empty()) {
             self.next_ms = timing.time_ms + PAUSE_MS + PAUSE_MS_PER_FILE * pass.files_counted;
             self.ended_ms = timing.time_ms;
@@ -162,19 +190,20 @@ impl Compaction {
         Ok(built)
     }
 
-    fn begin(&mut self, list: &FileList, (_, timing, policies): Inputs<'_>, demand: Option<Demand>) -> Pass {
+    fn begin(&mut self, list: &FileList, context: RoundContext<'_>, demand: Option<Demand>) -> Pass {
+        let RoundContext { timing, policies, .. } = context;
         let last_ms = std::mem::replace(&mut self.began_ms, timing.time_ms);
         let is_new_day = last_ms > 0 && last_ms / DAY_MS != timing.time_ms / DAY_MS;
         Pass {
             phase: Phase::Counting,
-            position: (Lane::Main, 0),
+            position: Position::START,
             proposed: None,
             time_ms: timing.time_ms,
             last_ms,
             is_thorough: demand.is_some() || self.is_behind || is_new_day,
             demand,
             limit: list.front,
-            members: policies.0.keys().map(|id| (*id, Member::default())).collect(),
+            members: policies.by_stream.keys().map(|id| (*id, Member::default())).collect(),
             keys: Keys::default(),
             is_partial: false,
             files_counted: 0,
@@ -185,42 +214,43 @@ impl Compaction {
 impl Pass {
     /// Runs one round of the compaction pass. The pass is over when it has no streams left
     /// (`members` is empty).
-    fn go_on<D: Disk>(
+    fn advance<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
-        (survey, timing, policies): Inputs<'_>,
+        context: RoundContext<'_>,
         pace: &mut Paced<'_>,
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
-        let (records, list) = (packer.planner.records, packer.planner.list);
+        let RoundContext { input, timing, policies } = context;
+        let Planner { records, list, .. } = *packer.planner;
+
         // Advance to the next file only if the last rewrite was committed. Otherwise repeat the
         // rewrite, or later files would be marked as compacted while an earlier file still has old
         // records of their keys.
-        if let Some((id, position)) = self.proposed.take()
-            && list.files.iter().any(|file| file.id == id)
+        if let Some(proposed) = self.proposed.take()
+            && list.files.iter().any(|file| file.id == proposed.file)
         {
-            self.position = position;
+            self.position = proposed.position;
         }
-        let (main_lane_end, mut bytes) = (policies.main_lane_end(), 0);
+
+        let main_class_end = policies.main_class_end();
+        let mut bytes = 0;
         while bytes < ROUND_BYTES && !self.members.is_empty() {
             if self.phase == Phase::Recounting {
-                let ids: Vec<u64> = self.members.keys().copied().take(RECOUNTS_MAX).collect();
-                for id in &ids {
-                    self.members.remove(id);
-                }
-                let streams = ids.iter().map(|id| &**policies.0[id].stream);
-                round.trims = PlannedTrims::recounting(records, streams, survey.first_offset);
+                round.trims = self.recount(records, context);
                 break;
             }
-            let Some(file) = self.next_file(list, main_lane_end) else {
-                self.end_phase(survey.pressure.room);
+            let Some(file) = self.next_file(list, main_class_end) else {
+                self.end_phase(input.pressure.room);
                 continue;
             };
+
             let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
             bytes += rows.len() as u64 * ROW_BYTES;
             self.files_counted += u64::from(self.phase == Phase::Counting);
             for row in &rows {
-                let Some(policy) = policies.0.get(&row.stream).filter(|_| self.members.contains_key(&row.stream))
+                let Some(policy) =
+                    policies.by_stream.get(&row.stream).filter(|_| self.members.contains_key(&row.stream))
                 else {
                     continue;
                 };
@@ -228,47 +258,57 @@ impl Pass {
                     self.count(row, policy);
                 } else if self.phase == Phase::Mapping && row.dirty_bytes > 0 && !self.is_partial {
                     bytes += row.stored_bytes;
-                    self.map(&pieces(records, (file, row), pace)?, policy, timing.keys_max);
+                    self.map_keys(&read_batches(records, file, row, pace)?, policy, timing.keys_max);
                 } else if self.phase == Phase::Rewriting {
                     bytes += row.stored_bytes;
-                    let changes = |piece: &Piece| {
-                        self.compact(piece, policy, timing.time_ms, &mut Removals::default()).as_ref() != Some(piece)
+                    let changes = |batch: &Piece| {
+                        self.compact(batch, policy, timing.time_ms, &mut Removals::default()).as_ref() != Some(batch)
                     };
-                    if pieces(records, (file, row), pace)?.iter().any(changes) {
-                        return self
-                            .rewrite(packer, file, (survey, timing, policies), pace, &mut round.report.removals)
-                            .map(Some);
+                    if read_batches(records, file, row, pace)?.iter().any(changes) {
+                        return self.rewrite(packer, file, context, pace, &mut round.report.removals).map(Some);
                     }
                 }
             }
-            self.position = (file.lane(), file.next_offset);
+            self.position = Position::after(file);
         }
         Ok(None)
     }
 
     /// The next archive file that the compaction pass processes in its current phase. Files of the
-    /// main lane come first, because they hold a stream's older records.
-    fn next_file<'a>(&self, list: &'a FileList, main_lane_end: u64) -> Option<&'a ArchiveFile> {
-        let next = |(lane, end): (Lane, u64)| {
-            let files = list.lane(lane);
-            files
-                .get(files.partition_point(|file| (lane, file.next_offset) <= self.position))
-                .filter(|it| it.first_offset < end)
+    /// main class come first, because they hold a stream's older records.
+    fn next_file<'a>(&self, list: &'a FileList, main_class_end: u64) -> Option<&'a ArchiveFile> {
+        if self.phase == Phase::Mapping && self.is_partial {
+            return None;
+        }
+
+        let next = |class: Lane, end: u64| {
+            let files = list.lane(class);
+            let done = files.partition_point(|file| Position::after(file) <= self.position);
+            files.get(done).filter(|file| file.first_offset < end)
         };
-        let is_cut_short = self.phase == Phase::Mapping && self.is_partial;
-        let lanes = [(Lane::Main, main_lane_end.min(self.limit)), (Lane::Compacted, self.limit)];
-        lanes.into_iter().find_map(next).filter(|_| !is_cut_short)
+        next(Lane::Main, main_class_end.min(self.limit)).or_else(|| next(Lane::Compacted, self.limit))
+    }
+
+    /// Takes some streams out of the pass, and plans the updates of their sizes.
+    fn recount(&mut self, records: &RecordReader, context: RoundContext<'_>) -> PlannedTrims {
+        let ids: Vec<u64> = self.members.keys().copied().take(RECOUNTS_MAX).collect();
+        for id in &ids {
+            self.members.remove(id);
+        }
+
+        let streams = ids.iter().map(|id| &**context.policies.by_stream[id].stream);
+        PlannedTrims::recounting(records, streams, context.input.first_offset)
     }
 
     fn end_phase(&mut self, room: u64) {
-        self.position = (Lane::Main, 0);
+        self.position = Position::START;
         self.phase = match self.phase {
             Phase::Counting => {
                 let dirty_bytes: u64 = self.members.values().map(|member| member.dirty_bytes).sum();
                 let is_thorough = self.is_thorough || dirty_bytes >= room / 2;
-                self.members.retain(|_, it| {
-                    let has_work = it.dirty_bytes > 0 || it.has_expired_tombstones;
-                    has_work && (is_thorough || it.is_overdue || it.dirty_bytes >= it.clean_bytes)
+                self.members.retain(|_, member| {
+                    let has_work = member.dirty_bytes > 0 || member.has_expired_tombstones;
+                    has_work && (is_thorough || member.is_overdue || member.dirty_bytes >= member.clean_bytes)
                 });
                 Phase::Mapping
             }
@@ -287,10 +327,12 @@ impl Pass {
         if row.first > self.limit {
             return;
         }
+
         if row.dirty_bytes > 0 && policy.is_old_enough(row.dirty_ms, self.time_ms) {
             member.dirty_bytes += row.dirty_bytes;
             member.is_overdue |= policy.max_lag_ms.is_some_and(|lag| row.dirty_ms.saturating_add(lag) <= self.time_ms);
         }
+
         let expiry_ms = row.tombstones_ms.saturating_add(policy.tombstone_ms);
         if row.tombstones_ms > 0 && expiry_ms < self.time_ms && row.offsets.start < policy.slowest {
             member.has_expired_tombstones = true;
@@ -300,10 +342,10 @@ impl Pass {
 
     /// Adds the keys of an index row's uncompacted appends to the key map. Stops at the first
     /// append that is too new, or when the map is full.
-    fn map(&mut self, pieces: &[Piece], policy: &Policy<'_>, keys_max: usize) {
-        for piece in pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY) {
-            let member = self.members.entry(piece.stream).or_default();
-            member.is_mapped |= piece.log_end() > self.limit || !policy.is_old_enough(piece.timestamp_ms, self.time_ms);
+    fn map_keys(&mut self, batches: &[Piece], policy: &Policy<'_>, keys_max: usize) {
+        for batch in batches.iter().filter(|batch| batch.cleaned_ms == DIRTY) {
+            let member = self.members.entry(batch.stream).or_default();
+            member.is_mapped |= batch.log_end() > self.limit || !policy.is_old_enough(batch.timestamp_ms, self.time_ms);
             if member.is_mapped {
                 return;
             }
@@ -311,13 +353,14 @@ impl Pass {
                 self.is_partial = true;
                 return;
             }
-            for record in piece.records() {
+
+            for record in batch.records() {
                 if let Some(key) = RecordFields::of(record.meta).key {
-                    self.keys.insert(piece.stream, &key, record.offset);
+                    self.keys.insert(batch.stream, &key, record.offset);
                 }
             }
-            member.horizon = member.horizon.max(piece.end());
-            member.log_horizon = member.log_horizon.max(piece.log_end());
+            member.horizon = member.horizon.max(batch.end());
+            member.log_horizon = member.log_horizon.max(batch.log_end());
         }
     }
 
@@ -325,60 +368,68 @@ impl Pass {
         &mut self,
         packer: &Packer<'_, D>,
         file: &ArchiveFile,
-        (survey, timing, policies): Inputs<'_>,
+        context: RoundContext<'_>,
         pace: &mut Paced<'_>,
         removals: &mut BTreeMap<u64, Removals>,
     ) -> Result<Built, RecordReadError> {
-        let mut edit = |piece: Piece| {
-            let Some(policy) = policies.0.get(&piece.stream) else { return Some(piece) };
+        let RoundContext { input, timing, policies } = context;
+        let mut edit = |batch: Piece| {
+            let Some(policy) = policies.by_stream.get(&batch.stream) else { return Some(batch) };
             let mut removed = Removals::default();
-            let left = self.compact(&piece, policy, timing.time_ms, &mut removed);
+            let left = self.compact(&batch, policy, timing.time_ms, &mut removed);
             if removed.in_stream.tombstones_end > 0 {
-                removed.tombstones_as_of = survey.as_of;
+                removed.tombstones_as_of = input.as_of;
             }
             if removed != Removals::default() {
-                removals.entry(piece.stream).or_default().add(removed);
+                removals.entry(batch.stream).or_default().add(removed);
             }
 
-            if left.as_ref().is_none_or(|left| left.stored_bytes() < piece.stored_bytes()) {
-                packer.omit(piece.log_offset..piece.log_end());
+            if left.as_ref().is_none_or(|left| left.stored_bytes() < batch.stored_bytes()) {
+                packer.omit(batch.log_offset..batch.log_end());
             }
             left
         };
+
         let built = packer.rewrite(file, &mut edit, pace)?;
-        self.proposed = built.step.files().next().map(|new| (new.id, (file.lane(), file.next_offset)));
+        self.proposed =
+            built.step.files().next().map(|new| ProposedRewrite { file: new.id, position: Position::after(file) });
         Ok(built)
     }
 
     /// Compacts one append; `None` if no record remains. If tombstones remain in an append that is
     /// compacted for the first time, their retention period starts at `now_ms`.
-    fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64, removed: &mut Removals) -> Option<Piece> {
-        let is_in_pass = |member: &&Member| piece.cleaned_ms != DIRTY || piece.number < member.horizon;
-        let Some(member) = self.members.get(&piece.stream).filter(is_in_pass).filter(|_| piece.log_end() <= self.limit)
+    fn compact(&self, batch: &Piece, policy: &Policy<'_>, now_ms: u64, removed: &mut Removals) -> Option<Piece> {
+        let is_in_pass = |member: &&Member| batch.cleaned_ms != DIRTY || batch.number < member.horizon;
+        let Some(member) = self.members.get(&batch.stream).filter(is_in_pass).filter(|_| batch.log_end() <= self.limit)
         else {
-            return Some(piece.clone());
+            return Some(batch.clone());
         };
+
         let has_expired =
-            piece.cleaned_ms > CLEAN && piece.cleaned_ms.saturating_add(policy.tombstone_ms) < self.time_ms;
-        let (mut kept, mut has_lost, mut has_tombstones) = (Vec::<Record<'_>>::new(), false, false);
-        for record in piece.records() {
+            batch.cleaned_ms > CLEAN && batch.cleaned_ms.saturating_add(policy.tombstone_ms) < self.time_ms;
+        let mut kept = Vec::<Record<'_>>::new();
+        let mut has_removed = false;
+        let mut has_tombstones = false;
+        for record in batch.records() {
             let RecordFields { key, is_null, .. } = RecordFields::of(record.meta);
             let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
             // Keep a tombstone that is the stream's last archived record. Otherwise a consumer
             // would never reach the stream's end.
-            let may_go = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
-            let is_replaced = key.is_some_and(|key| self.keys.is_replaced(piece.stream, &key, record.offset));
-            if is_replaced || (is_tombstone && has_expired && may_go) {
+            let is_removable = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
+            let is_replaced = key.is_some_and(|key| self.keys.is_replaced(batch.stream, &key, record.offset));
+
+            if is_replaced || (is_tombstone && has_expired && is_removable) {
                 let archived_end = member.archived_end.max(member.horizon);
                 assert!(record.offset + 1 < archived_end, "no archived record follows offset {}", record.offset);
                 assert!(is_replaced || record.offset < policy.slowest, "a cursor has not read this tombstone");
-                has_lost = true;
+
+                has_removed = true;
                 if is_replaced {
                     removed.in_stream.end = member.horizon;
                     removed.in_log.end = member.log_horizon;
                 } else {
                     removed.in_stream.tombstones_end = record.offset + 1;
-                    removed.in_log.tombstones_end = piece.log_end() - (piece.end() - record.offset - 1);
+                    removed.in_log.tombstones_end = batch.log_end() - (batch.end() - record.offset - 1);
                 }
             } else {
                 has_tombstones |= is_tombstone;
@@ -388,10 +439,11 @@ impl Pass {
         if kept.is_empty() {
             return None;
         }
-        let mut left = if has_lost { piece.with_only(&kept) } else { piece.clone() };
+
+        let mut left = if has_removed { batch.with_only(&kept) } else { batch.clone() };
         if !has_tombstones {
             left.cleaned_ms = CLEAN;
-        } else if piece.cleaned_ms == DIRTY {
+        } else if batch.cleaned_ms == DIRTY {
             left.cleaned_ms = now_ms.max(self.time_ms).max(CLEAN + 1);
         }
         Some(left)
@@ -399,11 +451,12 @@ impl Pass {
 }
 
 /// Reads the appends of an index row that compaction has not removed.
-fn pieces(
+fn read_batches(
     records: &RecordReader,
-    (file, row): (&ArchiveFile, &Row),
+    file: &ArchiveFile,
+    row: &Row,
     pace: &mut Paced<'_>,
 ) -> Result<Vec<Piece>, RecordReadError> {
     pace.spend(row.stored_bytes)?;
-    records.packed(file)?.pieces(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset))
+    records.packed(file)?.batches(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use graven_protocol::topics::{HAS_GROWN, split_partition};
 
-use crate::archive::holders::Survey;
+use crate::archive::holders::PlanInput;
 use crate::archive::plan::DAY_MS;
 use crate::id_map::IdMap;
 use crate::streams::table::Stream;
@@ -34,13 +34,18 @@ impl Policy<'_> {
 
 /// The policies of all compacted streams, by id.
 #[derive(Debug)]
-pub(crate) struct Policies<'a>(pub(super) IdMap<Policy<'a>>);
+pub(crate) struct Policies<'a> {
+    pub(super) by_stream: IdMap<Policy<'a>>,
+}
 
 impl<'a> Policies<'a> {
-    pub(in crate::archive) fn of(survey: &'a Survey) -> Policies<'a> {
-        let compacted = || survey.streams.iter().filter(|stream| stream.is_compacted() && !stream.info.is_dropped);
-        let topics: HashMap<&str, &Stream> =
-            compacted().filter(|it| it.partitions() > 1).map(|it| (it.info.name.as_str(), &**it)).collect();
+    pub(in crate::archive) fn of(input: &'a PlanInput) -> Policies<'a> {
+        let compacted = || input.streams.iter().filter(|stream| stream.is_compacted() && !stream.info.is_dropped);
+        let topics: HashMap<&str, &Stream> = compacted()
+            .filter(|stream| stream.partitions() > 1)
+            .map(|topic| (topic.info.name.as_str(), &**topic))
+            .collect();
+
         let policy = |stream: &'a Arc<Stream>| {
             let (name, partition) = split_partition(&stream.info.name);
             let topic = topics.get(name).copied().filter(|topic| partition < topic.partitions()).unwrap_or(stream);
@@ -56,27 +61,27 @@ impl<'a> Policies<'a> {
                 } else {
                     setting("delete.retention.ms").unwrap_or(DAY_MS)
                 },
-                slowest: survey.slowest.get(&stream.info.id).copied().unwrap_or(u64::MAX),
+                slowest: input.slowest.get(&stream.info.id).copied().unwrap_or(u64::MAX),
             };
             (stream.info.id, policy)
         };
-        Policies(compacted().map(policy).collect())
+        Policies { by_stream: compacted().map(policy).collect() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_stream.is_empty()
     }
 
     /// The smallest `max.compaction.lag.ms` among the compacted streams that have records at or
     /// after the log offset `from`.
     pub(crate) fn lag_ms_max(&self, from: u64) -> u64 {
-        let waiting = self.0.values().filter(|policy| policy.stream.newest() > from);
+        let waiting = self.by_stream.values().filter(|policy| policy.stream.newest() > from);
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset after which the main lane has no records of compacted streams. Their later
-    /// records are all archived in the compacted lane.
-    pub(super) fn main_lane_end(&self) -> u64 {
-        self.0.values().map(|policy| policy.stream.compacted_since()).max().unwrap_or(0)
+    /// The log offset after which the main class has no records of compacted streams. Their later
+    /// records are all archived in the compacted class.
+    pub(super) fn main_class_end(&self) -> u64 {
+        self.by_stream.values().map(|policy| policy.stream.compacted_since()).max().unwrap_or(0)
     }
 }

@@ -1,8 +1,9 @@
-//! Decides which files stay whole on the disk, and exchanges the others for their indexes.
+//! Decides which files stay whole on the disk, and evicts the others. A node keeps only the index
+//! of an evicted file, and reads its blocks from the bucket.
 //!
-//! A copy is deleted only if the committed list says that the object is in this cluster's own
+//! A local copy is deleted only if the committed list says that the object is in this cluster's own
 //! folder, no finding names the object, and this node has just read and verified all of it. The
-//! index file is durable first.
+//! index file is made durable before the deletion.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +25,7 @@ use crate::bucket::Name;
 pub struct Placement {
     /// The id of the node's cluster.
     pub cluster: u128,
-    /// The size of the newest files that stay whole.
+    /// The newest files stay on the disk up to this total size.
     pub local_bytes: u64,
 }
 
@@ -35,16 +36,17 @@ pub(super) enum Unfetched {
 }
 
 impl<D: Disk> ArchiveKeeper<D> {
-    /// Makes the keeper and its readers use a bucket.
+    /// Makes the archiver and its readers use a bucket.
     pub fn use_bucket(&mut self, objects: Arc<dyn Objects>, placement: Placement) {
         self.records.use_bucket(objects);
         self.placement = Some(placement);
     }
 
-    /// On a node that drops uploaded files, limits the log to a third of its size plus the free
-    /// space. The rest is for bursts, and for files that wait for their upload.
+    /// On a node that drops uploaded files, limits the log to a third of the available space: the
+    /// log's current size plus the free space. The rest is for bursts, and for files that wait for
+    /// their upload.
     pub(super) fn fit(&self, timing: Timing) -> Timing {
-        if self.placement.is_none_or(|it| it.local_bytes == u64::MAX) {
+        if self.placement.is_none_or(|placement| placement.local_bytes == u64::MAX) {
             return timing;
         }
         let space = self.disk.free_bytes().unwrap_or(u64::MAX).saturating_add(self.records.log().stats().bytes);
@@ -53,10 +55,14 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     /// The uploaded files that are older than the newest `local_bytes`.
     pub(super) fn cold_files(&self, list: &FileList) -> BTreeSet<FileId> {
-        let (mut cold, mut newer_bytes) = (BTreeSet::new(), 0);
-        let Some(Placement { local_bytes, .. }) = self.placement.filter(|it| list.bytes() > it.local_bytes) else {
+        let mut cold = BTreeSet::new();
+        let mut newer_bytes = 0;
+        let Some(Placement { local_bytes, .. }) =
+            self.placement.filter(|placement| list.bytes() > placement.local_bytes)
+        else {
             return cold;
         };
+
         for file in list.newest_first() {
             newer_bytes += file.bytes;
             if newer_bytes > local_bytes && list.home_of(file).is_some() {
@@ -66,8 +72,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         cold
     }
 
-    /// Whether an index may take the place of whatever this node has of `file`. The cluster from
-    /// which a file is inherited may delete its object.
+    /// Whether this node may keep only the index of `file`. A local copy of an inherited file must
+    /// stay, because the source cluster may delete the object.
     pub(super) fn may_drop(&self, archive: &Archive, file: &ArchiveFile) -> bool {
         !self.is_stored(file.id) || (self.is_at_home(archive.list(), file) && !self.has_finding(archive, file))
     }
@@ -80,7 +86,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.placement.is_some_and(|placement| archive.findings.names(placement.cluster, Name::Archive(file.id)))
     }
 
-    /// Exchanges some cold files for their indexes, and fetches one file that is not cold any more.
+    /// Evicts some cold files, or else fetches one file that is not cold any more.
     pub(super) fn place(
         &mut self,
         task: &ArchiveTask,
@@ -89,19 +95,21 @@ impl<D: Disk> ArchiveKeeper<D> {
         round: &mut Round,
     ) {
         let list = task.archive.list();
-        // Readers find an object through their own list.
+        // Wait until readers use the current file list, in which they look up the objects' keys.
         if self.placement.is_none() || !Arc::ptr_eq(&self.records.list(), list) {
             return;
         }
+
         let is_surplus = |file: &&ArchiveFile| {
             cold.contains(&file.id) && self.is_stored(file.id) && self.may_drop(&task.archive, file)
         };
-        let is_lacking = |it: &&ArchiveFile| !cold.contains(&it.id) && !self.has_whole(it.id) && self.has(it);
+        let is_lacking = |file: &&ArchiveFile| !cold.contains(&file.id) && !self.has_whole(file.id) && self.has(file);
         let mut files: Vec<_> = list.files.iter().filter(is_surplus).collect();
         let drops = !files.is_empty();
         if !drops && !task.is_full {
             files.extend(list.newest_first().filter(is_lacking));
         }
+
         // Begins after the file that failed last, so that a lost object does not block the others.
         let first = files.iter().position(|file| Some(file.id) == self.unplaced).map_or(0, |at| at + 1);
         files.rotate_left(first);
@@ -130,8 +138,9 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.write(&file.id.index_name(), &index, pace).map_err(Unfetched::Disk)?;
         self.indexes.insert(file.id, true);
 
+        assert_eq!(self.indexes.get(&file.id), Some(&true), "the index of {key} is not durable");
         assert!(!has_copy || self.is_at_home(list, file), "{key} is not in this cluster's folder");
-        // Power fails here: both files exist, and the next start repeats the exchange.
+        // Power fails here: both files exist, and the next start repeats the eviction.
         self.remove_whole(|id| *id == file.id).map_err(Unfetched::Disk)?;
         self.records.reopen(file.id);
         Ok(true)
@@ -139,16 +148,19 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     /// Fetches a whole file from the bucket, if it leaves room for the log and the reserve.
     fn maybe_warm(&mut self, task: &ArchiveTask, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
-        let (list, mut spare) = (task.archive.list(), SPARE_SEGMENTS * self.segment_bytes);
+        let list = task.archive.list();
+        let mut spare = SPARE_SEGMENTS * self.segment_bytes;
         // Without `local_bytes`, a fetched file is never dropped, and a restored archive may exceed
         // the disk. So leave room for the log to grow.
-        if self.placement.is_some_and(|it| it.local_bytes == u64::MAX) {
+        if self.placement.is_some_and(|placement| placement.local_bytes == u64::MAX) {
             spare += task.timing.log_bytes.saturating_sub(self.records.log().stats().bytes).min(list.bytes());
         }
         let has_room = self.disk.free_bytes().map_err(Unfetched::Disk)?.min(task.room) > file.bytes + spare;
         let Some(key) = list.object_of(file).filter(|_| has_room) else { return Ok(false) };
-        let (remote, mut fault) = (self.records.remote(), None);
-        let read = |range, crc| remote.read(&key, range, crc, file.bytes).map_err(|it| fault = Some(it)).ok();
+
+        let remote = self.records.remote();
+        let mut fault = None;
+        let read = |range, crc| remote.read(&key, range, crc, file.bytes).map_err(|cause| fault = Some(cause)).ok();
         let Ok(bytes) = assemble(&self.disk, file, read) else {
             return fault.map(Unfetched::Bucket).map_or(Ok(false), Err);
         };
@@ -166,11 +178,11 @@ impl<D: Disk> ArchiveKeeper<D> {
     }
 }
 
-/// Whether the disk has changed.
+/// The result of an eviction or a fetch: whether the files on the disk have changed.
 type Placed = Result<bool, Unfetched>;
 
 impl Unfetched {
-    /// Makes this the round's problem. Returns whether the disk is full.
+    /// Records this error in `round`. Returns whether the disk is full.
     pub(super) fn report(self, file: &ArchiveFile, round: &mut Round) -> bool {
         round.problem = Some(match &self {
             Unfetched::Bucket(fault) => format!("cannot read {} from the bucket: {fault}", file.id.name()),

@@ -8,7 +8,7 @@ use graven_frame::Chain;
 use super::numbers::{Extent, put_numbers};
 use super::piece::{PLAIN, Piece};
 use super::row::Row;
-use super::{Entry, HEAD, Located, Root};
+use super::{Entry, EntryBlock, HEAD, Page, Root};
 use crate::archive::table::{ArchiveFile, FileId, Lane, Packed};
 use crate::codec::put_varint;
 
@@ -36,15 +36,23 @@ pub(crate) struct Builder {
 /// One stream's part of the file.
 #[derive(Debug, Default)]
 struct Section {
-    /// The compressed blocks, each with its index rows.
-    sealed: Vec<(Extent, Vec<u8>, Vec<Row>)>,
+    sealed: Vec<SealedBlock>,
     /// The block being filled: its encoded appends, their count, and their index rows.
     open: Vec<u8>,
     count: u64,
     rows: Vec<Row>,
+    /// The baseline for delta-encoding the next append.
     base: [u64; 5],
     /// Log index of the last append that was added to this section.
     index: u64,
+}
+
+/// A compressed block with its index rows.
+#[derive(Debug)]
+struct SealedBlock {
+    extent: Extent,
+    bytes: Vec<u8>,
+    rows: Vec<Row>,
 }
 
 impl Section {
@@ -62,7 +70,7 @@ impl Section {
         let mut block = Vec::new();
         let rows = self.close_into(stream, &mut block);
         let (extent, bytes) = Extent::compress(&block);
-        self.sealed.push((extent, bytes, rows));
+        self.sealed.push(SealedBlock { extent, bytes, rows });
         extent.len
     }
 }
@@ -87,30 +95,42 @@ impl Builder {
 
     /// Adds a stream's next index row with the row's appends. `chain_of` returns the hash chain
     /// value of the log entry with a given index.
-    pub(crate) fn add(&mut self, row: Row, pieces: &[Piece], chain_of: &dyn Fn(u64) -> Chain) {
-        let row = row.summing(pieces);
+    pub(crate) fn add(&mut self, row: Row, batches: &[Piece], chain_of: &dyn Fn(u64) -> Chain) {
+        let row = row.summing(batches);
         let section = self.streams.entry(row.stream).or_default();
+
         // Never split a stream's appends from one log entry across rows: forks created by older
         // releases link only to the first of these appends.
         if section.count > 0
             && section.open.len() + row.stored_bytes as usize > self.block_bytes
-            && pieces.first().is_some_and(|piece| piece.index != section.index)
+            && batches.first().is_some_and(|batch| batch.index != section.index)
         {
             self.size_bound -= section.open.len() as u64;
             self.size_bound += section.seal(row.stream);
         }
-        let (open, entries) = (section.open.len(), self.entries.len());
-        for piece in pieces {
-            piece.encode(&mut section.base, &mut section.open);
-            (section.count, section.index) = (section.count + 1, piece.index);
-            let Piece { index, log_offset, timestamp_ms, .. } = *piece;
+
+        let bytes_before = section.open.len();
+        let entries_before = self.entries.len();
+        for batch in batches {
+            batch.encode(&mut section.base, &mut section.open);
+            section.count += 1;
+            section.index = batch.index;
+
+            let Piece { index, log_offset, timestamp_ms, .. } = *batch;
             let new = || Entry { index, log_offset, timestamp_ms, chain: chain_of(index) };
             let entry = self.entries.entry(index).or_insert_with(new);
             entry.log_offset = entry.log_offset.min(log_offset);
         }
-        self.size_bound += (section.open.len() - open) as u64 + (self.entries.len() - entries) as u64 * ENTRY_BYTES;
+
+        self.size_bound += (section.open.len() - bytes_before) as u64;
+        self.size_bound += (self.entries.len() - entries_before) as u64 * ENTRY_BYTES;
         self.raw_bytes += row.stored_bytes;
-        if !section.rows.last_mut().is_some_and(|last| last.maybe_merge(&row)) {
+
+        let is_merged = match section.rows.last_mut() {
+            Some(last) => last.maybe_merge(&row),
+            None => false,
+        };
+        if !is_merged {
             section.rows.push(row);
             self.size_bound += ROW_BYTES;
         }
@@ -118,33 +138,21 @@ impl Builder {
 
     /// Completes the packed file, and returns its metadata and contents; `None` if nothing was
     /// added.
-    pub(crate) fn finish(mut self, serial: u64, lane: Lane) -> Option<(ArchiveFile, Vec<u8>)> {
+    pub(crate) fn finish(mut self, serial: u64, class: Lane) -> Option<(ArchiveFile, Vec<u8>)> {
         let mut out = HEAD.to_vec();
         let rows = self.write_blocks(&mut out);
         let first_offset = rows.iter().map(|row| row.first - 1).min()?;
-        let mut root = Root::default();
-        let entries: Vec<Entry> = self.entries.into_values().collect();
-        for entries in entries.chunks((self.block_bytes / 16).max(1)) {
-            let (mut raw, mut base) = (Vec::new(), [0; 3]);
-            for entry in entries {
-                let numbers = [entry.index, entry.log_offset, entry.timestamp_ms];
-                put_numbers(&mut raw, numbers, std::mem::replace(&mut base, numbers));
-                raw.extend(entry.chain.0.to_le_bytes());
-            }
-            root.entries.push(Located { key: (entries[0].index, base[2]), extent: write(&raw, &mut out) });
-        }
+        let entries = self.write_entries(&mut out);
+
         let index_at = out.len();
-        for page in rows.chunks((self.block_bytes / 512).max(1)) {
-            let (mut raw, none) = (Vec::new(), Row::default());
-            page.iter().zip(std::iter::once(&none).chain(page)).for_each(|(row, before)| row.encode(before, &mut raw));
-            root.pages.push(Located { key: (page[0].stream, page[0].first), extent: write(&raw, &mut out) });
-        }
+        let pages = self.write_index(&rows, &mut out);
         let chunks = ArchiveFile::chunks(out.len() as u64);
-        root.checksums = chunks.map(|chunk| crc32fast::hash(&out[chunk.start as usize..chunk.end as usize])).collect();
-        let root = root.encode();
+        let checksums = chunks.map(|chunk| crc32fast::hash(&out[chunk.start as usize..chunk.end as usize])).collect();
+        let root = Root { entries, pages, checksums }.encode();
         out.extend_from_slice(&root);
+
         let packed = Packed {
-            lane,
+            lane: class,
             has_plain: rows[0].stream == PLAIN,
             raw_bytes: self.raw_bytes,
             index_bytes: (out.len() - index_at) as u64,
@@ -166,26 +174,64 @@ impl Builder {
 
     /// Writes the blocks of all streams. Returns their index rows, sorted as in the file's index.
     fn write_blocks(&mut self, out: &mut Vec<u8>) -> Vec<Row> {
-        let (mut all, mut shared, mut sharing) = (Vec::new(), Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut shared_block = Vec::new();
+        let mut shared_rows = Vec::new();
         let mut streams = std::mem::take(&mut self.streams).into_iter().peekable();
         while let Some((stream, mut section)) = streams.next() {
             if section.sealed.is_empty() && section.open.len() < self.block_bytes / SHARED_PARTS {
-                sharing.extend(section.close_into(stream, &mut shared));
+                shared_rows.extend(section.close_into(stream, &mut shared_block));
             } else {
                 section.seal(stream);
             }
-            for (extent, bytes, rows) in section.sealed {
+
+            for SealedBlock { extent, bytes, rows } in section.sealed {
                 let block = Extent { at: out.len() as u64, ..extent };
                 out.extend(bytes);
                 all.extend(rows.into_iter().map(|row| Row { block, ..row }));
             }
-            if !sharing.is_empty() && (shared.len() >= self.block_bytes / 2 || streams.peek().is_none()) {
-                let block = write(&std::mem::take(&mut shared), out);
-                all.extend(sharing.drain(..).map(|row| Row { block, ..row }));
+            if !shared_rows.is_empty() && (shared_block.len() >= self.block_bytes / 2 || streams.peek().is_none()) {
+                let block = write(&std::mem::take(&mut shared_block), out);
+                all.extend(shared_rows.drain(..).map(|row| Row { block, ..row }));
             }
         }
+
         all.sort_by_key(|row| (row.stream, row.first));
         all
+    }
+
+    /// Writes the metadata of the log entries.
+    fn write_entries(&mut self, out: &mut Vec<u8>) -> Vec<EntryBlock> {
+        let entries: Vec<Entry> = std::mem::take(&mut self.entries).into_values().collect();
+        let mut blocks = Vec::new();
+        for entries in entries.chunks((self.block_bytes / 16).max(1)) {
+            let mut raw = Vec::new();
+            let mut base = [0; 3];
+            for entry in entries {
+                let numbers = [entry.index, entry.log_offset, entry.timestamp_ms];
+                put_numbers(&mut raw, numbers, base);
+                raw.extend(entry.chain.0.to_le_bytes());
+                base = numbers;
+            }
+
+            let [_, _, last_ms] = base;
+            blocks.push(EntryBlock { first_index: entries[0].index, last_ms, extent: write(&raw, out) });
+        }
+        blocks
+    }
+
+    fn write_index(&self, rows: &[Row], out: &mut Vec<u8>) -> Vec<Page> {
+        let mut pages = Vec::new();
+        for rows in rows.chunks((self.block_bytes / 512).max(1)) {
+            let mut raw = Vec::new();
+            let mut before = &Row::default();
+            for row in rows {
+                row.encode(before, &mut raw);
+                before = row;
+            }
+            pages.push(Page { stream: rows[0].stream, first_place: rows[0].first, extent: write(&raw, out) });
+        }
+        pages
     }
 }
 

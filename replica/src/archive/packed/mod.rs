@@ -1,9 +1,9 @@
 //! Packed files, the archive's format 2: appends sorted by stream, in compressed blocks.
 //!
-//! A file has blocks of appends ([`Piece`]), blocks with the chain values of their entries, the
-//! pages of an index of [`Row`]s, and a root. The file list stores the root's checksum, the root
-//! stores each page's checksum, and a row stores its block's checksum. So any part can be verified
-//! alone.
+//! A file has blocks of appends (each a *batch*, see [`Piece`]), blocks with the chain values of
+//! their entries, the pages of an index of [`Row`]s, and a root. The file list stores the root's
+//! checksum, the root stores each page's checksum, and a row stores its block's checksum. So any
+//! part can be verified alone.
 //!
 //! Format: `snapshot/FORMAT.md`.
 
@@ -50,18 +50,25 @@ type Read = dyn Fn(Range<u64>, u32) -> Option<Bytes> + Send + Sync;
 /// The footer of a packed file, which stores the locations and checksums of the file's other parts.
 #[derive(Debug, Default)]
 struct Root {
-    /// The location of each block of log entry metadata, with its first log index and last
-    /// timestamp.
-    entries: Vec<Located>,
-    /// The location of each index page, with the stream id and log position of its first row.
-    pages: Vec<Located>,
+    entries: Vec<EntryBlock>,
+    pages: Vec<Page>,
     /// CRC-32 of each chunk of the file, not including the footer (`Root`).
     checksums: Vec<u32>,
 }
 
+/// The location of a block of log entry metadata.
 #[derive(Debug, Clone, Copy)]
-struct Located {
-    key: (u64, u64),
+struct EntryBlock {
+    first_index: u64,
+    last_ms: u64,
+    extent: Extent,
+}
+
+/// The location of an index page, with the stream id and log position of its first row.
+#[derive(Debug, Clone, Copy)]
+struct Page {
+    stream: u64,
+    first_place: u64,
     extent: Extent,
 }
 
@@ -78,13 +85,18 @@ pub(crate) struct Entry {
 impl Root {
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        for parts in [&self.entries, &self.pages] {
-            put_varint(&mut out, parts.len() as u64);
-            for Located { key, extent } in parts {
-                put_numbers(&mut out, (*key).into(), [0; 2]);
-                put_numbers(&mut out, extent.numbers(), [0; 4]);
-            }
+        put_varint(&mut out, self.entries.len() as u64);
+        for block in &self.entries {
+            put_numbers(&mut out, [block.first_index, block.last_ms], [0; 2]);
+            put_numbers(&mut out, block.extent.numbers(), [0; 4]);
         }
+
+        put_varint(&mut out, self.pages.len() as u64);
+        for page in &self.pages {
+            put_numbers(&mut out, [page.stream, page.first_place], [0; 2]);
+            put_numbers(&mut out, page.extent.numbers(), [0; 4]);
+        }
+
         put_varint(&mut out, self.checksums.len() as u64);
         out.extend(self.checksums.iter().flat_map(|crc| crc.to_le_bytes()));
         out.extend((out.len() as u32).to_le_bytes());
@@ -93,11 +105,18 @@ impl Root {
 
     fn decode(bytes: &[u8]) -> Option<Root> {
         let from = &mut Fields::new(bytes);
-        let part = |from: &mut Fields<'_>| {
-            Some(Located { key: read_numbers(from, [0; 2])?.into(), extent: Extent::of(read_numbers(from, [0; 4])?) })
-        };
-        let mut parts = || (0..from.varint_u64()?).map(|_| part(from)).collect::<Option<Vec<_>>>();
-        let (entries, pages) = (parts()?, parts()?);
+        let mut entries = Vec::new();
+        for _ in 0..from.varint_u64()? {
+            let [first_index, last_ms] = read_numbers(from, [0; 2])?;
+            entries.push(EntryBlock { first_index, last_ms, extent: Extent::of(read_numbers(from, [0; 4])?) });
+        }
+
+        let mut pages = Vec::new();
+        for _ in 0..from.varint_u64()? {
+            let [stream, first_place] = read_numbers(from, [0; 2])?;
+            pages.push(Page { stream, first_place, extent: Extent::of(read_numbers(from, [0; 4])?) });
+        }
+
         let checksums = (0..from.varint_u64()?).map(|_| from.u32()).collect::<Option<_>>()?;
         Some(Root { entries, pages, checksums })
     }
@@ -126,7 +145,9 @@ impl PackedFile {
 
     pub(super) fn in_memory(file: &ArchiveFile, bytes: Vec<u8>) -> Option<PackedFile> {
         let bytes = Bytes::from(bytes);
-        let read = move |it: Range<u64>, _| bytes.get(it.start as usize..it.end as usize).map(|it| bytes.slice_ref(it));
+        let read = move |range: Range<u64>, _| {
+            bytes.get(range.start as usize..range.end as usize).map(|part| bytes.slice_ref(part))
+        };
         PackedFile::new(file, Box::new(read))
     }
 
@@ -142,8 +163,10 @@ impl PackedFile {
     }
 
     fn page(&self, extent: &Extent) -> Option<Vec<Row>> {
-        let (raw, none) = (self.load(extent)?, Row::default());
-        let (mut from, mut rows) = (Fields::new(&raw), Vec::new());
+        let raw = self.load(extent)?;
+        let none = Row::default();
+        let mut from = Fields::new(&raw);
+        let mut rows = Vec::new();
         while !from.rest().is_empty() {
             rows.push(Row::decode(rows.last().unwrap_or(&none), &mut from)?);
         }
@@ -173,7 +196,9 @@ impl PackedFile {
     /// The last index row of `stream` that begins at or before the log position `place`.
     fn row_before(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
         let pages = &self.root.pages;
-        let Some(page) = pages[..pages.partition_point(|page| page.key <= (stream, place))].last() else {
+        let Some(page) =
+            pages[..pages.partition_point(|page| (page.stream, page.first_place) <= (stream, place))].last()
+        else {
             return Some(None);
         };
         let rows = cache.items((self.id, page.extent.at), 0, || self.page(&page.extent))?;
@@ -183,11 +208,11 @@ impl PackedFile {
 
     /// The appends in a block, sorted by stream and log position.
     pub(crate) fn block(&self, cache: &Cache, block: &Extent) -> Option<Arc<Vec<Piece>>> {
-        cache.items((self.id, block.at), block.raw_bytes, || piece::pieces_in(&self.load(block)?))
+        cache.items((self.id, block.at), block.raw_bytes, || piece::batches_in(&self.load(block)?))
     }
 
     /// The appends that an index row describes, without those that compaction has removed.
-    pub(crate) fn pieces(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
+    pub(crate) fn batches(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
         if row.records == 0 {
             return Some(Vec::new());
         }
@@ -197,7 +222,9 @@ impl PackedFile {
 
     fn entries_in(&self, extent: &Extent) -> Option<Vec<Entry>> {
         let raw = self.load(extent)?;
-        let (mut from, mut entries, mut numbers) = (Fields::new(&raw), Vec::new(), [0; 3]);
+        let mut from = Fields::new(&raw);
+        let mut entries = Vec::new();
+        let mut numbers = [0; 3];
         while !from.rest().is_empty() {
             numbers = read_numbers(&mut from, numbers)?;
             let [index, log_offset, timestamp_ms] = numbers;
@@ -212,20 +239,21 @@ impl PackedFile {
         Some(blocks.collect::<Option<Vec<_>>>()?.concat())
     }
 
-    fn cached_entries(&self, cache: &Cache, block: &Located) -> Option<Arc<Vec<Entry>>> {
+    fn cached_entries(&self, cache: &Cache, block: &EntryBlock) -> Option<Arc<Vec<Entry>>> {
         cache.items((self.id, block.extent.at), 0, || self.entries_in(&block.extent))
     }
 
     fn chain_of(&self, cache: &Cache, index: u64) -> Option<Chain> {
         let blocks = &self.root.entries;
-        let entries = self.cached_entries(cache, blocks[..blocks.partition_point(|it| it.key.0 <= index)].last()?)?;
+        let block = blocks[..blocks.partition_point(|block| block.first_index <= index)].last()?;
+        let entries = self.cached_entries(cache, block)?;
         Some(entries[entries.binary_search_by_key(&index, |entry| entry.index).ok()?].chain)
     }
 
     /// The log offset of the first append with at least this timestamp, if there is one.
     pub(crate) fn offset_of_time(&self, cache: &Cache, ms: u64) -> Option<Option<u64>> {
         let blocks = &self.root.entries;
-        let Some(block) = blocks.get(blocks.partition_point(|block| block.key.1 < ms)) else { return Some(None) };
+        let Some(block) = blocks.get(blocks.partition_point(|block| block.last_ms < ms)) else { return Some(None) };
         let entries = self.cached_entries(cache, block)?;
         Some(entries.iter().find(|entry| entry.timestamp_ms >= ms).map(|entry| entry.log_offset))
     }

@@ -51,23 +51,22 @@ pub(crate) struct Record<'a> {
 }
 
 impl Piece {
-    /// Creates a piece from the append `group`, found at `log_offset` in `entry`. `place` is its
+    /// Creates a batch from the append `group`, found at `log_offset` in `entry`. `place` is its
     /// stream id and stream offset, if it belongs to a stream.
     pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> Piece {
         let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, log_offset));
         let Header { index, term, timestamp_ms, .. } = *entry;
-        let (count, bytes) = (group.header().count.into(), group.body().slice(0..group.body().len()));
         Piece {
             stream,
             log_offset,
             number,
-            count,
+            count: group.header().count.into(),
             index,
             term,
             timestamp_ms,
             cleaned_ms: DIRTY,
             runs: Vec::new(),
-            bytes,
+            bytes: group.body().slice(0..group.body().len()),
         }
     }
 
@@ -124,7 +123,8 @@ impl Piece {
         let mut from = Fields::new(self.bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default());
         let mut head_bytes = self.head().map_or(0, |head| head.len);
         self.runs().flatten().map_while(move |offset| {
-            let (payload_len, meta_len) = (from.u32()?, from.u32()?);
+            let payload_len = from.u32()?;
+            let meta_len = from.u32()?;
             let meta = from.bytes(meta_len as usize)?.get(std::mem::take(&mut head_bytes)..)?;
             Some(Record { offset, meta, payload: from.bytes(payload_len as usize)? })
         })
@@ -159,12 +159,15 @@ impl Piece {
                 StreamHead::set_highest_timestamp(&mut head, highest_ms);
             }
         }
-        let own: usize = records.iter().map(|it| RECORD_HEADER_BYTES + it.meta.len() + it.payload.len()).sum();
-        let len = GROUP_HEADER_BYTES + head.len() + own;
+
+        let records_bytes: usize =
+            records.iter().map(|record| RECORD_HEADER_BYTES + record.meta.len() + record.payload.len()).sum();
+        let len = GROUP_HEADER_BYTES + head.len() + records_bytes;
         let mut out = Vec::with_capacity(len);
         out.extend_from_slice(&(len as u32).to_le_bytes());
         out.extend_from_slice(&(records.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.bytes[8..GROUP_HEADER_BYTES]);
+
         for record in records {
             out.extend_from_slice(&(record.payload.len() as u32).to_le_bytes());
             out.extend_from_slice(&((head.len() + record.meta.len()) as u32).to_le_bytes());
@@ -180,11 +183,12 @@ impl Piece {
         Piece { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
-    /// Appends this piece's encoding to `out`. The numeric fields are delta-encoded against `base`,
-    /// which holds the fields of the stream's previous piece.
+    /// Appends this batch's encoding to `out`. The numeric fields are delta-encoded against `base`,
+    /// which holds the fields of the stream's previous batch.
     pub(super) fn encode(&self, base: &mut [u64; 5], out: &mut Vec<u8>) {
         let numbers = [self.log_offset, self.index, self.term, self.timestamp_ms, self.cleaned_ms];
         put_numbers(out, numbers, std::mem::replace(base, numbers));
+
         put_varint(out, self.runs.len() as u64);
         let mut reached = 0;
         for run in &self.runs {
@@ -201,47 +205,56 @@ impl Piece {
     fn decode(block: &Bytes, from: &mut Fields<'_>, stream: u64, base: &mut [u64; 5]) -> Option<Piece> {
         *base = read_numbers(from, *base)?;
         let [log_offset, index, term, timestamp_ms, cleaned_ms] = *base;
-        let small = |from: &mut Fields<'_>| from.varint_u64().filter(|number| *number <= u32::MAX.into());
-        let (mut runs, mut reached) = (Vec::new(), 0_u64);
-        for _ in 0..small(from)? {
-            let start = reached.checked_add(small(from)?)?;
-            reached = start.checked_add(small(from)?)?;
+
+        let read_count = |from: &mut Fields<'_>| from.varint_u64().filter(|number| *number <= u32::MAX.into());
+        let mut runs = Vec::new();
+        let mut reached = 0_u64;
+        for _ in 0..read_count(from)? {
+            let start = reached.checked_add(read_count(from)?)?;
+            reached = start.checked_add(read_count(from)?)?;
             runs.push(start..reached);
         }
-        let count = if runs.is_empty() { None } else { Some(reached.checked_add(small(from)?)?) };
+        let count = if runs.is_empty() { None } else { Some(reached.checked_add(read_count(from)?)?) };
+
         let mut header = Fields::new(from.rest());
-        let (len, records) = (header.u32()? as usize, header.u32()?);
-        let (bytes, count) = (block.slice_ref(from.bytes(len)?), count.unwrap_or(records.into()));
+        let len = header.u32()? as usize;
+        let records = header.u32()?;
+        let bytes = block.slice_ref(from.bytes(len)?);
+        let count = count.unwrap_or(records.into());
         let meta = first_meta(&bytes)?;
         let number = if stream == PLAIN { log_offset } else { StreamHeadRef::decode(meta)?.number };
-        let piece = Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
+        let batch = Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
+
         // Readers build frames from these numbers.
         let is_valid = log_offset.max(number).checked_add(count)? <= MAX_INDEX
             && (1..=MAX_INDEX).contains(&index)
             && term > 0
-            && piece.runs().all(|run| !run.is_empty())
-            && piece.runs().map(|run| run.end - run.start).sum::<u64>() == u64::from(records)
+            && batch.runs().all(|run| !run.is_empty())
+            && batch.runs().map(|run| run.end - run.start).sum::<u64>() == u64::from(records)
             && len as u64 >= GROUP_HEADER_BYTES as u64 + u64::from(records) * RECORD_HEADER_BYTES as u64;
-        is_valid.then_some(piece)
+        is_valid.then_some(batch)
     }
 }
 
 /// The metadata of the first record in an encoded group.
 fn first_meta(group: &[u8]) -> Option<&[u8]> {
     let mut from = Fields::new(group.get(GROUP_HEADER_BYTES..)?);
-    let (_payload_len, meta_len) = (from.u32()?, from.u32()?);
+    let _payload_len = from.u32()?;
+    let meta_len = from.u32()?;
     from.bytes(meta_len as usize)
 }
 
-/// Decodes a decompressed block. For each stream, a block has the id, the number of pieces, and the
-/// pieces.
-pub(super) fn pieces_in(block: &Bytes) -> Option<Vec<Piece>> {
-    let (mut from, mut pieces) = (Fields::new(block), Vec::new());
+/// Decodes a decompressed block. For each stream, a block has the id, the number of batches, and
+/// the batches.
+pub(super) fn batches_in(block: &Bytes) -> Option<Vec<Piece>> {
+    let mut from = Fields::new(block);
+    let mut batches = Vec::new();
     while !from.rest().is_empty() {
-        let (stream, mut base) = (from.varint_u64()?, [0; 5]);
+        let stream = from.varint_u64()?;
+        let mut base = [0; 5];
         for _ in 0..from.varint_u64()? {
-            pieces.push(Piece::decode(block, &mut from, stream, &mut base)?);
+            batches.push(Piece::decode(block, &mut from, stream, &mut base)?);
         }
     }
-    Some(pieces)
+    Some(batches)
 }

@@ -47,18 +47,18 @@ pub(crate) struct Row {
 
 impl Row {
     /// Creates the row for a single append. [`Row::summing`] fills in the counts and sizes later.
-    pub(crate) fn of(piece: &Piece) -> Row {
-        let (previous, jump) = piece.head().map_or((0, 0), |head| (head.previous, head.jump));
+    pub(crate) fn of(batch: &Piece) -> Row {
+        let (previous, jump) = batch.head().map_or((0, 0), |head| (head.previous, head.jump));
         Row {
-            stream: piece.stream,
-            offsets: piece.number..piece.end(),
-            first: piece.place(),
-            last: piece.place(),
-            log_end: piece.log_end(),
+            stream: batch.stream,
+            offsets: batch.number..batch.end(),
+            first: batch.place(),
+            last: batch.place(),
+            log_end: batch.log_end(),
             previous,
             jump,
-            last_ms: piece.timestamp_ms,
-            highest_ms: piece.highest_ms(),
+            last_ms: batch.timestamp_ms,
+            highest_ms: batch.highest_ms(),
             ..Row::default()
         }
     }
@@ -70,29 +70,38 @@ impl Row {
 
     /// The index range of this row's appends in its decoded `block`.
     pub(crate) fn within(&self, block: &[Piece]) -> Range<usize> {
-        let position = |place: u64| block.partition_point(|piece| (piece.stream, piece.place()) < (self.stream, place));
+        let position = |place: u64| block.partition_point(|batch| (batch.stream, batch.place()) < (self.stream, place));
         position(self.first)..position(self.last.saturating_add(1))
     }
 
-    /// Returns this row with its counts and sizes computed from `pieces`.
-    pub(super) fn summing(self, pieces: &[Piece]) -> Row {
-        let dirty = || pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY);
-        let (records, record_bytes) = pieces.iter().map(Piece::remaining).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+    /// Returns this row with its counts and sizes computed from `batches`.
+    pub(super) fn summing(self, batches: &[Piece]) -> Row {
+        let dirty = || batches.iter().filter(|batch| batch.cleaned_ms == DIRTY);
+        let mut records = 0;
+        let mut record_bytes = 0;
+        for (count, bytes) in batches.iter().map(Piece::remaining) {
+            records += count;
+            record_bytes += bytes;
+        }
+
         Row {
             records,
             record_bytes,
-            stored_bytes: pieces.iter().map(Piece::stored_bytes).sum(),
+            stored_bytes: batches.iter().map(Piece::stored_bytes).sum(),
             dirty_bytes: dirty().map(Piece::stored_bytes).sum(),
-            dirty_ms: dirty().next().map_or(self.last_ms, |piece| piece.timestamp_ms),
-            tombstones_ms: pieces.iter().map(|piece| piece.cleaned_ms).filter(|ms| *ms > CLEAN).min().unwrap_or(0),
+            dirty_ms: dirty().next().map_or(self.last_ms, |batch| batch.timestamp_ms),
+            tombstones_ms: batches.iter().map(|batch| batch.cleaned_ms).filter(|ms| *ms > CLEAN).min().unwrap_or(0),
             ..self
         }
     }
 
     /// Makes this row end where `later` ends, by copying the fields that describe the last append.
     pub(crate) fn end_like(&mut self, later: &Row) {
-        (self.offsets.end, self.last, self.log_end) = (later.offsets.end, later.last, later.log_end);
-        (self.last_ms, self.highest_ms) = (later.last_ms, later.highest_ms);
+        self.offsets.end = later.offsets.end;
+        self.last = later.last;
+        self.log_end = later.log_end;
+        self.last_ms = later.last_ms;
+        self.highest_ms = later.highest_ms;
     }
 
     /// Merges the stream's next row into this row if their offsets are contiguous. Returns whether
@@ -101,11 +110,13 @@ impl Row {
         if self.stream != PLAIN && self.offsets.end != later.offsets.start {
             return false;
         }
+
         let lowest = |one: u64, other: u64| if one == 0 || other == 0 { one.max(other) } else { one.min(other) };
         self.end_like(later);
         self.jump = lowest(self.jump, if later.jump < self.first { later.jump } else { 0 });
         self.dirty_ms = if self.dirty_bytes > 0 { self.dirty_ms } else { later.dirty_ms };
         self.tombstones_ms = lowest(self.tombstones_ms, later.tombstones_ms);
+
         self.records += later.records;
         self.record_bytes += later.record_bytes;
         self.stored_bytes += later.stored_bytes;
@@ -132,6 +143,7 @@ impl Row {
             read_numbers(from, [start, first, first, first, last_ms, last_ms])?;
         let [log_end, records, record_bytes, dirty_bytes] =
             read_numbers(from, [last, end.checked_sub(start)?, stored_bytes, stored_bytes])?;
+
         let row = Row {
             stream,
             offsets: start..end,

@@ -81,12 +81,12 @@ fn randomly_changed_packed_files_are_decoded_or_refused() {
             let (cache, windows) = (Cache::default(), window::Windows::default());
             for row in file.rows().unwrap_or_default() {
                 file.row_at(&cache, row.stream, row.last);
-                for piece in file.pieces(&cache, &row).unwrap_or_default() {
-                    let _ = (piece.groups(), piece.remaining(), piece.highest_ms());
+                for batch in file.batches(&cache, &row).unwrap_or_default() {
+                    let _ = (batch.groups(), batch.remaining(), batch.highest_ms());
                 }
             }
             let _ = (file.entries(), file.offset_of_time(&cache, 1));
-            let _ = window::read(&[&file], (&cache, &windows), 0..9, 4096);
+            let _ = window::read(&[&file], &cache, &windows, 0..9, 4096);
         });
     }
 }

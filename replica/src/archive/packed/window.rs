@@ -58,50 +58,70 @@ pub(crate) struct Window {
 }
 
 /// A block of a packed file, and the range of log offsets of its records.
-type Span = (Extent, Range<u64>);
+struct Span {
+    block: Extent,
+    offsets: Range<u64>,
+}
 
 /// Reads the archived records at the start of the range `offsets`, stopping after roughly
 /// `max_bytes` or at the end of the range. An error identifies the damaged file.
 pub(crate) fn read<'a>(
     files: &[&'a PackedFile],
-    (cache, windows): (&Cache, &Windows),
+    cache: &Cache,
+    windows: &Windows,
     offsets: Range<u64>,
     max_bytes: usize,
 ) -> Result<Window, &'a PackedFile> {
-    let (Range { start, mut end }, mut blocks) = (offsets, Vec::new());
+    let Range { start, mut end } = offsets;
+    let mut blocks = Vec::new();
     for &file in files {
         let spans = cache.items((file.id, 0), 0, || spans_of(file)).ok_or(file)?;
-        let overlapping = spans.iter().filter(|(_, offsets)| offsets.end > start && offsets.start < end);
-        blocks.extend(overlapping.map(|(block, offsets)| (offsets.start, *block, file)));
+        let overlapping = spans.iter().filter(|span| span.offsets.end > start && span.offsets.start < end);
+        blocks.extend(overlapping.map(|span| (span.offsets.start, span.block, file)));
     }
     blocks.sort_by_key(|(first, ..)| *first);
-    let straddling: u64 = blocks.iter().filter(|(first, ..)| *first < start).map(|it| it.1.raw_bytes).sum();
-    let (wanted, is_single) = ((2 * straddling as usize).min(WINDOW_BYTES_MAX), end - start == 1);
-    let room = (wanted > max_bytes && !is_single).then(|| windows.reserve(wanted)).flatten();
+
+    let straddling: u64 = blocks.iter().filter(|(first, ..)| *first < start).map(|(_, block, _)| block.raw_bytes).sum();
+    let wanted = (2 * straddling as usize).min(WINDOW_BYTES_MAX);
+    let is_single = end - start == 1;
+    let room = if wanted > max_bytes && !is_single { windows.reserve(wanted) } else { None };
     let target = room.as_ref().map_or(max_bytes, |room| room.bytes);
-    let (mut pieces, mut bytes, mut limit) = (Vec::new(), 0, target);
+
+    let mut batches = Vec::new();
+    let mut bytes = 0;
+    let mut limit = target;
     for (first, block, file) in blocks {
-        if first >= end || (is_single && !pieces.is_empty()) {
+        if first >= end || (is_single && !batches.is_empty()) {
             break;
         }
-        for piece in file.block(cache, &block).ok_or(file)?.iter() {
-            if piece.log_end() > start && piece.log_offset < end {
-                bytes += cost(piece);
-                pieces.push((piece.detached(), file));
+        for batch in file.block(cache, &block).ok_or(file)?.iter() {
+            if batch.log_end() > start && batch.log_offset < end {
+                bytes += cost(batch);
+                batches.push((batch.detached(), file));
             }
         }
         if bytes > limit {
-            bytes = shorten(&mut pieces, &mut end, target);
+            bytes = shorten(&mut batches, &mut end, target);
             limit = bytes.max(target) * 3 / 2;
         }
     }
-    shorten(&mut pieces, &mut end, target);
-    let mut frames = Vec::new();
+    shorten(&mut batches, &mut end, target);
+
+    let mut frames = frames_of(&batches, cache)?;
+    frames.retain(|frame| frame.next_offset() > start);
+    Ok(Window { frames, end, room })
+}
+
+/// Builds one frame for each run of consecutive records from the same log entry. `batches` must be
+/// in log order. An error identifies the damaged file.
+fn frames_of<'a>(batches: &[(Piece, &'a PackedFile)], cache: &Cache) -> Result<Vec<Frame>, &'a PackedFile> {
     let adjoin = |one: &Piece, next: &Piece| {
         one.index == next.index && one.log_end() == next.log_offset && !one.is_partial() && !next.is_partial()
     };
-    for run in pieces.chunk_by(|(one, _), (next, _)| adjoin(one, next)) {
-        let (first, file) = (&run[0].0, run[0].1);
+
+    let mut frames = Vec::new();
+    for run in batches.chunk_by(|(one, _), (next, _)| adjoin(one, next)) {
+        let (ref first, file) = run[0];
         let chain = file.chain_of(cache, first.index).ok_or(file)?;
         if first.is_partial() {
             for (offsets, (_, group)) in first.runs().zip(first.groups()) {
@@ -109,13 +129,12 @@ pub(crate) fn read<'a>(
                 frames.push(frame_of(first, chain, offsets, vec![group]).ok_or(file)?);
             }
         } else {
-            let count = run.iter().map(|(piece, _)| piece.count).sum();
-            let groups = run.iter().map(|(piece, _)| piece.bytes.clone()).collect();
+            let count = run.iter().map(|(batch, _)| batch.count).sum();
+            let groups = run.iter().map(|(batch, _)| batch.bytes.clone()).collect();
             frames.push(frame_of(first, chain, 0..count, groups).ok_or(file)?);
         }
     }
-    frames.retain(|frame| frame.next_offset() > start);
-    Ok(Window { frames, end, room })
+    Ok(frames)
 }
 
 fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
@@ -124,34 +143,40 @@ fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
         let span = spans.entry(row.block).or_insert(row.first - 1..row.log_end);
         *span = span.start.min(row.first - 1)..span.end.max(row.log_end);
     }
-    Some(spans.into_iter().collect())
+    Some(spans.into_iter().map(|(block, offsets)| Span { block, offsets }).collect())
 }
 
-fn cost(piece: &Piece) -> usize {
-    piece.bytes.len() + size_of::<Piece>()
+fn cost(batch: &Piece) -> usize {
+    batch.bytes.len() + size_of::<Piece>()
 }
 
-/// Sorts `pieces` by log offset and truncates them to about `target` bytes, keeping at least one
-/// piece. Lowers the window's `end` offset to match, and returns the size of the remaining pieces.
-fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
-    pieces.sort_by_key(|(piece, _)| piece.log_offset);
-    let (mut kept, mut bytes) = (0, 0);
-    while let Some((piece, _)) = pieces.get(kept).filter(|_| kept == 0 || bytes < target) {
-        (kept, bytes) = (kept + 1, bytes + cost(piece));
+/// Sorts `batches` by log offset and truncates them to about `target` bytes, keeping at least one
+/// batch. Lowers the window's `end` offset to match, and returns the size of the remaining batches.
+fn shorten(batches: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
+    batches.sort_by_key(|(batch, _)| batch.log_offset);
+    let mut kept = 0;
+    let mut bytes = 0;
+    while let Some((batch, _)) = batches.get(kept).filter(|_| kept == 0 || bytes < target) {
+        kept += 1;
+        bytes += cost(batch);
     }
-    *end = pieces.get(kept).map_or(*end, |(piece, _)| piece.log_offset);
-    pieces.truncate(kept);
+
+    *end = batches.get(kept).map_or(*end, |(batch, _)| batch.log_offset);
+    batches.truncate(kept);
     bytes
 }
 
 /// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
 /// append's first record.
 fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
-    let (&Piece { term, index, timestamp_ms, .. }, body) = (first, Body::from_chunks(groups));
-    let (base_offset, count) = (first.log_offset + offsets.start, u32::try_from(offsets.end - offsets.start).ok()?);
+    let &Piece { term, index, timestamp_ms, .. } = first;
+    let body = Body::from_chunks(groups);
+    let base_offset = first.log_offset + offsets.start;
+    let count = u32::try_from(offsets.end - offsets.start).ok()?;
     if !(GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES..=MAX_BODY_BYTES).contains(&body.len()) {
         return None;
     }
+
     let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
     let sealed = Frame::seal(spec, Chain::START, body.clone(), body.crc());
     // Keep the original entry's chain value, because receipts refer to it.

@@ -37,7 +37,7 @@ impl Objects for Memory {
 
 /// A node whose only file is in the folder of the cluster `home`.
 struct Tiered {
-    archiver: Archiver,
+    fixture: Fixture,
     bucket: Arc<Memory>,
     file: ArchiveFile,
     home: u128,
@@ -46,20 +46,20 @@ struct Tiered {
 
 impl Tiered {
     fn new(home: u128) -> Tiered {
-        let mut archiver = Archiver::at_level(BUCKET_LEVEL);
-        archiver.create("a", &[(CLEANUP_POLICY, "compact")]);
-        archiver.append("a=1 b=1 c=1");
-        archiver.archive_now();
-        let (file, bucket) = (archiver.node.replica.archive().files[0].clone(), Arc::new(Memory::default()));
-        let bytes = assemble(&archiver.disk, &file, |_, _| None).expect("intact");
+        let mut fixture = Fixture::at_level(BUCKET_LEVEL);
+        fixture.create("a", &[(CLEANUP_POLICY, "compact")]);
+        fixture.append("a=1 b=1 c=1");
+        fixture.archive_now();
+        let (file, bucket) = (fixture.node.replica.archive().files[0].clone(), Arc::new(Memory::default()));
+        let bytes = assemble(&fixture.disk, &file, |_, _| None).expect("intact");
         bucket.objects.lock().expect("not poisoned").insert(Name::Archive(file.id).key(home), bytes);
-        let mut tiered = Tiered { archiver, bucket, file, home, findings: Findings::default() };
+        let mut tiered = Tiered { fixture, bucket, file, home, findings: Findings::default() };
         tiered.restart(0);
         tiered
     }
 
     fn restart(&mut self, local_bytes: u64) {
-        let Archiver { disk, node, reader, keeper, .. } = &mut self.archiver;
+        let Fixture { disk, node, reader, keeper, .. } = &mut self.fixture;
         *reader = node.replica.record_reader(node.wal.reader(), disk.clone());
         *keeper = ArchiveKeeper::new(disk.clone(), reader.clone(), 4096);
         keeper.use_bucket(Arc::clone(&self.bucket) as _, Placement { cluster: CLUSTER, local_bytes });
@@ -67,7 +67,7 @@ impl Tiered {
 
     /// Runs a round in which the file counts as uploaded. Returns the number of missing files.
     fn round(&mut self) -> usize {
-        let Archiver { node, keeper, timing, .. } = &mut self.archiver;
+        let Fixture { node, keeper, timing, .. } = &mut self.fixture;
         let mut task = node.replica.archive_task(Some(u64::MAX));
         task.archive
             .apply(&Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(self.home, vec![self.file.id]))));
@@ -81,7 +81,7 @@ impl Tiered {
 
     /// Whether the disk has the whole file, and its index file.
     fn stored(&self) -> [bool; 2] {
-        let names = self.archiver.disk.list().expect("listed");
+        let names = self.fixture.disk.list().expect("listed");
         [self.file.id.name(), self.file.id.index_name()].map(|name| names.contains(&name))
     }
 
@@ -101,7 +101,7 @@ fn a_copy_is_dropped_only_after_the_commit_and_a_read_of_the_clusters_own_object
     assert_eq!(inherited.stored(), [true, false]);
 
     let mut tiered = Tiered::new(CLUSTER);
-    tiered.archiver.rounds();
+    tiered.fixture.rounds();
     assert_eq!(tiered.stored(), [true, false], "the upload is not committed");
     tiered.set_down(true);
     tiered.round();
@@ -111,14 +111,14 @@ fn a_copy_is_dropped_only_after_the_commit_and_a_read_of_the_clusters_own_object
         tiered.round();
         tiered.flip(at);
     }
-    assert_eq!(tiered.archiver.reader.take_suspects(), [tiered.file.id].into());
+    assert_eq!(tiered.fixture.reader.take_suspects(), [tiered.file.id].into());
     tiered.findings = Findings::new(CLUSTER, [(Name::Archive(tiered.file.id), Problem::Refused)]);
     tiered.round();
     assert_eq!(tiered.stored(), [true, false]);
 
     tiered.findings = Findings::default();
     tiered.round();
-    assert_eq!((tiered.stored(), tiered.archiver.offsets()), ([false, true], vec![0, 1, 2]));
+    assert_eq!((tiered.stored(), tiered.fixture.offsets()), ([false, true], vec![0, 1, 2]));
 
     tiered.restart(tiered.file.bytes);
     assert_eq!((tiered.round(), tiered.stored()), (0, [true, false]), "a file that fits comes back");
@@ -129,24 +129,24 @@ fn a_fault_of_the_bucket_is_never_a_gap_and_a_damaged_index_is_fetched_again() {
     let mut tiered = Tiered::new(CLUSTER);
     tiered.round();
     tiered.set_down(true);
-    assert!(matches!(tiered.archiver.try_read("a"), Err(RecordReadError::Bucket(ObjectFault::Unavailable(_)))));
+    assert!(matches!(tiered.fixture.try_read("a"), Err(RecordReadError::Bucket(ObjectFault::Unavailable(_)))));
     assert_eq!(tiered.round(), 0, "the node still has its part");
     tiered.set_down(false);
     tiered.flip(20);
-    assert!(matches!(tiered.archiver.try_read("a"), Err(RecordReadError::Bucket(ObjectFault::Damaged(_)))));
+    assert!(matches!(tiered.fixture.try_read("a"), Err(RecordReadError::Bucket(ObjectFault::Damaged(_)))));
     tiered.flip(20);
 
-    tiered.archiver.disk.rot(&tiered.file.id.index_name(), 3, |byte| *byte ^= 1);
+    tiered.fixture.disk.rot(&tiered.file.id.index_name(), 3, |byte| *byte ^= 1);
     tiered.restart(0);
     tiered.set_down(true);
     tiered.round();
-    tiered.archiver.keeper.scrub(0);
+    tiered.fixture.keeper.scrub(0);
     assert_eq!(tiered.round(), 1);
     tiered.set_down(false);
     tiered.flip(tiered.file.index().start);
     assert_eq!(tiered.round(), 1, "the bucket's index is damaged too");
     tiered.flip(tiered.file.index().start);
-    assert_eq!((tiered.round(), tiered.stored(), tiered.archiver.offsets()), (0, [false, true], vec![0, 1, 2]));
+    assert_eq!((tiered.round(), tiered.stored(), tiered.fixture.offsets()), (0, [false, true], vec![0, 1, 2]));
 }
 
 #[test]
@@ -154,8 +154,8 @@ fn recent_records_and_first_offsets_need_no_bucket() {
     let mut tiered = Tiered::new(CLUSTER);
     tiered.round();
     tiered.set_down(true);
-    (0..8).for_each(|_| tiered.archiver.append("d=1 e=1"));
-    let (reader, stream) = (&tiered.archiver.reader, tiered.archiver.row("a"));
+    (0..8).for_each(|_| tiered.fixture.append("d=1 e=1"));
+    let (reader, stream) = (&tiered.fixture.reader, tiered.fixture.row("a"));
     // The log is trimmed within the archived row, to which links of the later appends lead.
     for from in 3..19 {
         let (_, begins) = StreamCursor::open(reader, stream, 1, StreamStart::Offset(from)).expect("readable");
@@ -172,11 +172,11 @@ fn steps_go_on_without_the_bucket_and_compaction_reads_from_it() {
     let mut tiered = Tiered::new(CLUSTER);
     tiered.round();
     tiered.set_down(true);
-    tiered.archiver.append("a=2 c=2");
-    tiered.archiver.timing.demand = Some(Demand { until: 5, since_ms: tiered.archiver.node.now.wall_ms });
+    tiered.fixture.append("a=2 c=2");
+    tiered.fixture.timing.demand = Some(Demand { until: 5, since_ms: tiered.fixture.node.now.wall_ms });
     (0..12).for_each(|_| _ = tiered.round());
-    assert_eq!(tiered.archiver.node.replica.archive().front, 5);
+    assert_eq!(tiered.fixture.node.replica.archive().front, 5);
     tiered.set_down(false);
     (0..24).for_each(|_| _ = tiered.round());
-    assert_eq!((tiered.archiver.offsets(), tiered.stored()), (vec![1, 3, 4], [false, false]));
+    assert_eq!((tiered.fixture.offsets(), tiered.stored()), (vec![1, 3, 4], [false, false]));
 }

@@ -139,10 +139,10 @@ fn a_follower_uploads_its_copy_of_a_file_whose_object_it_has_found_damaged() {
     bucket.spoil(&Name::Archive(file).key(CLUSTER), Problem::Damaged);
     assert_eq!(bucket.losses().len(), 1);
 
-    let mut lane = MendLane::default();
-    lane.suspect([file].into());
+    let mut repairs = MendLane::default();
+    repairs.suspect([file].into());
     let task = MendTask { leading: None, ..node.node.replica.mend_task() };
-    at_once(node.keeper.mend_round(&mut lane, &bucket, &task, node.task().1));
+    at_once(node.keeper.mend_round(&mut repairs, &bucket, &task, node.task().1));
     assert_eq!(bucket.losses(), []);
 }
 
@@ -179,9 +179,9 @@ fn a_trimmed_record_leaves_the_bucket_of_a_silent_cluster_that_restarts_every_ho
 
     for hour in 0..6 * 24 {
         assert!(hour > 48 || first.iter().all(|key| bucket.keys().contains(key)), "hour {hour}");
-        let unneeded = leader.lane.unneeded().clone();
+        let unneeded = leader.uploads.unneeded().clone();
         leader.restart_keeper();
-        leader.lane = FilesLane::resuming(unneeded);
+        leader.uploads = FilesLane::resuming(unneeded);
         leader.node.now.wall_ms += HOUR_MS;
         leader.run(&bucket, 150);
     }
