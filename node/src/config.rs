@@ -225,6 +225,19 @@ pub enum ConfigError {
     },
 }
 
+/// A [`ConfigError::Value`] without the path of the file.
+#[derive(Debug, PartialEq, Eq)]
+struct InvalidValue {
+    key: &'static str,
+    reason: String,
+}
+
+impl InvalidValue {
+    fn new(key: &'static str, reason: String) -> InvalidValue {
+        InvalidValue { key, reason }
+    }
+}
+
 impl NodeConfig {
     /// Parses and validates `text`, the contents of `file`. Relative paths are resolved against the
     /// directory of `file`.
@@ -238,6 +251,8 @@ impl NodeConfig {
             message: hide_keys(&error.message().replace('\n', ", ")),
         })?;
         let fail = |key: &'static str, reason: String| ConfigError::Value { path: file.to_owned(), key, reason };
+        let invalid = |InvalidValue { key, reason }| fail(key, reason);
+
         for (key, path) in
             [("tls.key", &raw.tls.key), ("tls.certificate", &raw.tls.certificate), ("tls.ca", &raw.tls.ca)]
         {
@@ -245,11 +260,13 @@ impl NodeConfig {
                 return Err(fail(key, "is a private key itself; write it to a file and name that".to_owned()));
             }
         }
+
         let dir = file.parent().unwrap_or(Path::new("."));
         let client =
             advertised(raw.advertise.client, raw.listen.client).map_err(|why| fail("advertise.client", why))?;
-        let rules = raw.kafka.checked().map_err(|(key, why)| fail(key, why))?;
+        let rules = raw.kafka.checked().map_err(invalid)?;
         let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client, rules);
+
         let config = NodeConfig {
             file: file.to_owned(),
             name: raw.name,
@@ -285,8 +302,8 @@ impl NodeConfig {
                 transaction_timeout: raw.limits.transaction_timeout.0,
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
-            archive: raw.archive.checked(raw.bucket.is_some()).map_err(|(key, why)| fail(key, why))?,
-            bucket: raw.bucket.map(|it| it.checked(dir)).transpose().map_err(|(key, why)| fail(key, why))?,
+            archive: raw.archive.checked(raw.bucket.is_some()).map_err(invalid)?,
+            bucket: raw.bucket.map(|bucket| bucket.checked(dir)).transpose().map_err(invalid)?,
             snapshot: SnapshotSection {
                 bytes: raw.snapshot.bytes.0,
                 entries: raw.snapshot.entries,
@@ -303,13 +320,8 @@ impl NodeConfig {
             feature_level: graven_protocol::FEATURE_LEVEL,
             feature_level_wait: graven_replica::config::LEVEL_WAIT,
         };
-        check_name(&config.name).map_err(|why| fail("name", why))?;
-        if let Some(zone) = &config.zone {
-            check_zone(zone).map_err(|why| fail("zone", why))?;
-        }
-        for zone in &config.leader_zones {
-            check_zone(zone).map_err(|why| fail("raft.leader_zones", format!("has a name that {why}")))?;
-        }
+
+        config.check_names().map_err(invalid)?;
         if raw.version != CONFIG_VERSION {
             return Err(fail("version", format!("is {}, this graven reads version {CONFIG_VERSION}", raw.version)));
         }
@@ -317,18 +329,30 @@ impl NodeConfig {
             let why = "\"none\" loses acknowledged records at a power failure; if you want that, set wal.unsafe_no_sync = true";
             return Err(fail("wal.sync", why.to_owned()));
         }
-        config.check_ranges().map_err(|(key, why)| fail(key, why))?;
+        config.check_ranges().map_err(invalid)?;
         Ok(config)
     }
 
-    fn check_ranges(&self) -> Result<(), (&'static str, String)> {
+    fn check_names(&self) -> Result<(), InvalidValue> {
+        check_name(&self.name).map_err(|why| InvalidValue::new("name", why))?;
+        if let Some(zone) = &self.zone {
+            check_zone(zone).map_err(|why| InvalidValue::new("zone", why))?;
+        }
+        for zone in &self.leader_zones {
+            check_zone(zone).map_err(|why| InvalidValue::new("raft.leader_zones", format!("has a name that {why}")))?;
+        }
+        Ok(())
+    }
+
+    fn check_ranges(&self) -> Result<(), InvalidValue> {
         let range = |key, value: u64, low: u64, high: u64, show: fn(u64) -> String| {
             if (low..=high).contains(&value) {
                 return Ok(());
             }
-            Err((key, format!("is {}, it must be {} to {}", show(value), show(low), show(high))))
+            Err(InvalidValue::new(key, format!("is {}, it must be {} to {}", show(value), show(low), show(high))))
         };
         let plain = |value: u64| value.to_string();
+
         range("raft.heartbeat_ms", self.raft.heartbeat_ms, 1, 10_000, plain)?;
         range("raft.election_ms", self.raft.election_ms, 10, 60_000, plain)?;
         if self.raft.heartbeat_ms * 2 > self.raft.election_ms {
@@ -336,17 +360,18 @@ impl NodeConfig {
                 "is {}, it must be at most half of raft.election_ms ({})",
                 self.raft.heartbeat_ms, self.raft.election_ms
             );
-            return Err(("raft.heartbeat_ms", why));
+            return Err(InvalidValue::new("raft.heartbeat_ms", why));
         }
         if self.leader_zones.len() > LEADER_ZONES_MAX {
-            return Err(("raft.leader_zones", format!("has more than {LEADER_ZONES_MAX} zones")));
+            return Err(InvalidValue::new("raft.leader_zones", format!("has more than {LEADER_ZONES_MAX} zones")));
         }
         range("raft.disk_stall_ms", self.raft.disk_stall_ms, 50, 30_000, plain)?;
+
         range("wal.segment_bytes", self.wal.segment_bytes, 64 << 10, 4 << 30, show_size)?;
         range("limits.max_record_bytes", self.limits.max_record_bytes as u64, 1, 16 << 20, show_size)?;
         range("limits.queue_bytes", self.limits.queue_bytes as u64, 1 << 20, 4 << 30, show_size)?;
         if self.limits.queue_bytes < self.limits.max_record_bytes {
-            return Err((
+            return Err(InvalidValue::new(
                 "limits.queue_bytes",
                 "is below limits.max_record_bytes: the largest record would never fit".to_owned(),
             ));
@@ -355,6 +380,7 @@ impl NodeConfig {
         range("limits.port_threads", self.limits.port_threads as u64, 1, 256, plain)?;
         let timeout = self.limits.transaction_timeout.as_secs();
         range("limits.transaction_timeout", timeout, 1, 7 * 86_400, |s| format!("{s}s"))?;
+
         range("snapshot.bytes", self.snapshot.bytes, 64 << 10, u64::MAX >> 1, show_size)?;
         if let Some(entries) = self.snapshot.entries {
             range("snapshot.entries", entries, 1, u64::MAX, plain)?;
@@ -362,19 +388,24 @@ impl NodeConfig {
         if let Some(age) = self.snapshot.age {
             range("snapshot.age", age.as_secs(), 1, 365 * 86_400, |s| format!("{s}s"))?;
         }
+
         if let Some(bytes) = self.retention.bytes {
             range("retention.bytes", bytes, 1 << 20, u64::MAX >> 1, show_size)?;
         }
         if let Some(age) = self.retention.age {
             range("retention.age", age.as_secs(), 1, 100 * 365 * 86_400, |s| format!("{s}s"))?;
         }
+
         if self.listen.peer == self.listen.client && self.listen.peer.port() != 0 {
-            return Err(("listen.client", format!("is {}, the same as listen.peer", self.listen.client)));
+            return Err(InvalidValue::new(
+                "listen.client",
+                format!("is {}, the same as listen.peer", self.listen.client),
+            ));
         }
         self.http.check()?;
         self.kafka.check(self.http.plain)?;
         if !LOG_LEVELS.contains(&self.log.level.as_str()) {
-            return Err((
+            return Err(InvalidValue::new(
                 "log.level",
                 format!("is \"{}\", it must be one of {}", self.log.level, LOG_LEVELS.join(", ")),
             ));
@@ -426,15 +457,19 @@ pub fn split_address(address: &str) -> Result<(&str, u16), String> {
         None if host.contains(':') => return Err(wrong()),
         None => host,
     };
-    let shape = !host.is_empty()
+
+    let is_valid = !host.is_empty()
         && host.len() <= 253
         && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:".contains(&b));
-    if shape { Ok((host, port)) } else { Err(wrong()) }
+    if is_valid { Ok((host, port)) } else { Err(wrong()) }
 }
 
 fn advertised(given: Option<String>, listen: SocketAddr) -> Result<String, String> {
     match given {
-        Some(address) => split_address(&address).map(|_| ()).map(|()| address),
+        Some(address) => {
+            split_address(&address)?;
+            Ok(address)
+        }
         None if listen.ip().is_unspecified() => {
             Err(format!("is missing and {listen} is no address that others can reach; set it to HOST:PORT"))
         }
@@ -520,6 +555,7 @@ struct RawRaft {
 /// The default of `raft.election_ms`.
 #[doc(hidden)]
 pub const ELECTION_MS: u64 = 150;
+
 impl Default for RawRaft {
     fn default() -> RawRaft {
         RawRaft {
@@ -592,7 +628,7 @@ impl RawRetention {
     /// `retention.share`; the caller adds that setting's name to the message.
     fn checked(self) -> Result<Retention, String> {
         let mut retention =
-            Retention { bytes: self.bytes.map(|it| it.0), age: self.age.map(|it| it.0), ..Retention::default() };
+            Retention { bytes: self.bytes.map(|size| size.0), age: self.age.map(|age| age.0), ..Retention::default() };
         if let Some(share) = self.share {
             if !(0.01..=1.0).contains(&share) {
                 return Err(format!("is {share}, it must be 0.01 to 1"));

@@ -263,23 +263,22 @@ pub fn json_preview(
         Ok(text) => (Some(text), None),
         Err(base64) => (None, Some(base64)),
     };
+
+    let line = Line {
+        offset,
+        id: RecordId { offset, timestamp },
+        stream,
+        timestamp,
+        size: payload.len(),
+        text,
+        base64,
+        fields,
+        meta,
+        kafka,
+        cut,
+    };
     // Writing into memory cannot fail.
-    let _ = serde_json::to_writer(
-        &mut *out,
-        &Line {
-            offset,
-            id: RecordId { offset, timestamp },
-            stream,
-            timestamp,
-            size: payload.len(),
-            text,
-            base64,
-            fields,
-            meta,
-            kafka,
-            cut,
-        },
-    );
+    let _ = serde_json::to_writer(&mut *out, &line);
     out.push(b'\n');
 }
 
@@ -337,6 +336,7 @@ fn parse_change(line: &[u8]) -> Result<Change, String> {
         format!("is not a JSON object ({})", text_file::encoding_problem(line).unwrap_or_else(|| cause.to_string()))
     })?;
     let Some(Value::String(key)) = fields.remove("key") else { return Err("has no string \"key\"".to_owned()) };
+
     let change = match (fields.remove("value"), fields.remove("base64")) {
         (Some(Value::String(text)), None) => Change::put(key, text),
         (Some(Value::Null), None) => Change::delete(key),
@@ -349,6 +349,7 @@ fn parse_change(line: &[u8]) -> Result<Change, String> {
         None => change,
         Some(revision) => change.at(revision.as_u64().ok_or("has an \"if\" that is not a revision")?),
     };
+
     fields.keys().next().map_or(Ok(change), |unknown| Err(format!("has the unknown field {unknown:?}")))
 }
 
@@ -412,8 +413,15 @@ impl<'a> JsonStream<'a> {
         let expires =
             attributes.expires_ms.map(|ms| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string());
         let StreamAttributes { content_type, ttl_seconds, .. } = attributes;
-        let (next_offset, bytes, closed) = (*next_offset, *bytes, *is_closed);
-        JsonStream { name, next_offset, bytes, closed, content_type, ttl: *ttl_seconds, expires }
+        JsonStream {
+            name,
+            next_offset: *next_offset,
+            bytes: *bytes,
+            closed: *is_closed,
+            content_type,
+            ttl: *ttl_seconds,
+            expires,
+        }
     }
 }
 
@@ -473,7 +481,9 @@ pub fn parse_keep_bytes(text: &str) -> Result<KeepBytes, String> {
 /// Formats a cursor as JSON for a list of cursors. The JSON omits the cursor's unfinished records.
 pub fn json_listed_cursor(info: &CursorInfo) -> Value {
     let mut value = serde_json::json!(info);
-    value.as_object_mut().map(|fields| fields.remove("unfinished"));
+    if let Some(fields) = value.as_object_mut() {
+        fields.remove("unfinished");
+    }
     value
 }
 

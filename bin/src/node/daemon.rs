@@ -35,8 +35,8 @@ const PID_FILE_TIMEOUT: Duration = Duration::from_millis(500);
 /// nobody reads.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause before retrying a startup that failed for a temporary reason, such as a port in use.
-const START_AGAIN: Duration = Duration::from_millis(500);
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// How long startup waits for another process to unlock the data directory; longer than any CLI
 /// command holds that lock.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -52,16 +52,18 @@ const ADDRESS_WAIT: Duration = Duration::from_secs(10);
 pub fn run(config: NodeConfig, options: Options) -> Result<(), DaemonError> {
     let ready = Arc::new(Ready {
         pid_file: PidFile::of(&config),
-        said: AtomicBool::new(false),
+        is_announced: AtomicBool::new(false),
         manager: ServiceManager::from_environment(),
     });
+
     let at_second = Arc::clone(&ready);
     let signals = Signals::listen(move || {
         warn!("second signal: ending at once");
-        at_second.take_back();
+        at_second.withdraw();
         std::process::exit(0);
     });
     let signals = signals.map_err(DaemonError::System)?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.limits.port_threads)
         .thread_name("graven-clients")
@@ -69,7 +71,8 @@ pub fn run(config: NodeConfig, options: Options) -> Result<(), DaemonError> {
         .build()
         .map_err(DaemonError::System)?;
     let result = runtime.block_on(serve(config, options, signals, &ready));
-    ready.take_back();
+
+    ready.withdraw();
     // Does not wait for the runtime's threads, which may be blocked on stdin, a page fault or a DNS
     // lookup. The log is already closed, so those threads hold no unwritten data.
     runtime.shutdown_background();
@@ -82,11 +85,13 @@ async fn serve(
     mut signals: Signals,
     ready: &Arc<Ready>,
 ) -> Result<(), DaemonError> {
-    let (node, watched) = (Arc::new(OnceLock::new()), Arc::clone(ready));
-    let signs = task::spawn({
+    let node = Arc::new(OnceLock::new());
+    let keep_alive = task::spawn({
         let node = Arc::clone(&node);
-        async move { watched.manager.keep_alive(node).await }
+        let ready = Arc::clone(ready);
+        async move { ready.manager.keep_alive(node).await }
     });
+
     let started = tokio::select! {
         started = start(config, Arc::clone(ready)) => started?,
         // A signal during startup needs no graceful shutdown: there is no leadership to transfer,
@@ -95,6 +100,7 @@ async fn serve(
         () = stdin_closed(), if options.exit_with_stdin => return Ok(()),
     };
     let Started { mut threads, server, http, kafka } = started;
+
     let handle = threads.handle();
     info!(
         peers = %handle.config().listen.peer,
@@ -103,10 +109,11 @@ async fn serve(
         handle.uptime().as_millis()
     );
     let _ = node.set(handle.clone());
-    ready.say();
+    ready.announce();
     if let Some(counter) = options.lines_dropped {
         threads.count_dropped_lines(counter());
     }
+
     let reloading = task::spawn(reload(handle, Arc::clone(&signals.hangup), options.on_hangup));
     let ended = tokio::select! {
         () = signals.stopped() => None,
@@ -118,12 +125,14 @@ async fn serve(
         // No graceful shutdown after a fatal error: pending appends must never be acknowledged.
         return Err(DaemonError::Fatal(fatal));
     }
+
     info!("stopping");
     ready.manager.stopping();
     // Stops the watchdog keep-alives. Each keep-alive needs an answer from the protocol thread,
     // which is about to end.
-    signs.abort();
-    let in_order = async {
+    keep_alive.abort();
+
+    let shutdown = async {
         threads.step_down().await;
         if let Some(kafka) = kafka {
             kafka.close().await;
@@ -134,7 +143,7 @@ async fn serve(
         }
         threads.stop().await;
     };
-    if tokio::time::timeout(STOP_MAX, in_order).await.is_err() {
+    if tokio::time::timeout(STOP_MAX, shutdown).await.is_err() {
         warn!("stopping took too long; the log recovers at the next start");
     }
     Ok(())
@@ -150,35 +159,38 @@ struct Started {
 /// Starts the node, and retries as long as the startup fails for a temporary reason.
 async fn start(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, StartError> {
     let began = Instant::now();
-    let mut told = None::<Instant>;
+    let mut warned_at = None::<Instant>;
     loop {
         let cause = match start_once(config.clone(), Arc::clone(&ready)).await {
             Ok(started) => return Ok(started),
             Err(cause) => cause,
         };
-        match passes_within(&cause) {
-            Some(most) if began.elapsed() < most => {}
+        match retry_limit(&cause) {
+            Some(limit) if began.elapsed() < limit => {}
             _ => return Err(cause),
         }
-        if told.is_none_or(|at| at.elapsed() > SAY_AGAIN) {
-            told = Some(Instant::now());
+
+        if warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+            warned_at = Some(Instant::now());
             warn!("the node cannot start yet and keeps trying: {cause}");
         }
-        tokio::time::sleep(START_AGAIN).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, StartError> {
     let early = HttpServer::start(&config);
+
     // Opening a large log blocks for a while. Do that on a separate thread, so that a signal can
     // still cancel this future.
     let runtime = Handle::current();
-    let open = move || runtime.block_on(NodeThreads::start(config, false, Box::new(move || ready.say())));
+    let open = move || runtime.block_on(NodeThreads::start(config, false, Box::new(move || ready.announce())));
     let threads = match task::spawn_blocking(open).await {
         Ok(opened) => opened?,
         Err(cause) => return Err(StartError::Thread(std::io::Error::other(cause))),
     };
     let node = threads.handle();
+
     // Binds the HTTP port again if the first attempt failed: a previous process of this node may
     // have held the port. That process is gone now, since this process holds the data directory's
     // lock.
@@ -187,6 +199,7 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
         Ok(http) => threads.listen().await.map(|server| (server, http)),
         Err(cause) => Err(cause),
     };
+
     match started.and_then(|(server, http)| Ok((server, http, KafkaServer::start(&threads.handle())?))) {
         Ok((server, http, kafka)) => {
             if let Some(http) = &http {
@@ -204,7 +217,7 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
 }
 
 /// How long to keep retrying a startup that fails with `cause`; `None` if the error is permanent.
-fn passes_within(cause: &StartError) -> Option<Duration> {
+fn retry_limit(cause: &StartError) -> Option<Duration> {
     match cause {
         // The host's clock may not be set yet, or the operator is about to renew the certificate.
         StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. }) => Some(Duration::MAX),
@@ -236,13 +249,13 @@ const SIGKILL_BIT: u64 = 1 << 8;
 /// and notifies the service manager.
 struct Ready {
     pid_file: PidFile,
-    said: AtomicBool,
+    is_announced: AtomicBool,
     manager: ServiceManager,
 }
 
 impl Ready {
-    fn say(&self) {
-        if self.said.swap(true, Ordering::AcqRel) {
+    fn announce(&self) {
+        if self.is_announced.swap(true, Ordering::AcqRel) {
             return;
         }
         self.pid_file.write();
@@ -252,8 +265,8 @@ impl Ready {
         let _ = with_timeout(READY_TIMEOUT, || writeln!(std::io::stdout(), "ready"));
     }
 
-    fn take_back(&self) {
-        if self.said.swap(false, Ordering::AcqRel) {
+    fn withdraw(&self) {
+        if self.is_announced.swap(false, Ordering::AcqRel) {
             self.pid_file.remove();
         }
     }
@@ -261,8 +274,8 @@ impl Ready {
 
 async fn stdin_closed() {
     let mut stdin = tokio::io::stdin();
-    let mut byte = [0; 64];
-    while matches!(stdin.read(&mut byte).await, Ok(count) if count > 0) {}
+    let mut buffer = [0; 64];
+    while matches!(stdin.read(&mut buffer).await, Ok(count) if count > 0) {}
 }
 
 /// Reloads certificates periodically and on SIGHUP.

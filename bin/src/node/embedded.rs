@@ -87,7 +87,8 @@ impl<M: StateMachine> Node<M> {
         if config.retention.is_set() {
             return Err(StartError::Retention { file: config.file });
         }
-        let (mut threads, server, http) = start_when_ports_are_free(config).await?;
+
+        let Started { mut threads, server, http } = start_when_ports_are_free(config).await?;
         let (machine, applying) = Machine::start(&threads, machine)?;
         let fatal = std::mem::replace(&mut threads.fatal, mpsc::channel(1).1);
         Ok(Node(Arc::new(Inner {
@@ -153,9 +154,11 @@ impl<M: StateMachine> Node<M> {
     where
         F: Future<Output = Result<Bytes, Failure>> + Send + 'static,
     {
-        let (node, answer) = (Arc::downgrade(&self.0), Arc::new(answer));
+        let node = Arc::downgrade(&self.0);
+        let answer = Arc::new(answer);
         let handler = move |caller: Caller, request| {
-            let (node, answer) = (node.clone(), Arc::clone(&answer));
+            let node = node.clone();
+            let answer = Arc::clone(&answer);
             let call = Call { caller: caller.name.to_string(), request };
             let answered = async move {
                 let node = node.upgrade().ok_or(NodeError::Stopped)?;
@@ -254,10 +257,12 @@ impl<M: StateMachine> Node<M> {
         let Some(Running { threads, server, http, applying }) = running else {
             return Err(NodeError::Stopped);
         };
+
         // `try_lock` fails only while a call of `failed` is still waiting, which means that no
         // fatal error has arrived.
         let has_failed = self.0.fatal.try_lock().is_ok_and(|mut fatal| fatal.try_recv().is_ok());
         let had_stopped = has_failed || self.0.has_failed.load(Ordering::Relaxed) || self.0.machine.has_stopped();
+
         threads.step_down().await;
         server.close().await;
         close(http).await;
@@ -267,12 +272,17 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
+/// A node's threads and open ports, before its state machine starts.
+struct Started {
+    threads: NodeThreads,
+    server: Server,
+    http: Option<HttpServer>,
+}
+
 /// Starts the node, retrying for up to [`PORT_WAIT`] while a port is in use. A node that this
 /// process stopped earlier may still occupy the port: a forked child keeps copies of the old node's
 /// sockets until `exec`.
-async fn start_when_ports_are_free(
-    config: NodeConfig,
-) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
+async fn start_when_ports_are_free(config: NodeConfig) -> Result<Started, StartError> {
     let until = Instant::now() + PORT_WAIT;
     loop {
         let started = start_with_ports(config.clone()).await;
@@ -291,7 +301,7 @@ const PORT_RETRY: Duration = Duration::from_millis(100);
 
 /// Starts the node's threads and opens its ports. On error everything is released again for the
 /// next attempt.
-async fn start_with_ports(config: NodeConfig) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
+async fn start_with_ports(config: NodeConfig) -> Result<Started, StartError> {
     let early = HttpServer::start(&config);
     let threads = match NodeThreads::start(config, true, Box::new(|| {})).await {
         Ok(threads) => threads,
@@ -300,6 +310,7 @@ async fn start_with_ports(config: NodeConfig) -> Result<(NodeThreads, Server, Op
             return Err(cause);
         }
     };
+
     let node = threads.handle();
     let cause = match early.or_else(|_| HttpServer::start(node.config())) {
         Ok(http) => match threads.listen().await {
@@ -307,7 +318,7 @@ async fn start_with_ports(config: NodeConfig) -> Result<(NodeThreads, Server, Op
                 if let Some(http) = &http {
                     http.serve(node);
                 }
-                return Ok((threads, server, http));
+                return Ok(Started { threads, server, http });
             }
             Err(cause) => {
                 close(http).await;
@@ -316,6 +327,7 @@ async fn start_with_ports(config: NodeConfig) -> Result<(NodeThreads, Server, Op
         },
         Err(cause) => cause,
     };
+
     threads.stop().await;
     Err(cause)
 }

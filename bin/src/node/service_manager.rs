@@ -41,28 +41,28 @@ impl ServiceManager {
     /// Tells the service manager that the node is up. A node that is repairing its log counts as
     /// up, because it already answers status requests.
     pub(super) fn ready(&self) {
-        self.say("READY=1");
+        self.notify("READY=1");
     }
 
     pub(super) fn stopping(&self) {
-        self.say("STOPPING=1");
+        self.notify("STOPPING=1");
     }
 
     /// Sends watchdog keep-alives to the service manager as long as the node's protocol thread
     /// responds. During startup, keep-alives are sent unconditionally, because reading or repairing
     /// a large log takes a long time.
     pub(super) async fn keep_alive(&self, node: Arc<OnceLock<NodeHandle>>) {
-        let Some(within) = self.watchdog else { return };
+        let Some(timeout) = self.watchdog else { return };
         loop {
             match node.get() {
-                Some(node) if !node.answers(within).await => warn!("the protocol thread does not answer"),
-                _ => self.say("WATCHDOG=1"),
+                Some(node) if !node.answers(timeout).await => warn!("the protocol thread does not answer"),
+                _ => self.notify("WATCHDOG=1"),
             }
-            tokio::time::sleep(within / SIGNS_IN_TIME).await;
+            tokio::time::sleep(timeout / KEEP_ALIVES_PER_TIMEOUT).await;
         }
     }
 
-    fn say(&self, state: &str) {
+    fn notify(&self, state: &str) {
         // The socket is non-blocking. If the service manager's queue is full, this message is lost.
         if let Some(Err(cause)) = self.socket.as_ref().map(|socket| socket.send(state.as_bytes())) {
             warn!("cannot send {state} to the service manager: {cause}");
@@ -72,7 +72,7 @@ impl ServiceManager {
 
 /// Number of keep-alives sent per watchdog timeout. Sending several makes one late or lost
 /// keep-alive harmless.
-const SIGNS_IN_TIME: u32 = 3;
+const KEEP_ALIVES_PER_TIMEOUT: u32 = 3;
 
 /// The watchdog timeout from `WATCHDOG_USEC`. `None` if it is unset or 0, or if `WATCHDOG_PID`
 /// (`pid`) names a process other than `me`.

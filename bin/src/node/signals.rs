@@ -21,10 +21,12 @@ impl Signals {
         let hangup = Arc::new(Notify::new());
         let (stopping, stop) = watch::channel(false);
         let signals = Signals { stop, hangup: Arc::clone(&hangup) };
+
         let (mut terminate, mut interrupt, mut hang_up) = {
             let _inside = runtime.enter();
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?)
         };
+
         let listen = async move {
             loop {
                 tokio::select! {
@@ -40,6 +42,7 @@ impl Signals {
                 }
             }
         };
+
         let run = move || {
             runtime.block_on(listen);
             at_second();

@@ -22,10 +22,12 @@ pub(super) fn preserve(dir: &Path, manifest: &Manifest) -> io::Result<()> {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
         _ => DirBuilder::new().mode(0o700).create(&to)?,
     }
+
     let copy = |name: &str| fs::copy(dir.join(name), to.join(name)).and_then(|_| File::open(to.join(name))?.sync_all());
     for name in manifest.files() {
         fs::hard_link(dir.join(&name), to.join(&name)).or_else(|_| copy(&name))?;
     }
+
     // Copy the manifest instead of linking it, because a backup update locks the manifest file.
     copy(MANIFEST)?;
     File::open(&to)?.sync_all()

@@ -101,8 +101,10 @@ impl SnapshotFile {
     /// Whether this file holds the snapshot called `name`, with the id, offset and size given in
     /// `meta`.
     pub(super) fn is(&self, name: &str, meta: &SnapshotMeta) -> bool {
-        let wanted = (name, body::file_of(meta.id), meta.offset, meta.bytes);
-        (self.snapshot.as_str(), self.name.clone(), self.offset, self.bytes) == wanted
+        self.snapshot == name
+            && self.name == body::file_of(meta.id)
+            && self.offset == meta.offset
+            && self.bytes == meta.bytes
     }
 
     /// Whether this is a snapshot of the embedded state machine, with the right file name for its
@@ -182,6 +184,7 @@ impl Manifest {
             let damage = Damage { file: MANIFEST.to_owned(), from, to: len, what: what.to_owned() };
             BackupError::Damaged { dir: dir.to_owned(), damage }
         };
+
         let seal_at = bytes.len().checked_sub(SEAL.len() + 33);
         let (text, seal) =
             seal_at.and_then(|at| bytes.split_at_checked(at)).ok_or_else(|| damaged(0, "it is truncated"))?;
@@ -191,6 +194,7 @@ impl Manifest {
         if seal[SEAL.len()..] != *format!("{:032x}\n", xxh3_128(text)).as_bytes() {
             return Err(damaged(0, "its digest does not match"));
         }
+
         // The digest matches, so an error from here on is not corruption: the file was written that
         // way.
         let text = std::str::from_utf8(text).map_err(|_| damaged(0, "it is not UTF-8"))?;
@@ -200,6 +204,7 @@ impl Manifest {
             Some(version) => return Err(BackupError::Newer { dir: dir.to_owned(), version }),
             None => return Err(damaged(0, "it has no version")),
         }
+
         let manifest: Manifest = table.try_into().map_err(|error| damaged(0, &format!("it is not valid: {error}")))?;
         manifest.check().map_err(|what| damaged(0, what))?;
         Ok(manifest)
@@ -214,24 +219,28 @@ impl Manifest {
             }
             next = file.last_index.saturating_add(1);
         }
+
         let checkpoint = self.checkpoint.as_ref();
         let is_checkpoint =
             |name: &str| name == super::CHECKPOINT || name == super::later_checkpoint_name(self.first_index - 1);
+        let is_valid_archive = |list: &FileList| {
+            let min_version = if list.is_packed() { 5 } else { 4 };
+            self.version >= min_version && list.is_valid()
+        };
+        let snapshots_fit_version =
+            if self.version == 1 { self.snapshots.is_empty() } else { self.skipped_snapshots.is_empty() };
+
         if self.first_index == 0 || next != self.last_index.saturating_add(1) || self.frames.is_empty() {
             Err("its files do not contain its entries")
         } else if self.first_offset > self.next_offset {
             Err("its offsets contradict each other")
         } else if checkpoint.is_some() != (self.first_index > 1)
-            || checkpoint.is_some_and(|it| !is_checkpoint(&it.name))
+            || checkpoint.is_some_and(|file| !is_checkpoint(&file.name))
         {
             Err("its checkpoint is not that of its first entry")
-        } else if !self
-            .archive
-            .as_ref()
-            .is_none_or(|list| self.version >= 4 + u32::from(list.is_packed()) && list.is_valid())
-        {
+        } else if !self.archive.as_ref().is_none_or(is_valid_archive) {
             Err("its list of archive files is not valid")
-        } else if !(if self.version == 1 { self.snapshots.is_empty() } else { self.skipped_snapshots.is_empty() }) {
+        } else if !snapshots_fit_version {
             Err("its version has no such snapshots")
         } else if self.snapshots.iter().any(|file| file.id() == 0) {
             Err("a snapshot's file has a wrong name")

@@ -41,14 +41,14 @@ pub(crate) struct Entries {
     last: u64,
     /// If the restore point lies within a log entry, this is that entry, shortened to the records
     /// before the restore point.
-    rest: Option<Frame>,
+    partial: Option<Frame>,
 }
 
 impl Prefix {
     /// Selects the whole backup for restoring. `state` is the result of [`Backup::verify`].
     #[must_use]
     pub fn whole(backup: &Backup, state: ReplayedState) -> Prefix {
-        Prefix { state, entries: Entries { last: backup.manifest().last_index, rest: None }, lacks_before: None }
+        Prefix { state, entries: Entries { last: backup.manifest().last_index, partial: None }, lacks_before: None }
     }
 
     /// Selects the entries before `until` for restoring. The backup must have been verified.
@@ -71,6 +71,7 @@ impl Prefix {
             }
             _ => {}
         }
+
         let checkpoint = backup.checkpoint()?;
         let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(source)?;
         let base = *state.at();
@@ -82,30 +83,14 @@ impl Prefix {
             check_archive(backup, base.index)?;
             return Err(refused(format!("its log begins later, with offset {}", base.next_offset)));
         }
-        let mut rest = None;
-        for frame in backup.frames() {
-            let frame = frame?;
-            let header = frame.header();
-            let kept = match until {
-                Until::Time(time) if header.timestamp_ms >= time => 0,
-                // A transaction is restored whole or not at all.
-                Until::Offset(offset) if header.next_offset() > offset && header.has_commands() => 0,
-                Until::Offset(offset) if header.next_offset() > offset => offset - header.base_offset,
-                _ => {
-                    state.push(&frame).map_err(source)?;
-                    continue;
-                }
-            };
-            if kept > 0 {
-                rest = Some(first_records(&frame, kept, state.at().chain)?);
-            }
-            break;
-        }
+
+        let partial = replay_until(backup, until, &mut state)?;
         let last = state.at().index;
         check_archive(backup, last)?;
-        if let Some(frame) = &rest {
+        if let Some(frame) = &partial {
             state.push(frame).map_err(source)?;
         }
+
         if state.lacks_batches_up_to(base.index) {
             return Err(refused("a Kafka transaction from before its log was being committed just then".to_owned()));
         }
@@ -119,8 +104,10 @@ impl Prefix {
         {
             return Err(refused(format!("state machines can continue from offset {} on only", file.offset)));
         }
-        let lacks_before = Some(base.next_offset).filter(|it| *it > state.first_offset() && manifest.archive.is_none());
-        Ok(Prefix { state, entries: Entries { last, rest }, lacks_before })
+
+        let lacks_records = base.next_offset > state.first_offset() && manifest.archive.is_none();
+        let lacks_before = lacks_records.then_some(base.next_offset);
+        Ok(Prefix { state, entries: Entries { last, partial }, lacks_before })
     }
 
     /// The offsets of the records that will be readable after the restore.
@@ -159,8 +146,29 @@ impl Entries {
         let last = self.last;
         let is_whole =
             move |frame: &Result<Frame, BackupError>| frame.as_ref().map_or(true, |frame| frame.header().index <= last);
-        backup.frames().take_while(is_whole).chain(self.rest.clone().map(Ok))
+        backup.frames().take_while(is_whole).chain(self.partial.clone().map(Ok))
     }
+}
+
+/// Applies the whole entries before `until` to `state`. If `until` lies within an entry, returns
+/// that entry, shortened to the records before `until`.
+fn replay_until(backup: &Backup, until: Until, state: &mut ReplayedState) -> Result<Option<Frame>, BackupError> {
+    for frame in backup.frames() {
+        let frame = frame?;
+        let header = frame.header();
+        let kept = match until {
+            Until::Time(time) if header.timestamp_ms >= time => 0,
+            // A transaction is restored whole or not at all.
+            Until::Offset(offset) if header.next_offset() > offset && header.has_commands() => 0,
+            Until::Offset(offset) if header.next_offset() > offset => offset - header.base_offset,
+            _ => {
+                state.push(&frame).map_err(source)?;
+                continue;
+            }
+        };
+        return (kept > 0).then(|| first_records(&frame, kept, state.at().chain)).transpose();
+    }
+    Ok(None)
 }
 
 /// Refuses to restore only up to entry `after` if the backup's archive depends on a later entry.
@@ -181,8 +189,10 @@ fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
             _ => {}
         }
     }
+
     let Some(needed) = found else { return Ok(()) };
-    let (offset, time) = (needed.next_offset(), UnixTime((needed.timestamp_ms / 1000 + 1) as i64));
+    let offset = needed.next_offset();
+    let time = UnixTime((needed.timestamp_ms / 1000 + 1) as i64);
     let why = format!(
         "its log was archived after that; the earliest moment is offset {offset}, or @{time}; use an older backup"
     );
@@ -192,7 +202,8 @@ fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
 /// Returns a copy of the entry with only its first `count` records. `before` is the running hash of
 /// the log up to the previous entry.
 fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, BackupError> {
-    let (mut left, mut chunks) = (count as usize, Vec::new());
+    let mut left = count as usize;
+    let mut chunks = Vec::new();
     for group in frame.groups() {
         let group = group.map_err(source)?;
         let body = match group.records().len() {
@@ -203,7 +214,9 @@ fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, Back
         left = left.saturating_sub(group.records().len());
         chunks.extend(body.chunks().iter().cloned());
     }
-    let (body, header) = (Body::from_chunks(chunks), frame.header());
+
+    let body = Body::from_chunks(chunks);
+    let header = frame.header();
     let spec = HeaderSpec {
         kind: header.kind,
         term: header.term,

@@ -72,10 +72,11 @@ impl Backup {
         if xxh3_128(&bytes) != file.digest {
             return Err(damaged("its digest does not match".to_owned()));
         }
+
         let found = Checkpoint::decode(&bytes).map_err(|flaw| damaged(flaw.to_string()))?;
-        let (manifest, base) = (&self.manifest, &found.base);
-        let fits = (found.cluster, base.index.saturating_add(1), base.chain.0)
-            == (manifest.cluster_id, manifest.first_index, manifest.base_chain);
+        let fits = found.cluster == self.manifest.cluster_id
+            && found.base.index.saturating_add(1) == self.manifest.first_index
+            && found.base.chain.0 == self.manifest.base_chain;
         if fits { Ok(Some(found)) } else { Err(damaged("the first entry does not follow it".to_owned())) }
     }
 
@@ -94,32 +95,45 @@ impl Backup {
     /// [`BackupError::Io`].
     pub fn verify(&self, mut progress: impl FnMut(u64)) -> Result<ReplayedState, BackupError> {
         let checkpoint = self.checkpoint()?;
-        let (name, checkpoint_bytes) = self.manifest.checkpoint.as_ref().map_or(("", 0), |it| (&it.name, it.bytes));
-        let senseless = |what: String| self.damaged(name, 0, checkpoint_bytes, what);
-        let mut replayed = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| senseless(cause.to_string()))?;
+        let (name, checkpoint_bytes) =
+            self.manifest.checkpoint.as_ref().map_or(("", 0), |file| (&file.name, file.bytes));
+        let invalid = |what: String| self.damaged(name, 0, checkpoint_bytes, what);
+        let mut replayed = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| invalid(cause.to_string()))?;
         let begins_at = replayed.at().next_offset;
-        let (mut read, mut told) = (checkpoint_bytes, 0);
+
+        let mut read = checkpoint_bytes;
+        let mut reported = 0;
         let mut frames = self.frames();
         while let Some(frame) = frames.next() {
             let frame = frame?;
-            replayed.push(&frame).map_err(|cause| {
-                let (file, from, to) = frames.place(&frame);
-                self.damaged(&file, from, to, cause.to_string())
-            })?;
+            replayed.push(&frame).map_err(|cause| frames.damaged_entry(&frame, cause.to_string()))?;
             read += frame.encoded_len() as u64;
-            if read - told >= PROGRESS_BYTES {
-                told = read;
+            if read - reported >= PROGRESS_BYTES {
+                reported = read;
                 progress(read);
             }
         }
         progress(read);
+
         self.check_end(&replayed)?;
         self.check_state(begins_at, replayed.at().next_offset)?;
-        let mut count = |bytes: &[u8]| {
+        self.verify_other_files(&replayed, |bytes| {
             read += bytes.len() as u64;
             progress(read);
-            Ok::<_, BackupError>(())
-        };
+            Ok(())
+        })?;
+        if replayed.lacks_records_before(begins_at, self.manifest.archive.as_ref()) {
+            return Err(self.damaged(MANIFEST, 0, 0, format!("it lists no files for the records before {begins_at}")));
+        }
+        Ok(replayed)
+    }
+
+    /// Verifies the snapshots and the archive files. Passes all bytes that it reads to `count`.
+    fn verify_other_files(
+        &self,
+        replayed: &ReplayedState,
+        mut count: impl FnMut(&[u8]) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
         for (file, (name, meta)) in self.manifest.snapshots.iter().zip(replayed.snapshots()) {
             let digest = self.body(file, &mut count)?;
             // The digest field in the log entry is 128 bits wide, but holds a 64-bit XXH3.
@@ -131,14 +145,11 @@ impl Backup {
         if let Some(file) = &self.manifest.state {
             self.body(file, &mut count)?;
         }
-        let archive = self.manifest.archive.as_ref();
-        for file in archive.iter().flat_map(|list| &list.files) {
+
+        for file in self.manifest.archive.iter().flat_map(|list| &list.files) {
             count(&self.archive_file(file)?)?;
         }
-        if replayed.lacks_records_before(begins_at, archive) {
-            return Err(self.damaged(MANIFEST, 0, 0, format!("it lists no files for the records before {begins_at}")));
-        }
-        Ok(replayed)
+        Ok(())
     }
 
     /// Reads and verifies a file of the backup's archive.
@@ -173,7 +184,9 @@ impl Backup {
         };
         let len = from.metadata().map_err(BackupError::io("look at", &path))?.len();
         self.check_len(&file.name, len, file.bytes)?;
-        let (mut digest, mut buffer) = (Xxh3::new(), vec![0; BUFFER_BYTES]);
+
+        let mut digest = Xxh3::new();
+        let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let count = match from.read(&mut buffer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -185,6 +198,7 @@ impl Backup {
             digest.update(&buffer[..count]);
             take(&buffer[..count])?;
         }
+
         if digest.digest128() == file.digest {
             Ok(digest.digest())
         } else {
@@ -195,19 +209,24 @@ impl Backup {
     /// Checks the replayed state against the manifest: the last entry, the offsets and the
     /// snapshots must match.
     fn check_end(&self, replayed: &ReplayedState) -> Result<(), BackupError> {
-        let (manifest, at) = (&self.manifest, replayed.at());
-        let says =
-            (manifest.last_index, manifest.last_term, manifest.last_chain, manifest.first_offset, manifest.next_offset);
-        let is = (at.index, at.term, at.chain.0, replayed.first_offset(), at.next_offset);
+        let manifest = &self.manifest;
+        let at = replayed.at();
+        let is_same_end = manifest.last_index == at.index
+            && manifest.last_term == at.term
+            && manifest.last_chain == at.chain.0
+            && manifest.first_offset == replayed.first_offset()
+            && manifest.next_offset == at.next_offset;
+
         let named = replayed.snapshots();
         let has_all = match manifest.version {
             1 => manifest.skipped_snapshots == replayed.names(),
             _ => {
-                let is = |(file, (name, meta)): (&SnapshotFile, &(String, _))| file.is(name, meta);
-                manifest.snapshots.len() == named.len() && manifest.snapshots.iter().zip(&named).all(is)
+                let is_same = |(file, (name, meta)): (&SnapshotFile, &(String, _))| file.is(name, meta);
+                manifest.snapshots.len() == named.len() && manifest.snapshots.iter().zip(&named).all(is_same)
             }
         };
-        if says == is && has_all {
+
+        if is_same_end && has_all {
             return Ok(());
         }
         Err(self.damaged(MANIFEST, 0, 0, "it contradicts the other files".to_owned()))
@@ -269,17 +288,16 @@ impl std::fmt::Debug for OpenFile {
 }
 
 impl Frames<'_> {
-    /// The file name and byte range of `frame`, for reporting damage. `frame` must be the log entry
-    /// that the iterator returned last.
-    fn place(&self, frame: &Frame) -> (String, u64, u64) {
+    /// The error for damage in `frame`, which must be the entry that the iterator returned last.
+    fn damaged_entry(&self, frame: &Frame, what: String) -> BackupError {
         let len = frame.encoded_len() as u64;
         let files = &self.backup.manifest.frames;
         match &self.open {
-            Some(open) => (files[self.file].name.clone(), open.at - len, open.at),
+            Some(open) => self.backup.damaged(&files[self.file].name, open.at - len, open.at, what),
             // No file is open, so the entry was the last one of the previous file.
             None => {
                 let file = &files[self.file - 1];
-                (file.name.clone(), file.bytes.saturating_sub(len), file.bytes)
+                self.backup.damaged(&file.name, file.bytes.saturating_sub(len), file.bytes, what)
             }
         }
     }
@@ -295,6 +313,7 @@ impl Frames<'_> {
             self.open = Some(open);
             return Ok(Some(frame));
         }
+
         let whole = |from, what: &str| self.backup.damaged(&entry.name, from, entry.bytes, what.to_owned());
         if open.next != entry.last_index + 1 {
             return Err(whole(0, "it does not contain the entries that the manifest lists"));
@@ -320,6 +339,7 @@ impl Frames<'_> {
         if len > entry.bytes {
             self.backup.check_len(&entry.name, len, entry.bytes)?;
         }
+
         let from = BufReader::with_capacity(BUFFER_BYTES, file);
         Ok(OpenFile { from, digest: Xxh3::new(), at: 0, next: entry.first_index })
     }
@@ -338,13 +358,16 @@ impl Frames<'_> {
                 format!("entry {} of {} bytes does not belong here", header.index, header.frame_len()),
             ));
         }
+
         // This allocation is bounded: decoding the header checked `body_len` against the maximum.
         let mut body = vec![0; header.body_len as usize];
         self.fill(open, entry, &mut body)?;
         let whole = |cause: FrameError| damaged(end, cause.to_string());
         let frame = Frame::from_parts(&head, Body::from(Bytes::from(body))).map_err(whole)?;
         frame.verify(Some(self.prev)).map_err(whole)?;
-        (open.at, open.next) = (end, open.next + 1);
+
+        open.at = end;
+        open.next += 1;
         Ok(frame)
     }
 
@@ -395,14 +418,16 @@ pub(super) fn is_part(name: &str) -> bool {
     name == CHECKPOINT
         || name == UNFINISHED
         || ["frames-", "state-"].iter().any(|prefix| name.starts_with(prefix))
-        || name.strip_prefix("checkpoint-").is_some_and(|it| it.len() == 16 && u64::from_str_radix(it, 16).is_ok())
+        || name
+            .strip_prefix("checkpoint-")
+            .is_some_and(|index| index.len() == 16 && u64::from_str_radix(index, 16).is_ok())
         || FileId::of_name(name).is_some()
         || body::id_of(name).is_some()
 }
 
-/// Reads at most `most + 1` bytes. The extra byte shows that the file is too long.
-fn read_up_to(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+/// Reads at most `max_bytes + 1` bytes. The extra byte shows that the file is too long.
+fn read_up_to(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(most + 1).read_to_end(&mut bytes)?;
+    File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

@@ -199,9 +199,15 @@ impl Writer {
         if replayed.streams().committed_last_id() == 0 && first_offset > self.replayed.at().next_offset {
             return Ok(None);
         }
+
         let at = *replayed.at();
-        (self.first_index, self.begins_at, self.base_chain) = (at.index + 1, at.next_offset, at.chain.0);
-        (self.replayed, self.kept_archive, self.earlier) = (replayed, None, Some(old.manifest().clone()));
+        self.first_index = at.index + 1;
+        self.begins_at = at.next_offset;
+        self.base_chain = at.chain.0;
+        self.replayed = replayed;
+        self.kept_archive = None;
+        self.earlier = Some(old.manifest().clone());
+
         self.replaced.extend(self.frames.drain(..).map(|file| file.name));
         self.replaced.extend(self.checkpoint.take().map(|file| file.name));
         self.write_checkpoint(later_checkpoint_name(at.index), checkpoint)?;
@@ -214,7 +220,7 @@ impl Writer {
         match &self.kept_archive {
             Some(kept) => kept.as_ref(),
             None => Some(self.replayed.archive())
-                .filter(|it| it.serial > 0 && self.begins_at > self.replayed.first_offset()),
+                .filter(|list| list.serial > 0 && self.begins_at > self.replayed.first_offset()),
         }
     }
 
@@ -232,6 +238,7 @@ impl Writer {
                 self.discard(id.name())?;
             }
         }
+
         files.retain(|file| !self.archived.contains(&file.id));
         files.reverse();
         Ok(files)
@@ -282,11 +289,13 @@ impl Writer {
             let out = BufWriter::with_capacity(BUFFER_BYTES, file);
             self.open = Some(OpenFile { path, out, digest: Hasher(Xxh3::new()), entry });
         }
+
         let Some(open) = &mut self.open else { return Ok(()) };
         for piece in std::iter::once(frame.head()).chain(frame.body().chunks()) {
             open.digest.0.update(piece);
             open.out.write_all(piece).map_err(BackupError::io("write", &open.path))?;
         }
+
         open.entry.bytes += frame.encoded_len() as u64;
         open.entry.last_index = index;
         self.bytes += frame.encoded_len() as u64;
@@ -307,11 +316,12 @@ impl Writer {
     pub fn wanted(&mut self) -> Result<Vec<(String, SnapshotMeta)>, BackupError> {
         let mut named = self.replayed.snapshots();
         let is_named = |file: &SnapshotFile| named.iter().any(|(name, meta)| file.is(name, meta));
-        let (here, gone): (Vec<_>, Vec<_>) = self.snapshots.drain(..).partition(is_named);
-        self.snapshots = here;
-        for file in gone {
+        let (current, obsolete): (Vec<_>, Vec<_>) = self.snapshots.drain(..).partition(is_named);
+        self.snapshots = current;
+        for file in obsolete {
             self.discard(file.name)?;
         }
+
         named.retain(|(name, meta)| !self.snapshots.iter().any(|file| file.is(name, meta)));
         Ok(named)
     }
@@ -366,17 +376,20 @@ impl Writer {
     /// [`BackupError::Source`] if its size or digest is wrong, [`BackupError::Io`]. The file is
     /// removed then.
     pub fn keep(&mut self, mut body: BodyFile) -> Result<(), BackupError> {
-        let (digest, entry) = (&body.digest.0, &mut body.entry);
-        if (body.taken, digest.digest()) != (entry.bytes, body.wanted) {
+        let digest = &body.digest.0;
+        let entry = &mut body.entry;
+        if body.received_bytes != entry.bytes || digest.digest() != body.expected_digest {
             return Err(BackupError::Source(format!(
                 "{} arrived damaged, with {} bytes; {} were stored",
                 entry.title(),
-                body.taken,
+                body.received_bytes,
                 entry.bytes
             )));
         }
+
         entry.digest = digest.digest128();
         body.file.sync_all().map_err(BackupError::io("sync", &body.path))?;
+
         // The backup writer now owns the snapshot file, and removes the file if the backup fails.
         body.is_kept = true;
         self.written.push(body.entry.name.clone());
@@ -398,29 +411,41 @@ impl Writer {
     /// [`BackupError::Source`] if something is missing, [`BackupError::Io`].
     pub fn finish(mut self, last: u64, first_offset: u64, next_offset: u64) -> Result<Manifest, BackupError> {
         self.end_file()?;
+
         let at = *self.replayed.at();
-        let says = (last, first_offset, next_offset);
-        let has = (at.index, self.replayed.first_offset(), at.next_offset);
-        if says != has || self.frames.is_empty() {
+        if at.index != last
+            || self.replayed.first_offset() != first_offset
+            || at.next_offset != next_offset
+            || self.frames.is_empty()
+        {
             return Err(BackupError::Source(format!(
                 "expected the log to end at entry {} with the records {}..{}, but it ended at entry {} with {}..{}",
-                says.0, says.1, says.2, has.0, has.1, has.2
+                last,
+                first_offset,
+                next_offset,
+                at.index,
+                self.replayed.first_offset(),
+                at.next_offset
             )));
         }
+
         if let Some((name, _)) = self.wanted()?.first() {
             return Err(BackupError::Source(format!("the snapshot {name} is missing")));
         }
         if let Some(state) = self.state.as_ref().filter(|file| file.offset < self.begins_at || !self.reaches_state()) {
-            let (from, to) = (self.begins_at, at.next_offset);
+            let from = self.begins_at;
+            let to = at.next_offset;
             return Err(BackupError::Source(format!(
                 "{} does not belong to its records {from} to {to}",
                 state.title()
             )));
         }
+
         let archive = self.archive().cloned().map(FileList::without_homes);
         if self.replayed.lacks_records_before(self.begins_at, archive.as_ref()) || !self.wanted_archive()?.is_empty() {
             return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
         }
+
         self.bytes += archive.as_ref().map_or(0, FileList::bytes);
         let manifest = self.manifest(archive);
         let text = manifest.encode().map_err(BackupError::Source)?;
@@ -434,7 +459,8 @@ impl Writer {
         Ok(manifest)
     }
 
-    /// The files so far as a backup with the archive `list`, for as long as this writer lives.
+    /// Returns the files written so far as a backup, with `list` as its archive. That backup is
+    /// valid only while this writer lives.
     pub(crate) fn so_far(&mut self, list: &FileList) -> Result<Backup, BackupError> {
         self.end_file()?;
         let manifest = self.manifest((list.serial > 0).then(|| list.clone()));
@@ -448,8 +474,10 @@ impl Writer {
         Manifest {
             version: if archive.as_ref().is_some_and(FileList::is_packed) {
                 FORMAT_VERSION
+            } else if is_plain {
+                3
             } else {
-                4 - u32::from(is_plain)
+                4
             },
             software: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: now_ms(),
@@ -476,11 +504,13 @@ impl Writer {
         if let Some(old) = &self.earlier {
             earlier::preserve(&self.dir, old).map_err(BackupError::io("make", &earlier::place(&self.dir, old)))?;
         }
+
         // Sync the directory first, so that a durable manifest never lists a file that a crash
         // lost.
         sync_dir(&self.dir)?;
         self.write_whole(UNFINISHED, manifest)?;
-        let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(MANIFEST));
+        let from = self.dir.join(UNFINISHED);
+        let to = self.dir.join(MANIFEST);
         fs::rename(&from, &to).map_err(BackupError::io("name", &to))?;
         if self.is_update {
             // The old manifest is gone, so the new files must stay even if a later step fails.
@@ -492,9 +522,11 @@ impl Writer {
         if let Some(parent) = parent_of(&self.dir).filter(|_| self.made_dir) {
             sync_dir(parent)?;
         }
+
         // The backup is complete: dropping the writer must not remove it.
         self.written.clear();
         self.made_dir = false;
+
         // Remove the obsolete files only now. Until the directory was synced, a power failure could
         // have brought back the old manifest, which lists the obsolete files.
         self.replaced.drain(..).try_for_each(|name| remove(&self.dir.join(name)))
@@ -549,12 +581,12 @@ pub struct BodyFile {
     path: PathBuf,
     file: File,
     digest: Hasher,
-    taken: u64,
+    received_bytes: u64,
     unsynced: u64,
     entry: SnapshotFile,
     /// The expected XXH3-64 of the snapshot. For an application's snapshot, the digest comes from
     /// the log. For the embedded state machine's snapshot, it comes from the sending node.
-    wanted: u64,
+    expected_digest: u64,
     is_kept: bool,
 }
 
@@ -571,8 +603,17 @@ impl BodyFile {
         let path = dir.join(&entry.name);
         let file = new_file(&path).map_err(BackupError::io("make", &path))?;
         // The digest field in the log entry is 128 bits wide, but holds a 64-bit XXH3.
-        let wanted = digest as u64;
-        Ok(BodyFile { path, file, digest: Hasher(Xxh3::new()), taken: 0, unsynced: 0, entry, wanted, is_kept: false })
+        let expected_digest = digest as u64;
+        Ok(BodyFile {
+            path,
+            file,
+            digest: Hasher(Xxh3::new()),
+            received_bytes: 0,
+            unsynced: 0,
+            entry,
+            expected_digest,
+            is_kept: false,
+        })
     }
 
     /// A phrase for error messages, such as "the snapshot orders".
@@ -587,7 +628,7 @@ impl BodyFile {
     /// [`BackupError::Io`].
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.digest.0.update(bytes);
-        self.taken += bytes.len() as u64;
+        self.received_bytes += bytes.len() as u64;
         self.unsynced += bytes.len() as u64;
         self.file.write_all(bytes).map_err(BackupError::io("write", &self.path))?;
         if self.unsynced < SYNC_BYTES {
@@ -653,9 +694,12 @@ pub fn lock(dir: &Path) -> Result<File, BackupError> {
         Err(Errno::WOULDBLOCK) => return Err(BackupError::Busy { dir: dir.to_owned() }),
         locked => locked.map_err(|cause| BackupError::io("lock", &path)(cause.into()))?,
     }
+
     // Check that the locked file is still the manifest: another update may have replaced it between
     // the open and the lock.
-    let inode = |found: io::Result<fs::Metadata>| found.map(|it| it.ino()).map_err(BackupError::io("look at", &path));
+    let inode = |found: io::Result<fs::Metadata>| {
+        found.map(|metadata| metadata.ino()).map_err(BackupError::io("look at", &path))
+    };
     if inode(file.metadata())? == inode(fs::metadata(&path))? {
         Ok(file)
     } else {

@@ -115,7 +115,8 @@ impl Bucket {
             .enable_all()
             .build()
             .map_err(|cause| failed(cause.to_string()))?;
-        let (prefix, handle) = (section.prefix.clone(), runtime.handle().clone());
+        let prefix = section.prefix.clone();
+        let handle = runtime.handle().clone();
         Ok(Bucket(Arc::new(Inner {
             store,
             checksummed,
@@ -173,7 +174,8 @@ impl Bucket {
 
     /// Reads exactly `range` of an object. The range must not be empty.
     pub fn get_range(&self, name: &str, range: Range<u64>) -> Request<Bytes> {
-        let (length, short) = (range.end - range.start, BucketError::TooShort(format!("{}/{name}", self.url())));
+        let length = range.end - range.start;
+        let short = BucketError::TooShort(format!("{}/{name}", self.url()));
         let read = self.request("read", name, |store, path| async move { store.get_range(&path, range).await }.boxed());
         async move { Some(read.await?).filter(|bytes| bytes.len() as u64 == length).ok_or(short) }.boxed()
     }
@@ -181,16 +183,17 @@ impl Bucket {
     /// All objects below the directory `dir`, sorted by name. With `after`, only those with a
     /// greater name.
     pub fn list(&self, dir: &str, after: Option<&str>) -> Request<Vec<Object>> {
-        let (after, prefix) = (after.map(|name| self.path(name)), self.0.prefix.clone());
+        let after = after.map(|name| self.path(name));
+        let prefix = self.0.prefix.clone();
         self.request("list", dir, |store, path| {
             let listing = match after {
                 Some(after) => store.list_with_offset(Some(&path), &after),
                 None => store.list(Some(&path)),
             };
-            let object = move |it: ObjectMeta| Object {
-                name: relative(&prefix, &it.location),
-                bytes: it.size,
-                modified_ms: it.last_modified.timestamp_millis().max(0) as u64,
+            let object = move |meta: ObjectMeta| Object {
+                name: relative(&prefix, &meta.location),
+                bytes: meta.size,
+                modified_ms: meta.last_modified.timestamp_millis().max(0) as u64,
             };
             Box::pin(async move {
                 let mut objects: Vec<Object> = listing.map_ok(object).try_collect().await?;
@@ -233,9 +236,11 @@ impl Bucket {
         name: &str,
         request: impl FnOnce(AmazonS3, Path) -> BoxFuture<'static, object_store::Result<T>>,
     ) -> Request<T> {
-        let (bucket, url) = (self.clone(), format!("{}/{name}", self.url()));
-        let (request, signer) =
-            (request(self.0.store.clone(), self.path(name)), Arc::clone(self.0.store.credentials()));
+        let bucket = self.clone();
+        let url = format!("{}/{name}", self.url());
+        let request = request(self.0.store.clone(), self.path(name));
+        let signer = Arc::clone(self.0.store.credentials());
+
         let (task, result) = async move {
             if let Err(cause) = signer.get_credential().await {
                 return Err(BucketError::Denied(format!("cannot {verb} {url}: no credentials: {}", reason(&cause))));
@@ -243,6 +248,7 @@ impl Bucket {
             request.await.map_err(|cause| classify(verb, url, &cause))
         }
         .remote_handle();
+
         Box::pin(async move {
             bucket.spawn(task.boxed());
             let result = result.await;

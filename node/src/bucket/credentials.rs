@@ -144,7 +144,7 @@ fn keys_in(env: Env<'_>) -> Result<AwsCredential, Unusable> {
         token: env("AWS_SESSION_TOKEN").map(trimmed),
     };
     // These two become parts of headers.
-    if !keys.token.iter().chain([&keys.key_id]).all(|value| value.bytes().all(|it| it.is_ascii_graphic())) {
+    if !keys.token.iter().chain([&keys.key_id]).all(|value| value.bytes().all(|byte| byte.is_ascii_graphic())) {
         return Err(Unusable("AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN has an invalid character".to_owned()));
     }
     Ok(keys)

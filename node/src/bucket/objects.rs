@@ -35,7 +35,7 @@ const WAITERS_MAX: usize = 128;
 /// The timeout of a wait for one range. The request continues, so a retry may find it complete.
 /// Shorter than a client's default timeout, so that the client learns the cause.
 const WAIT_MAX: Duration = Duration::from_secs(8);
-/// The timeout while a subscription is opened. Clients give up on that after five seconds.
+/// The timeout while a subscription is opened. Clients wait five seconds for the opening.
 const OPENING_WAIT_MAX: Duration = Duration::from_secs(4);
 /// The timeout for a [`Waiter::Hurried`].
 const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ const HURRIED_WAIT_MAX: Duration = Duration::from_secs(1);
 const FAILURE_KEPT: Duration = Duration::from_secs(1);
 /// After a failure, the archive thread backs off for this multiple of the time that it waited. It
 /// can thus go on archiving while the bucket hangs.
-const REST_FACTOR: u32 = 5;
+const BACKOFF_FACTOR: u32 = 5;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// The ranges of objects that a node has requested.
@@ -62,9 +62,15 @@ pub(crate) struct ObjectReader {
 struct State {
     /// The least recently used first.
     ranges: Vec<Requested>,
-    /// The archive thread's last error, and the end of the backoff during which reads return it.
-    rest: Option<(ObjectFault, Instant)>,
+    backoff: Option<Backoff>,
     warned: Option<Instant>,
+}
+
+/// The archive thread's last error, which its reads return until the backoff ends.
+#[derive(Debug)]
+struct Backoff {
+    fault: ObjectFault,
+    until: Instant,
 }
 
 #[derive(Debug)]
@@ -100,6 +106,7 @@ impl ObjectReader {
         if is_embedded {
             return Err(invalid("a node with a state machine cannot use a bucket".to_owned()));
         }
+
         let bucket = Bucket::open(section).map_err(|cause| invalid(cause.to_string()))?;
         let objects = Arc::new(ObjectReader::new(bucket, stopped.clone()));
         records.use_bucket(Arc::clone(&objects) as _);
@@ -107,13 +114,14 @@ impl ObjectReader {
     }
 
     pub(super) fn new(bucket: Bucket, stopped: watch::Receiver<bool>) -> ObjectReader {
-        let (waiters, hangs) = (Semaphore::new(WAITERS_MAX), watch::Sender::new(false));
+        let waiters = Semaphore::new(WAITERS_MAX);
+        let hangs = watch::Sender::new(false);
         ObjectReader { bucket, state: Mutex::default(), waiters, hangs, stopped }
     }
 
     /// Frees the ranges that nobody has used for a while.
     pub(crate) fn evict_unused(&self) {
-        lock(&self.state).ranges.retain(|it| it.used.elapsed() < UNUSED_MAX || it.is_awaited());
+        lock(&self.state).ranges.retain(|cached| cached.used.elapsed() < UNUSED_MAX || cached.is_awaited());
     }
 
     /// Finds or requests the range that has the first byte of `wanted`. Returns its start too.
@@ -122,20 +130,23 @@ impl ObjectReader {
         key: &str,
         wanted: Range<u64>,
         limit: u64,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Arc<Answer>), ObjectFault> {
         let mut state = lock(&self.state);
-        let kept = if patience.is_zero() { FAILURE_KEPT } else { Duration::ZERO };
-        state.ranges.retain(|it| it.key != key || !it.has_failed_for(kept));
-        let may_request = !patience.is_zero() || !state.is_busy();
+        let kept = if timeout.is_zero() { FAILURE_KEPT } else { Duration::ZERO };
+        state.ranges.retain(|cached| cached.key != key || !cached.has_failed_for(kept));
+
+        let may_request = !timeout.is_zero() || !state.is_busy();
         let mut found = match state.position(key, wanted.start) {
             Some(at) => state.ranges.remove(at),
             None if !may_request => return Err(ObjectFault::Pending),
             None => self.request(&mut state, key, wanted.clone(), limit).ok_or_else(too_many)?,
         };
         found.used = Instant::now();
-        let (Range { start, end }, answer) = (found.range.clone(), Arc::clone(&found.answer));
+        let Range { start, end } = found.range.clone();
+        let answer = Arc::clone(&found.answer);
         state.ranges.push(found);
+
         // A reader that has used a quarter of a range is likely to go on.
         let goes_on = wanted.start - start >= (end - start) / 4 && end < limit;
         if goes_on && may_request && state.position(key, end).is_none() {
@@ -147,19 +158,23 @@ impl ObjectReader {
 
     /// Requests a range from the start of `wanted` on; `None` if readers hold all memory.
     fn request(&self, state: &mut State, key: &str, wanted: Range<u64>, limit: u64) -> Option<Requested> {
-        let known = state.ranges.iter().filter(|it| it.key == key).map(|it| it.range.clone());
+        let known = state.ranges.iter().filter(|cached| cached.key == key).map(|cached| cached.range.clone());
         let range = next_range(&known.collect::<Vec<_>>(), wanted, limit);
-        let mut bytes = state.ranges.iter().map(|it| length(&it.range)).sum::<u64>() + length(&range);
+
+        let mut bytes = state.ranges.iter().map(|cached| length(&cached.range)).sum::<u64>() + length(&range);
         while bytes > MEMORY_BYTES_MAX || state.ranges.len() >= RANGES_MAX {
-            let oldest = state.ranges.iter().position(|it| !it.is_awaited())?;
+            let oldest = state.ranges.iter().position(|cached| !cached.is_awaited())?;
             bytes -= length(&state.ranges.remove(oldest).range);
         }
-        let (answer, request) = (Arc::new(Answer::default()), self.bucket.get_range(key, range.clone()));
-        let (for_task, hangs) = (Arc::downgrade(&answer), self.hangs.clone());
+
+        let answer = Arc::new(Answer::default());
+        let request = self.bucket.get_range(key, range.clone());
+        let weak_answer = Arc::downgrade(&answer);
+        let hangs = self.hangs.clone();
         let task = self.bucket.spawn(Box::pin(async move {
             let result = request.await;
             let has_failed = result.is_err();
-            if let Some(answer) = for_task.upgrade() {
+            if let Some(answer) = weak_answer.upgrade() {
                 answer.ended.get_or_init(Instant::now);
                 *lock(&answer.result) = Some(result);
                 answer.arrived.notify_all();
@@ -170,7 +185,7 @@ impl ObjectReader {
     }
 
     /// How long a reader waits for one range.
-    fn patience(&self, waiter: Waiter) -> Duration {
+    fn timeout(&self, waiter: Waiter) -> Duration {
         match waiter {
             Waiter::Hurried if !*self.hangs.borrow() => HURRIED_WAIT_MAX,
             Waiter::Hurried | Waiter::Port => Duration::ZERO,
@@ -179,11 +194,13 @@ impl ObjectReader {
         }
     }
 
-    fn wait(&self, answer: &Answer, patience: Duration) -> Result<Bytes, ObjectFault> {
-        let (mut result, began) = (lock(&answer.result), Instant::now());
-        if result.is_none() && patience.is_zero() {
+    fn wait(&self, answer: &Answer, timeout: Duration) -> Result<Bytes, ObjectFault> {
+        let mut result = lock(&answer.result);
+        let began = Instant::now();
+        if result.is_none() && timeout.is_zero() {
             return Err(ObjectFault::Pending);
         }
+
         let _waiting = result.is_none().then(|| self.waiters.try_acquire()).transpose().map_err(|_| too_many())?;
         loop {
             match &*result {
@@ -192,7 +209,7 @@ impl ObjectReader {
                     return Err(ObjectFault::Damaged(cause.to_string()));
                 }
                 Some(Err(cause)) => return Err(ObjectFault::Unavailable(cause.to_string())),
-                None if began.elapsed() > patience || *self.stopped.borrow() => {
+                None if began.elapsed() > timeout || *self.stopped.borrow() => {
                     self.hangs.send_replace(true);
                     return Err(ObjectFault::Unavailable(format!("{} does not answer", self.bucket.url())));
                 }
@@ -205,11 +222,12 @@ impl ObjectReader {
         }
     }
 
-    fn copy(&self, key: &str, range: Range<u64>, limit: u64, patience: Duration) -> Result<Vec<u8>, ObjectFault> {
-        let (mut out, mut at) = (Vec::with_capacity(length(&range) as usize), range.start);
+    fn copy(&self, key: &str, range: Range<u64>, limit: u64, timeout: Duration) -> Result<Vec<u8>, ObjectFault> {
+        let mut out = Vec::with_capacity(length(&range) as usize);
+        let mut at = range.start;
         while at < range.end {
-            let (start, answer) = self.range_at(key, at..range.end, limit.max(range.end), patience)?;
-            let bytes = self.wait(&answer, patience)?;
+            let (start, answer) = self.range_at(key, at..range.end, limit.max(range.end), timeout)?;
+            let bytes = self.wait(&answer, timeout)?;
             let end = range.end.min(start + bytes.len() as u64);
             out.extend_from_slice(&bytes[(at - start) as usize..(end - start) as usize]);
             at = end;
@@ -220,16 +238,21 @@ impl ObjectReader {
 
 impl Objects for ObjectReader {
     fn read(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault> {
-        let (waiter, began) = (release_permit(), Instant::now());
-        match (waiter, &lock(&self.state).rest) {
-            (Waiter::Archive, Some((fault, until))) if began < *until => return Err(fault.clone()),
-            _ => {}
+        let waiter = release_permit();
+        let began = Instant::now();
+        if let Some(backoff) = &lock(&self.state).backoff
+            && waiter == Waiter::Archive
+            && began < backoff.until
+        {
+            return Err(backoff.fault.clone());
         }
-        let read = self.copy(key, range, limit, self.patience(waiter));
+
+        let read = self.copy(key, range, limit, self.timeout(waiter));
         if let Some(fault) = read.as_ref().err().filter(|fault| **fault != ObjectFault::Pending) {
             let mut state = lock(&self.state);
             if waiter == Waiter::Archive && matches!(fault, ObjectFault::Unavailable(_)) {
-                state.rest = Some((fault.clone(), Instant::now() + began.elapsed() * REST_FACTOR));
+                let until = Instant::now() + began.elapsed() * BACKOFF_FACTOR;
+                state.backoff = Some(Backoff { fault: fault.clone(), until });
             }
             if waiter != Waiter::Archive && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 state.warned = Some(Instant::now());
@@ -241,12 +264,14 @@ impl Objects for ObjectReader {
 
     /// Reads ahead by [`AHEAD_BYTES`]. The first request is small, to keep its latency low.
     fn announce(&self, key: &str, range: Range<u64>) {
-        let (mut state, mut at) = (lock(&self.state), range.start);
+        let mut state = lock(&self.state);
+        let mut at = range.start;
         while range.end > range.start + REQUEST_BYTES_MIN && at < range.end.min(range.start + AHEAD_BYTES) {
             if let Some(known) = state.position(key, at) {
                 at = state.ranges[known].range.end;
                 continue;
             }
+
             let end = if at == range.start { at + REQUEST_BYTES_MIN } else { range.end };
             let Some(new) = self.request(&mut state, key, at..end, end) else { return };
             at = new.range.end;
@@ -255,21 +280,21 @@ impl Objects for ObjectReader {
     }
 
     fn discard(&self, key: &str) {
-        lock(&self.state).ranges.retain(|it| it.key != key || it.is_awaited());
+        lock(&self.state).ranges.retain(|cached| cached.key != key || cached.is_awaited());
     }
 }
 
 impl State {
     fn position(&self, key: &str, at: u64) -> Option<usize> {
-        self.ranges.iter().position(|it| it.range.contains(&at) && it.key == key)
+        self.ranges.iter().position(|cached| cached.range.contains(&at) && cached.key == key)
     }
 
     /// Whether many requests are in flight. Non-blocking readers then start no new request, because
     /// it could evict a range that they have not read yet.
     fn is_busy(&self) -> bool {
-        let in_flight = || self.ranges.iter().filter(|it| it.answer.ended.get().is_none());
+        let in_flight = || self.ranges.iter().filter(|cached| cached.answer.ended.get().is_none());
         in_flight().count() >= RANGES_MAX / 8
-            || in_flight().map(|it| length(&it.range)).sum::<u64>() >= MEMORY_BYTES_MAX / 2
+            || in_flight().map(|cached| length(&cached.range)).sum::<u64>() >= MEMORY_BYTES_MAX / 2
     }
 }
 
@@ -322,7 +347,7 @@ mod tests {
         while let Some(at) = Some(known.last().map_or(0, |last| last.end)).filter(|at| *at < 24 << 20) {
             known.push(next_range(&known, at..at + 1, 24 << 20));
         }
-        assert_eq!(Vec::from_iter(known.iter().map(|it| length(it) >> 10)), [256, 1024, 4096, 8192, 8192, 2816]);
+        assert_eq!(Vec::from_iter(known.iter().map(|range| length(range) >> 10)), [256, 1024, 4096, 8192, 8192, 2816]);
         assert_eq!(next_range(&known[1..], 1000..300_000, 24 << 20), 1000..256 << 10);
     }
 }

@@ -1,7 +1,8 @@
-//! Fetches what a restore needs from a bucket into a temporary [backup](crate::backup).
+//! Fetches the objects for a restore from a bucket into a temporary [backup](crate::backup).
 //!
 //! The restore begins at the newest base before the wanted moment. If that base lacks an object,
-//! an older base and more of the log may have the same records. What no base gives is a [`Loss`].
+//! an older base and more of the log may have the same records. Data that cannot be restored from
+//! any base is a [`Loss`].
 
 mod downloads;
 mod files;
@@ -40,14 +41,14 @@ pub enum FetchError {
 /// Whether a restore fetches the archive's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
-    /// The new cluster has the same bucket, and reads them there.
+    /// The new cluster has the same bucket, and reads the files there.
     InPlace,
-    /// The new cluster gets them whole.
+    /// The new cluster gets complete copies of the files.
     Fetched,
 }
 
 impl History {
-    /// The name of what is fetched of `file`.
+    /// The name of the fetched copy of `file`, or of its index.
     fn name_of(self, file: &ArchiveFile) -> String {
         match self {
             History::InPlace => file.id.index_name(),
@@ -64,7 +65,7 @@ pub struct Fetched {
     pub prefix: Prefix,
     /// Empty if the backup has everything that the bucket shows.
     pub losses: Vec<Loss>,
-    /// Removes its files when it is dropped.
+    /// Removes the backup's files when it is dropped.
     _files: Writer,
 }
 
@@ -78,7 +79,7 @@ pub struct Loss {
     pub streams: Vec<MissingRecords>,
 }
 
-/// What a [`Loss`] takes.
+/// The data that is missing in a [`Loss`].
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Lost {
@@ -90,7 +91,7 @@ pub enum Lost {
     Snapshot(String),
 }
 
-/// What the attempts with newer bases have shown.
+/// The results of the attempts with newer bases.
 #[derive(Default)]
 struct Attempts {
     /// The attempt that restores most.
@@ -158,7 +159,8 @@ impl<'a> Source<'a> {
                     }
                 }
                 Err(FetchError::Bucket(cause)) if cause.is_loss() => loss = loss.or(Some(cause)),
-                // One base or checkpoint may be refused alone. A second refusal is not tried out.
+                // The server may refuse just one base or checkpoint, so try the next base. A second
+                // refusal ends the restore.
                 Err(FetchError::Bucket(cause)) if refusal.is_none() && !self.downloads.has_timed_out() => {
                     refusal = Some(cause);
                 }
@@ -170,7 +172,7 @@ impl<'a> Source<'a> {
         best.ok_or_else(|| refusal.or(loss).map_or_else(|| self.without_base(), FetchError::Bucket))
     }
 
-    /// Why no base is a candidate.
+    /// The error for a restore that has no base to begin at.
     fn without_base(&self) -> FetchError {
         let Some(oldest) = self.listing.reached_bases().pop() else {
             let first = self.listing.bases().last().map_or(0, |base| base.checkpoint) + 1;
@@ -203,7 +205,8 @@ impl<'a> Source<'a> {
         let checkpoint = base.read_checkpoint(&self.downloads, self.cluster).await?;
         let list = self.listing.locate_files(&base, self.cluster);
 
-        // An interrupted run may have left the directory. If its removal fails, so does the writer.
+        // An interrupted run may have left the directory. If the removal fails, creating the writer
+        // fails too.
         let dir = self.downloads.dir.join(format!("backup-{:016x}-{:016x}", name.index, name.digest));
         let _ = std::fs::remove_dir_all(&dir);
         let encoded = checkpoint.as_ref().map(Checkpoint::encode).unwrap_or_default();
@@ -241,7 +244,8 @@ impl<'a> Source<'a> {
         Ok(Some(Fetched { backup, prefix, losses, _files: writer }))
     }
 
-    /// Follows the log beyond `until`, or to its end. Returns the lost object that ends it early.
+    /// Follows the log beyond `until`, or to its end. If a lost object ends the log early, returns
+    /// the error for that object.
     async fn fetch_log(&self, writer: &mut Writer, until: Option<Until>) -> Result<Option<BucketError>, FetchError> {
         let mut walk = LogWalk::new(&self.downloads, self.cluster, &self.listing);
         let is_beyond = |at: &LogBase| match until {

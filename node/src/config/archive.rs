@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Size, parse_duration, show_size};
+use super::{InvalidValue, Size, parse_duration, show_size};
 
 /// `[archive]`: when the leader moves live records into compressed files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,29 +39,38 @@ impl Default for RawArchive {
 }
 
 impl RawArchive {
-    /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn checked(self, has_bucket: bool) -> Result<ArchiveSection, (&'static str, String)> {
+    /// Validates the section.
+    pub(super) fn checked(self, has_bucket: bool) -> Result<ArchiveSection, InvalidValue> {
         let RawArchive { after, log_bytes: Size(log_bytes), local_bytes, compaction_floor } = self;
         let is_valid = |age: &Duration| (1..=100 * 365 * 86_400).contains(&age.as_secs());
-        let wrong = || ("archive.after", format!("is {after:?}, it must be \"never\" or 1s to 36500d"));
+        let wrong =
+            || InvalidValue::new("archive.after", format!("is {after:?}, it must be \"never\" or 1s to 36500d"));
         let age = (after != "never").then(|| parse_duration(&after).ok().filter(is_valid).ok_or_else(wrong));
         if log_bytes < 64 << 10 {
-            return Err(("archive.log_bytes", format!("is {}, it must be at least 64K", show_size(log_bytes))));
+            return Err(InvalidValue::new(
+                "archive.log_bytes",
+                format!("is {}, it must be at least 64K", show_size(log_bytes)),
+            ));
         }
+
         let local_bytes = match local_bytes.filter(|value| value.as_str() != Some("all")).map(Size::deserialize) {
             None => None,
             Some(Ok(Size(bytes))) if has_bucket => Some(bytes),
-            Some(Ok(_)) => return Err(("archive.local_bytes", "must be \"all\" without a [bucket]".to_owned())),
+            Some(Ok(_)) => {
+                return Err(InvalidValue::new("archive.local_bytes", "must be \"all\" without a [bucket]".to_owned()));
+            }
             Some(Err(_)) => {
-                return Err(("archive.local_bytes", "must be \"all\" or a size such as \"50G\"".to_owned()));
+                return Err(InvalidValue::new(
+                    "archive.local_bytes",
+                    "must be \"all\" or a size such as \"50G\"".to_owned(),
+                ));
             }
         };
 
         let parse_floor = |text: String| {
-            parse_duration(&text)
-                .ok()
-                .filter(is_valid)
-                .ok_or_else(|| ("archive.compaction_floor", format!("is {text:?}, it must be 1s to 36500d")))
+            parse_duration(&text).ok().filter(is_valid).ok_or_else(|| {
+                InvalidValue::new("archive.compaction_floor", format!("is {text:?}, it must be 1s to 36500d"))
+            })
         };
         let compaction_floor = compaction_floor.map(parse_floor).transpose()?;
         Ok(ArchiveSection { after: age.transpose()?, log_bytes, local_bytes, compaction_floor })

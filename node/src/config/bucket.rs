@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::parse_duration;
+use super::{InvalidValue, parse_duration};
 
 /// `[bucket]`: the S3 bucket that has the archive and a continuous backup. It holds no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,12 +76,13 @@ impl BucketSection {
     pub fn of_url(url: &str) -> Result<BucketSection, String> {
         let is_plain = |part: &str| {
             !matches!(part, "" | "." | "..")
-                && part.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.=".contains(&it))
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.=".contains(&byte))
         };
         let path = url.strip_prefix("s3://").map(|path| path.trim_end_matches('/'));
         let Some(path) = path.filter(|path| path.len() <= 512 && path.split('/').all(is_plain)) else {
             return Err("must be s3://BUCKET or s3://BUCKET/PREFIX, with only letters, digits and -_.=/".to_owned());
         };
+
         let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
         Ok(BucketSection {
             name: name.to_owned(),
@@ -101,8 +102,8 @@ impl BucketSection {
     /// The end of an error message. It does not repeat `url`, which may contain a secret.
     pub fn check_endpoint(url: &str) -> Result<(), String> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
-        let is_plain =
-            rest.is_some_and(|it| it.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.:/[]".contains(&it)));
+        let is_plain = rest
+            .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/[]".contains(&byte)));
         if is_plain && url::Url::parse(url).is_ok() && url.parse::<hyper::Uri>().is_ok() {
             return Ok(());
         }
@@ -118,7 +119,7 @@ impl BucketSection {
 
 /// Whether `region` can be part of a host name and of a signature.
 pub(crate) fn is_region(region: &str) -> bool {
-    (1..=63).contains(&region.len()) && region.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    (1..=63).contains(&region.len()) && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 #[derive(Deserialize)]
@@ -134,26 +135,27 @@ pub(super) struct RawBucket {
 }
 
 impl RawBucket {
-    /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn checked(self, dir: &Path) -> Result<BucketSection, (&'static str, String)> {
-        let defaults = BucketSection::of_url(&self.url).map_err(|why| ("bucket.url", why))?;
+    /// Validates the section.
+    pub(super) fn checked(self, dir: &Path) -> Result<BucketSection, InvalidValue> {
+        let defaults = BucketSection::of_url(&self.url).map_err(|why| InvalidValue::new("bucket.url", why))?;
         if let Some(endpoint) = &self.endpoint {
-            BucketSection::check_endpoint(endpoint).map_err(|why| ("bucket.endpoint", why))?;
+            BucketSection::check_endpoint(endpoint).map_err(|why| InvalidValue::new("bucket.endpoint", why))?;
         }
         if !self.region.as_deref().is_none_or(is_region) {
-            return Err(("bucket.region", "must be a name such as \"eu-west-1\"".to_owned()));
+            return Err(InvalidValue::new("bucket.region", "must be a name such as \"eu-west-1\"".to_owned()));
         }
+
         let credentials = CredentialSource::parse(self.credentials.as_deref().unwrap_or("env"), dir);
         let duration = |key, text: Option<String>, default, longest: &str| {
             let Some(text) = text else { return Ok(default) };
             let allowed = Duration::from_secs(1)..=parse_duration(longest).unwrap_or_default();
             let valid = parse_duration(&text).ok().filter(|duration| allowed.contains(duration));
-            valid.ok_or_else(|| (key, format!("is {text:?}, it must be 1s to {longest}")))
+            valid.ok_or_else(|| InvalidValue::new(key, format!("is {text:?}, it must be 1s to {longest}")))
         };
         Ok(BucketSection {
             region: self.region,
             endpoint: self.endpoint,
-            credentials: credentials.map_err(|why| ("bucket.credentials", why))?,
+            credentials: credentials.map_err(|why| InvalidValue::new("bucket.credentials", why))?,
             every: duration("bucket.every", self.every, defaults.every, "1h")?,
             keep: duration("bucket.keep", self.keep, defaults.keep, "36500d")?,
             scrub: duration("bucket.scrub", self.scrub, defaults.scrub, "36500d")?,

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use serde::Deserialize;
 
+use super::InvalidValue;
+
 /// `listen.http` and `[http]`: the HTTP port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -20,23 +22,28 @@ pub struct HttpSection {
 }
 
 impl HttpSection {
-    /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn check(&self) -> Result<(), (&'static str, String)> {
+    /// Validates the section.
+    pub(super) fn check(&self) -> Result<(), InvalidValue> {
         if !(1..=1_000_000).contains(&self.connections) {
-            return Err(("http.connections", format!("is {}, it must be 1 to 1000000", self.connections)));
+            return Err(InvalidValue::new(
+                "http.connections",
+                format!("is {}, it must be 1 to 1000000", self.connections),
+            ));
         }
+
         for origin in &self.origins {
             let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             if host.is_none_or(|host| host.is_empty() || host.contains(['/', ' ', '*'])) {
                 let why =
                     format!("has {origin:?}, an origin is written as https://example.org or http://localhost:3000");
-                return Err(("http.origins", why));
+                return Err(InvalidValue::new("http.origins", why));
             }
         }
+
         match self.listen {
             Some(address) if self.plain && !address.ip().to_canonical().is_loopback() => {
                 let why = format!("is true and listen.http is {address}: without TLS only a loopback address is safe");
-                Err(("http.plain", why))
+                Err(InvalidValue::new("http.plain", why))
             }
             _ => Ok(()),
         }
@@ -88,7 +95,7 @@ mod tests {
             assert_eq!(with(origin), Ok(()), "{origin}");
         }
         for origin in ["example.org", "https://example.org/", "*", "https://*.example.org", "null", "https://"] {
-            assert_eq!(with(origin).expect_err(origin).0, "http.origins");
+            assert_eq!(with(origin).expect_err(origin).key, "http.origins");
         }
     }
 }

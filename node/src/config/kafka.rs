@@ -6,7 +6,7 @@ use std::time::Duration;
 use graven_protocol::topics::PARTITIONS_MAX;
 use serde::Deserialize;
 
-use super::{parse_duration, split_address};
+use super::{InvalidValue, parse_duration, split_address};
 
 /// `listen.kafka` and `advertise.kafka`: the port for Kafka's clients. The port uses TLS and checks
 /// credentials unless `http.plain` is set.
@@ -61,14 +61,14 @@ pub(super) struct RawKafka {
 }
 
 impl RawKafka {
-    /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn checked(self) -> Result<KafkaRules, (&'static str, String)> {
+    /// Validates the section.
+    pub(super) fn checked(self) -> Result<KafkaRules, InvalidValue> {
         let duration = |key, text: Option<String>, default| {
             let Some(text) = text else { return Ok(default) };
             let time =
                 if matches!(text.as_str(), "0s" | "0ms") { Some(Duration::ZERO) } else { parse_duration(&text).ok() };
             time.filter(|time| time.as_secs() <= 86_400)
-                .ok_or_else(|| (key, format!("is {text:?}, it must be 0s to 1d")))
+                .ok_or_else(|| InvalidValue::new(key, format!("is {text:?}, it must be 0s to 1d")))
         };
 
         let default = KafkaRules::default();
@@ -85,10 +85,16 @@ impl RawKafka {
         };
 
         if !(1..=PARTITIONS_MAX).contains(&rules.partitions) {
-            return Err(("kafka.partitions", format!("is {}, it must be 1 to {PARTITIONS_MAX}", rules.partitions)));
+            return Err(InvalidValue::new(
+                "kafka.partitions",
+                format!("is {}, it must be 1 to {PARTITIONS_MAX}", rules.partitions),
+            ));
         }
         if rules.group_min_session > rules.group_max_session {
-            return Err(("kafka.group_min_session", "must not exceed kafka.group_max_session".to_owned()));
+            return Err(InvalidValue::new(
+                "kafka.group_min_session",
+                "must not exceed kafka.group_max_session".to_owned(),
+            ));
         }
         Ok(rules)
     }
@@ -109,13 +115,13 @@ impl KafkaSection {
         }
     }
 
-    /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn check(&self, is_plain: bool) -> Result<(), (&'static str, String)> {
+    /// Validates the section.
+    pub(super) fn check(&self, is_plain: bool) -> Result<(), InvalidValue> {
         if let Some(address) = &self.advertise {
-            split_address(address).map_err(|why| ("advertise.kafka", why))?;
+            split_address(address).map_err(|why| InvalidValue::new("advertise.kafka", why))?;
         }
         match self.listen {
-            Some(address) if is_plain && !address.ip().to_canonical().is_loopback() => Err((
+            Some(address) if is_plain && !address.ip().to_canonical().is_loopback() => Err(InvalidValue::new(
                 "http.plain",
                 format!("is true and listen.kafka is {address}: without TLS only a loopback address is safe"),
             )),

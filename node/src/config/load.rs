@@ -37,9 +37,11 @@ impl NodeConfig {
         if WRITTEN.iter().any(|name| self.file.with_file_name(name).exists()) {
             return Ok(self);
         }
+
         for target in text_file::linked_paths(&self.file).skip(1) {
             let there = NodeConfig::parse(text, &target)?;
-            let (mut is_here, mut is_there) = (false, false);
+            let mut is_here = false;
+            let mut is_there = false;
             for (ours, others) in self.named_files().into_iter().zip(there.named_files()) {
                 // Only relative paths are compared: an absolute path names the same file whether it
                 // is resolved from the symbolic link or from the link's target.
@@ -47,6 +49,7 @@ impl NodeConfig {
                 is_here |= is_relative && ours.exists();
                 is_there |= is_relative && others.exists();
             }
+
             if is_here {
                 return Ok(self);
             }

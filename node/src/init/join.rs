@@ -57,16 +57,19 @@ impl JoiningNode {
         if !ca.is_dir() {
             return Err(InitError::NoAuthority { dir: self.dir.clone() });
         }
+
         let authority = Authority::load(&ca)?;
         let id = self.take_id(&ca)?;
         let staging = self.dir.join(format!(".graven-join-{}", self.node.name));
         remove(&staging, fs::remove_dir_all)?;
+
         let identity = Identity { cluster: authority.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
         // A node that other hosts can reach needs TLS, even if the nodes on this machine run
         // without TLS.
         settings.retain(|setting| setting.key != "http.plain" || self.node.is_local());
         settings.extend(self.settings.iter().cloned());
+
         stage_node(&staging, &authority, &self.node, identity, &settings, &[])?;
         sync_tree(&staging)?;
         move_into_place(&staging, &home)?;
@@ -87,6 +90,7 @@ impl JoiningNode {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
             Err(error) => return Err(InitError::io("read", &file)(error)),
         };
+
         let id = written.max(self.highest_id()) + 1;
         let fresh = file.with_extension("new");
         let write = || -> std::io::Result<()> {
@@ -116,6 +120,7 @@ impl JoiningNode {
         files.sort();
         let tables = files.iter().filter_map(|file| fs::read_to_string(file).ok()?.parse::<toml::Table>().ok());
         let Some(table) = tables.into_iter().next() else { return Vec::new() };
+
         let sections = SHARED_SECTIONS.iter().filter_map(|name| Some((name, table.get(*name)?.as_table()?)));
         let pairs = sections.flat_map(|(name, section)| {
             section.iter().map(move |(key, value)| Setting { key: format!("{name}.{key}"), value: value.clone() })

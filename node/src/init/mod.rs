@@ -178,6 +178,7 @@ impl Setting {
         if ["listen", "advertise", "tls"].contains(&section) {
             return Err(format!("{key} differs from node to node, so it cannot be set for all"));
         }
+
         let plain_text = toml::Value::String(value.to_owned());
         let parsed = toml::from_str::<toml::Table>(&format!("value = {value}")).ok();
         let value = parsed.filter(|table| table.len() == 1).and_then(|mut table| table.remove("value"));
@@ -316,15 +317,18 @@ impl NewCluster {
     /// directory.
     fn put_in_place(&self, staging: &Path, cluster: u128) -> Result<Created, InitError> {
         sync_tree(staging)?;
+
         // Mark the point of no return. After a crash before this marker file exists, the next run
         // starts over. After a later crash, the next run is refused, because moved files may be in
         // use.
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
+
         for name in self.entries() {
             move_into_place(&staging.join(&name), &self.dir.join(&name))?;
         }
         sync_dir(&self.dir)?;
+
         fs::remove_dir_all(staging).map_err(InitError::io("remove", staging))?;
         sync_dir(&self.dir)?;
         Ok(Created {
@@ -347,6 +351,7 @@ impl NewCluster {
         if self.nodes.is_empty() || self.nodes.len() > MAX_NODES {
             return fail(format!("a cluster has 1 to {MAX_NODES} nodes, {} were given", self.nodes.len()));
         }
+
         for (at, node) in self.nodes.iter().enumerate() {
             let others = &self.nodes[..at];
             if others.iter().any(|other| other.name.eq_ignore_ascii_case(&node.name)) {
@@ -357,6 +362,7 @@ impl NewCluster {
             }
         }
         Setting::check_zones(&self.settings, &self.nodes)?;
+
         for name in self.entries() {
             let path = self.dir.join(name);
             if !is_free(&path).map_err(InitError::io("look at", &path))? {
@@ -434,9 +440,11 @@ fn stage_node(
 ) -> Result<(), InitError> {
     make_dir(dir, 0o700)?;
     write_node_certificates(dir, authority, &node.name, identity.node, &node.host)?;
+
     let text = node.toml(settings);
     let config = NodeConfig::parse(&text, &dir.join("graven.toml")).map_err(InitError::Setting)?;
     write_file(&dir.join("graven.toml"), text.as_bytes())?;
+
     make_dir(&config.data_dir, 0o700)?;
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
     Wal::create(RealDisk::open(&config.data_dir), identity, options, first)
@@ -458,8 +466,8 @@ fn write_client_files(dir: &Path, ca: &Authority, nodes: &[NewNode]) -> Result<(
 }
 
 impl NewNode {
-    /// The contents of the node's `graven.toml`.
-    fn toml(&self, settings: &[Setting]) -> String {
+    /// The settings that every node needs: its name, addresses and paths.
+    fn own_settings(&self) -> Vec<Setting> {
         let own = [
             ("version", toml::Value::Integer(1)),
             ("name", self.name.as_str().into()),
@@ -476,26 +484,35 @@ impl NewNode {
         // The Kafka port may have the same number as the next node's peer port. They do not
         // collide, because Kafka uses TCP and peers use UDP.
         let kafka = self.port.checked_add(3).map(|port| ("listen.kafka", self.listen(port).into()));
-        let own: Vec<Setting> =
-            own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect();
+
+        own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect()
+    }
+
+    /// The contents of the node's `graven.toml`.
+    fn toml(&self, settings: &[Setting]) -> String {
+        let own = self.own_settings();
         let mut sections: Vec<(&str, Vec<(&str, &toml::Value)>)> = Vec::new();
         for setting in own.iter().chain(settings) {
             let Some(key) = setting.key_for(&self.name) else { continue };
             let (section, key) = key.split_once('.').unwrap_or(("", key));
-            let at = sections.iter().position(|(name, _)| *name == section).unwrap_or_else(|| {
+            let at = sections.iter().position(|(name, _)| *name == section).unwrap_or(sections.len());
+            if at == sections.len() {
                 sections.push((section, Vec::new()));
-                sections.len() - 1
-            });
-            let entries = &mut sections[at].1;
+            }
+
+            let (_, entries) = &mut sections[at];
             entries.retain(|(name, _)| *name != key);
             entries.push((key, &setting.value));
         }
+
         let mut out = format!("# Node {} of a graven cluster. Relative paths are relative to this file.\n", self.name);
         for (name, entries) in sections {
             if !name.is_empty() {
                 out.push_str(&format!("\n[{name}]\n"));
             }
-            entries.iter().for_each(|(key, value)| out.push_str(&format!("{key} = {value}\n")));
+            for (key, value) in entries {
+                out.push_str(&format!("{key} = {value}\n"));
+            }
         }
         out
     }
@@ -523,6 +540,7 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
     if [&authority, &certificate, &key, &file].iter().all(|path| path.exists()) {
         return Ok(false);
     }
+
     if !authority.exists() {
         write_file(&authority, Authority::load(dir.join("ca"))?.certificate_pem().as_bytes())?;
     }
@@ -543,8 +561,15 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
 fn next_entry(before: &LogBase, term: u64, kind: Kind, body: Vec<u8>, now_ms: u64) -> Frame {
     let body = Body::from_chunks(vec![body.into()]);
     let crc = body.crc();
-    let (index, base_offset, timestamp_ms) = (before.index + 1, before.next_offset, now_ms.max(before.timestamp_ms));
-    Frame::seal(HeaderSpec { kind, term, index, base_offset, count: 0, timestamp_ms }, before.chain, body, crc)
+    let spec = HeaderSpec {
+        kind,
+        term,
+        index: before.index + 1,
+        base_offset: before.next_offset,
+        count: 0,
+        timestamp_ms: now_ms.max(before.timestamp_ms),
+    };
+    Frame::seal(spec, before.chain, body, crc)
 }
 
 /// Whether the path does not exist or is an empty directory.

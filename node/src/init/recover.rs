@@ -125,10 +125,10 @@ pub enum RecoverError {
 const STAGING: &str = ".recover-staging";
 /// Name prefix of the directory that a completed recovery leaves: `recovered-1`, `recovered-2`, and
 /// so on.
-const PLACE: &str = "recovered-";
+const DIR_PREFIX: &str = "recovered-";
 /// Name of the subdirectory that keeps the node's old certificates. This name is not a valid node
 /// name, so it cannot collide with a node's subdirectory.
-const BEFORE: &str = "certificates.before";
+const OLD_CERTIFICATES: &str = "certificates.before";
 
 /// Verifies and summarises the surviving node's log, without changing it.
 ///
@@ -137,7 +137,7 @@ const BEFORE: &str = "certificates.before";
 pub fn survey(config: &NodeConfig) -> Result<Survivor, RecoverError> {
     let disk = RealDisk::open(&config.data_dir);
     if let Some(change) = change_identity::pending(&disk)? {
-        let nothing = Survivor {
+        let interrupted = Survivor {
             identity: change.from,
             first_index: 0,
             last_index: 0,
@@ -147,8 +147,9 @@ pub fn survey(config: &NodeConfig) -> Result<Survivor, RecoverError> {
             was_cut: None,
             interrupted: true,
         };
-        return Ok(nothing);
+        return Ok(interrupted);
     }
+
     let found = inspect::verify(&disk)?;
     if let Some(damage) = found.damage.first() {
         return Err(RecoverError::Damaged(damage.clone()));
@@ -198,7 +199,8 @@ pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredClu
         Some(change) => change.to,
         None => survivor::new_identity(&disk, &options, rand::random())?,
     };
-    let place = Place::prepare(&home, config, wanted)?;
+
+    let place = RecoveryDir::prepare(&home, config, wanted)?;
     let (log, voided) =
         SurvivorLog::adopt_with(disk, options, (wanted, tokens), |identity| member_of(config, identity), now_ms())?;
     place.note_newest(log.newest_id)?;
@@ -206,13 +208,14 @@ pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredClu
     place.install(config)?;
     let dir = place.settle()?;
     let index = log.settle()?;
+
     // Remove the staged copy of the node's private key. The key is installed now, and a second copy
     // would only be a risk.
     let _ = fs::remove_file(dir.join(&config.name).join("node.key"));
     let recovered = RecoveredCluster {
         cluster: wanted.cluster,
         client_file: dir.join(CLIENT_FILE),
-        kept_files: dir.join(BEFORE),
+        kept_files: dir.join(OLD_CERTIFICATES),
         dir,
         index,
     };
@@ -233,15 +236,15 @@ fn member_of(config: &NodeConfig, identity: &Identity) -> Member {
 
 /// The directory that a recovery creates, with the new certificate authority and copies of the
 /// node's old certificates.
-struct Place {
+struct RecoveryDir {
     home: PathBuf,
     at: PathBuf,
 }
 
-impl Place {
+impl RecoveryDir {
     /// Durably creates the new certificate authority and certificates in a staging directory.
     /// Reuses the files of an interrupted run with the same cluster id.
-    fn prepare(home: &Path, config: &NodeConfig, identity: Identity) -> Result<Place, RecoverError> {
+    fn prepare(home: &Path, config: &NodeConfig, identity: Identity) -> Result<RecoveryDir, RecoverError> {
         let staging = home.join(STAGING);
         let made = places(home).into_iter().map(|(_, path)| path).chain([staging.clone()]);
         // The certificate authority is written last, so a directory that contains the authority is
@@ -250,24 +253,28 @@ impl Place {
             |path: &PathBuf| Authority::load(path.join("ca")).is_ok_and(|ca| ca.cluster() == identity.cluster);
         let home = home.to_owned();
         if let Some(at) = made.into_iter().find(is_ours) {
-            return Ok(Place { home, at });
+            return Ok(RecoveryDir { home, at });
         }
+
         remove(&staging, fs::remove_dir_all)?;
-        let place = Place { home, at: staging };
+        let place = RecoveryDir { home, at: staging };
         place.fill(config, identity)?;
         Ok(place)
     }
 
     fn fill(&self, config: &NodeConfig, identity: Identity) -> Result<(), InitError> {
         let at = &self.at;
-        let (before, node) = (at.join(BEFORE), at.join(&config.name));
+        let before = at.join(OLD_CERTIFICATES);
+        let node = at.join(&config.name);
         for dir in [at, &at.join("ca"), &before, &node] {
             make_dir(dir, 0o700)?;
         }
+
         let authority = Authority::create(identity.cluster)?;
         write_client_files(at, &authority, &[new_node(config)?])?;
         let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
         write_node_certificates(&node, &authority, &config.name, identity.node, host)?;
+
         // Keep a copy of the node's configuration next to its certificate. Nodes that join later
         // take their settings from this copy, and reissuing this node's certificate needs the
         // node's id.
@@ -278,6 +285,7 @@ impl Place {
                 copy(path, &before.join(name))?;
             }
         }
+
         sync_tree(at)?;
         authority.save(at.join("ca"))?;
         sync_tree(at)?;
@@ -323,7 +331,7 @@ impl Place {
             return Ok(self.at);
         }
         let number = places(&self.home).iter().map(|(number, _)| *number).max().unwrap_or(0) + 1;
-        let place = self.home.join(format!("{PLACE}{number}"));
+        let place = self.home.join(format!("{DIR_PREFIX}{number}"));
         fs::rename(&self.at, &place).map_err(InitError::io("move into place", &place))?;
         sync_dir(&self.home)?;
         Ok(place)
@@ -346,7 +354,7 @@ fn new_node(config: &NodeConfig) -> Result<NewNode, InitError> {
 fn places(home: &Path) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(home).into_iter().flatten().flatten();
     let numbered = entries.filter_map(|entry| {
-        let number = entry.file_name().to_str()?.strip_prefix(PLACE)?.parse().ok()?;
+        let number = entry.file_name().to_str()?.strip_prefix(DIR_PREFIX)?.parse().ok()?;
         Some((number, entry.path()))
     });
     numbered.collect()

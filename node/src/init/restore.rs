@@ -21,6 +21,7 @@
 //! process leaves the staging directory, which the next run removes.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -28,6 +29,7 @@ use graven_frame::Frame;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::archive::file::store;
 use graven_replica::archive::remote::store_index;
+use graven_replica::archive::table::FileList;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::membership::MembersError;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name};
@@ -39,7 +41,7 @@ use super::{Created, InitError, NewCluster, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 
-/// The subdirectory for what is fetched from a bucket.
+/// The subdirectory for the files that are fetched from a bucket.
 const FETCHED: &str = ".graven-fetched";
 
 /// Why a cluster was not restored. No files were left behind.
@@ -95,6 +97,7 @@ impl RestoreError {
         if matches!(self, RestoreError::Append { cause: AppendError::DiskFull { .. }, .. }) {
             return true;
         }
+
         let full =
             |cause: &io::Error| [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&cause.kind());
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(self);
@@ -115,7 +118,7 @@ pub struct Restoration {
     cluster: NewCluster,
     /// Whether the target directory existed before the restore. If it did not, a failed restore
     /// removes the directory.
-    was_there: bool,
+    dir_existed: bool,
 }
 
 impl Restoration {
@@ -125,7 +128,7 @@ impl Restoration {
     /// # Errors
     /// [`RestoreError::Files`]: the nodes cannot form a cluster, or the directory is not empty.
     pub fn prepare(cluster: NewCluster) -> Result<Restoration, RestoreError> {
-        let was_there = match fs::read_dir(&cluster.dir) {
+        let dir_existed = match fs::read_dir(&cluster.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             Err(error) => return Err(InitError::io("list", &cluster.dir)(error).into()),
             Ok(entries) => {
@@ -137,7 +140,7 @@ impl Restoration {
             }
         };
         cluster.check()?;
-        Ok(Restoration { cluster, was_there })
+        Ok(Restoration { cluster, dir_existed })
     }
 
     /// The directory for the files from a bucket. An earlier run may have left some in it.
@@ -175,6 +178,7 @@ impl Restoration {
         let Prefix { state: mut replayed, entries, .. } = prefix;
         let archive = backup.manifest().archive.clone().unwrap_or_default();
         replayed.restore_archive(archive.clone());
+
         let before = replayed.members().ok_or(RestoreError::NoMembers)?;
         if before.feature_level > FEATURE_LEVEL {
             return Err(RestoreError::FeatureLevel { in_force: before.feature_level });
@@ -182,8 +186,10 @@ impl Restoration {
         // The new cluster starts at the newest feature level, because all its nodes run this
         // version of the software.
         let members = self.cluster.members(before.newest_id() + 1, FEATURE_LEVEL);
+
         let made = self.cluster.create_with(|staging, cluster| {
             self.cluster.stage_nodes(staging, cluster, &members, &[])?;
+
             let manifest = backup.manifest();
             let named: BTreeSet<u64> = replayed.snapshots().iter().map(|(_, meta)| meta.id).collect();
             let held = manifest.snapshots.iter().filter(|file| named.contains(&file.id()));
@@ -192,6 +198,7 @@ impl Restoration {
             let mut snapshots: Vec<CopiedSnapshot<'_>> = held.clone().chain(state).map(CopiedSnapshot::of).collect();
             let end = End::of(replayed, &held.map(SnapshotFile::id).collect(), &members, cluster, now_ms())?;
             let base = backup.checkpoint()?.map(|found| Checkpoint { cluster, ..found });
+
             let mut written = 0;
             for node in &self.cluster.nodes {
                 let config =
@@ -199,34 +206,28 @@ impl Restoration {
                 let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
                 let disk = RealDisk::open(&config.data_dir);
                 let log = RestoredLog::open(&config.name, disk.clone(), options)?;
+
                 let mut wrote = |bytes| {
                     written += bytes;
                     progress(written);
                 };
                 let frames = entries.frames(backup).inspect(|frame| {
                     if let Ok(frame) = frame {
-                        snapshots.iter_mut().for_each(|snapshot| snapshot.pass(frame));
+                        for snapshot in &mut snapshots {
+                            snapshot.note_timestamp(frame);
+                        }
                     }
                 });
                 log.fill(frames, base.as_ref(), &end, &mut wrote)?;
-                for file in &archive.files {
-                    // A file that stays in the bucket was fetched without its blocks. The index of
-                    // a lost file is empty.
-                    let stored = match archive.home_of(file) {
-                        Some(_) => fs::read(backup.dir().join(file.id.index_name())).and_then(|index| {
-                            if index.is_empty() { Ok(()) } else { store_index(&disk, file, index, &mut |_| {}) }
-                        }),
-                        None => store(&disk, file.id, &backup.archive_file(file)?, &mut |_| {}),
-                    };
-                    stored.map_err(InitError::io("write", &config.data_dir.join(file.id.name())))?;
-                    wrote(file.bytes);
-                }
+
+                copy_archive(backup, &archive, &disk, &config.data_dir, &mut wrote)?;
                 for snapshot in &snapshots {
                     snapshot.write(backup, &disk, &config.name, cluster, &mut wrote)?;
                 }
             }
             Ok(())
         });
+
         if made.is_err() {
             self.clean();
         }
@@ -242,11 +243,33 @@ impl Restoration {
             return;
         }
         let _ = fs::remove_dir_all(&staging);
-        if !self.was_there {
+        if !self.dir_existed {
             // The removal fails, as intended, if the cluster's directory is not empty.
             let _ = fs::remove_dir(&self.cluster.dir);
         }
     }
+}
+
+/// Copies the archive's files from the backup into a node's data directory.
+fn copy_archive(
+    backup: &Backup,
+    archive: &FileList,
+    disk: &RealDisk,
+    data_dir: &Path,
+    wrote: &mut impl FnMut(u64),
+) -> Result<(), RestoreError> {
+    for file in &archive.files {
+        // A file that stays in the bucket was fetched without its blocks. The index of
+        // a lost file is empty.
+        let stored = match archive.home_of(file) {
+            Some(_) => fs::read(backup.dir().join(file.id.index_name()))
+                .and_then(|index| if index.is_empty() { Ok(()) } else { store_index(disk, file, index, &mut |_| {}) }),
+            None => store(disk, file.id, &backup.archive_file(file)?, &mut |_| {}),
+        };
+        stored.map_err(InitError::io("write", &data_dir.join(file.id.name())))?;
+        wrote(file.bytes);
+    }
+    Ok(())
 }
 
 /// A snapshot from the backup that is copied to every restored node.
@@ -267,7 +290,7 @@ impl CopiedSnapshot<'_> {
 
     /// Remembers the timestamp of `frame` if that entry holds the last record that the snapshot
     /// covers. The restore calls this method for each log entry.
-    fn pass(&mut self, frame: &Frame) {
+    fn note_timestamp(&mut self, frame: &Frame) {
         let header = frame.header();
         if header.base_offset < self.file.offset && self.file.offset <= header.next_offset() {
             self.timestamp_ms = header.timestamp_ms;
@@ -292,6 +315,7 @@ impl CopiedSnapshot<'_> {
         };
         let header = Header { cluster, id: self.id, name, offset: *offset, timestamp_ms: self.timestamp_ms };
         let options = body::Options { expected_bytes: Some(*bytes), ..body::Options::default() };
+
         let mut writer = BodyWriter::create(disk, header, options).map_err(failed)?;
         backup.body(self.file, |piece| {
             writer.put(piece).map_err(failed)?;

@@ -47,18 +47,20 @@ impl End {
         now_ms: u64,
     ) -> Result<End, RestoreError> {
         let term = replayed.at().term + 1;
-        let words = replayed.words_to_hold(held);
+        let snapshot_commands = replayed.words_to_hold(held);
         let prohibitions = replayed.prohibitions().to_vec();
         // Streams and consumer groups must not expire for being idle between the backup and the
         // restore, because clients could not use them in that time.
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
         let outage = replayed.outage_until(now_ms, members.feature_level);
+
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
             .chain(replayed.archive_entry().map(|entry| (Kind::Trim, entry.to_vec())))
             .chain(excluded.into_iter().chain(outage).map(|body| (Kind::Cursor, body)))
             .chain(replayed.group_dismissals(now_ms).into_iter().map(|body| (Kind::Cursor, body)))
-            .chain(words.into_iter().map(|word| (Kind::Snapshot, word)))
+            .chain(snapshot_commands.into_iter().map(|body| (Kind::Snapshot, body)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));
+
         let mut entries = Vec::new();
         for (kind, body) in bodies {
             let frame = next_entry(replayed.at(), term, kind, body, now_ms);
@@ -66,6 +68,7 @@ impl End {
             replayed.push(&frame).map_err(|cause| BackupError::Source(cause.to_string()))?;
             entries.push(frame);
         }
+
         let checkpoint = replayed.checkpoint(cluster).ok_or(RestoreError::NoMembers)?;
         Ok(End { entries, checkpoint, term })
     }
@@ -85,7 +88,8 @@ impl<D: Disk> RestoredLog<D> {
     /// # Errors
     /// [`RestoreError::Open`].
     pub fn open(name: &str, disk: D, options: Options) -> Result<RestoredLog<D>, RestoreError> {
-        let (name, segment_bytes) = (name.to_owned(), options.segment_bytes);
+        let name = name.to_owned();
+        let segment_bytes = options.segment_bytes;
         match Wal::open(disk, options) {
             Ok((wal, _)) => Ok(RestoredLog { name, wal, segment_bytes }),
             Err(cause) => Err(RestoreError::Open { name, cause }),
@@ -106,31 +110,36 @@ impl<D: Disk> RestoredLog<D> {
         mut wrote: impl FnMut(u64),
     ) -> Result<(), RestoreError> {
         if let Some(base) = base {
-            self.begin_behind(base)?;
+            self.begin_after(base)?;
         }
-        let (mut batch, mut bytes, mut unsynced) = (Vec::new(), 0, 0);
+
         let source = |cause: &dyn std::error::Error| BackupError::Source(cause.to_string());
         let mut state = ReplayedState::new(base).map_err(|cause| source(&cause))?;
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        let mut unsynced = 0;
         let mut until_checkpoint = self.segment_bytes;
         // The iterator verifies each entry as it reads it from the backup, so no damaged bytes get
         // into the log.
         for frame in frames {
             let frame = frame?;
             state.push(&frame).map_err(|cause| source(&cause))?;
-            bytes += frame.encoded_len();
+            batch_bytes += frame.encoded_len();
             until_checkpoint = until_checkpoint.saturating_sub(frame.encoded_len() as u64);
             batch.push(frame);
-            if bytes >= BATCH_BYTES || until_checkpoint == 0 {
+
+            if batch_bytes >= BATCH_BYTES || until_checkpoint == 0 {
                 self.append(&batch)?;
-                unsynced += bytes as u64;
-                wrote(bytes as u64);
+                unsynced += batch_bytes as u64;
+                wrote(batch_bytes as u64);
                 batch.clear();
-                bytes = 0;
+                batch_bytes = 0;
             }
             if unsynced >= SYNC_BYTES || until_checkpoint == 0 {
                 unsynced = 0;
                 self.log(|wal| wal.sync())?;
             }
+
             // Write checkpoints along the way: a node can delete segments only up to a checkpoint.
             if until_checkpoint == 0
                 && let Some(checkpoint) = state.checkpoint(end.checkpoint.cluster)
@@ -140,21 +149,24 @@ impl<D: Disk> RestoredLog<D> {
             }
         }
         self.append(&batch)?;
-        wrote(bytes as u64);
+        wrote(batch_bytes as u64);
+
         self.log(|wal| wal.set_hard_state(HardState { term: end.term, vote: None }))?;
         self.append(&end.entries)?;
+
         // All nodes have the whole log durably before any of them starts, so all entries are
         // committed.
         self.log(|wal| wal.sync())?;
         self.wal.note_commit(end.checkpoint.base.index);
         self.checkpoint(|disk| graven_snapshot::save(disk, &end.checkpoint))?;
+
         let RestoredLog { name, wal, .. } = self;
         wal.close().map_err(|cause| RestoreError::Append { name, cause })
     }
 
     /// Sets the start of the empty log to just after the checkpoint `base`. This takes the same
     /// steps as a follower that installs a checkpoint from its leader.
-    fn begin_behind(&mut self, base: &Checkpoint) -> Result<(), RestoreError> {
+    fn begin_after(&mut self, base: &Checkpoint) -> Result<(), RestoreError> {
         self.checkpoint(|disk| graven_snapshot::stage(disk, base))?;
         self.checkpoint(|disk| graven_snapshot::note_released(disk, base.base.index, Some(base.base)))?;
         self.log(|wal| wal.reset(base.base))?;
@@ -166,11 +178,11 @@ impl<D: Disk> RestoredLog<D> {
         self.log(|wal| wal.append(frames))
     }
 
-    fn log<T>(&mut self, what: impl FnOnce(&mut Wal<D>) -> Result<T, AppendError>) -> Result<T, RestoreError> {
-        what(&mut self.wal).map_err(|cause| RestoreError::Append { name: self.name.clone(), cause })
+    fn log<T>(&mut self, operation: impl FnOnce(&mut Wal<D>) -> Result<T, AppendError>) -> Result<T, RestoreError> {
+        operation(&mut self.wal).map_err(|cause| RestoreError::Append { name: self.name.clone(), cause })
     }
 
-    fn checkpoint(&mut self, what: impl FnOnce(&D) -> Result<(), CheckpointError>) -> Result<(), RestoreError> {
-        what(self.wal.disk()).map_err(|cause| RestoreError::Checkpoint { name: self.name.clone(), cause })
+    fn checkpoint(&mut self, operation: impl FnOnce(&D) -> Result<(), CheckpointError>) -> Result<(), RestoreError> {
+        operation(self.wal.disk()).map_err(|cause| RestoreError::Checkpoint { name: self.name.clone(), cause })
     }
 }

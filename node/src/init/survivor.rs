@@ -1,7 +1,7 @@
 //! Converts the log of a node that survived the loss of a majority into the log of a new cluster;
 //! see [`super::recover`].
 
-use graven_frame::Kind;
+use graven_frame::{Frame, Kind};
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore;
@@ -135,12 +135,14 @@ pub fn new_identity<D: Disk>(disk: &D, options: &Options, cluster: u128) -> Resu
     let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
     let members = members_of(&wal, &recovered)?;
     wal.close()?;
+
     if members.feature_level > FEATURE_LEVEL {
         return Err(RecoverError::FeatureLevel { in_force: members.feature_level });
     }
     if is_alone(&members, recovered.identity.node) {
         return Err(RecoverError::Alone);
     }
+
     let identity = recovered.identity;
     // Only the cluster id changes, which is enough to lock out old copies of the data directory.
     // The node keeps its id and incarnation: nodes that join later replay the old memberships, and
@@ -230,6 +232,7 @@ fn found_cluster<D: Disk>(
         // An interrupted recovery has already appended the new membership entry.
         return Ok((before, recovered.memberships.last().copied().unwrap_or(recovered.last_index)));
     }
+
     // Keep the member with the highest id, marked as removed. Then no id is reused, even if the
     // file that records the highest assigned id is lost.
     let newest = before.nodes.iter().max_by_key(|member| member.id).filter(|member| member.id != me.id).cloned();
@@ -237,32 +240,44 @@ fn found_cluster<D: Disk>(
     let nodes: Vec<Member> = std::iter::once(me).chain(removed).collect();
     let mut members = Members { nodes, feature_level: before.feature_level };
     members.nodes.sort_by_key(|member| member.id);
+
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
+
     let tail = wal.tail();
     // The membership entry comes last, because a rerun takes that entry as proof that the other
     // entries were written.
-    let (mut frames, mut founded) = (Vec::new(), tail);
+    let mut frames = Vec::new();
+    let mut founded = tail;
     for (kind, body) in first.into_iter().chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
         let frame = next_entry(&founded, term, kind, body, now_ms);
         founded = LogBase::after(frame.header());
         frames.push(frame);
     }
-    if members.feature_level >= IDLE_TIME_LEVEL {
-        // Clients could not use their streams during the outage. Append a log entry that excludes
-        // the outage from idle time, so that the outage does not make streams with a time to live
-        // expire.
-        let ms = founded.timestamp_ms - tail.timestamp_ms;
-        let excluded = next_entry(&founded, term, Kind::Cursor, encode_excluded(ms), now_ms);
-        // Also exclude the cluster's outage from the timeouts of consumer groups, replays and
-        // workers' leases.
-        let (end, outage) = (LogBase::after(excluded.header()), encode_outage(ms, founded.timestamp_ms));
-        frames.push(excluded);
-        if members.feature_level >= OUTAGE_LEVEL {
-            frames.push(next_entry(&end, term, Kind::Cursor, outage, now_ms));
-        }
-    }
+    frames.extend(outage_entries(&tail, &founded, term, members.feature_level, now_ms));
+
     wal.append(&frames)?;
     wal.sync()?;
     Ok((members, founded.index))
+}
+
+/// The entries that exclude the outage from timeouts. The outage lasted from `tail`, the old
+/// cluster's last entry, to `founded`, the new membership entry.
+fn outage_entries(tail: &LogBase, founded: &LogBase, term: u64, feature_level: u32, now_ms: u64) -> Vec<Frame> {
+    if feature_level < IDLE_TIME_LEVEL {
+        return Vec::new();
+    }
+
+    // Clients could not use their streams during the outage. Exclude it from idle time, so that it
+    // does not make streams with a time to live expire.
+    let outage_ms = founded.timestamp_ms - tail.timestamp_ms;
+    let excluded = next_entry(founded, term, Kind::Cursor, encode_excluded(outage_ms), now_ms);
+    if feature_level < OUTAGE_LEVEL {
+        return vec![excluded];
+    }
+
+    // Also exclude the outage from the timeouts of consumer groups, replays and workers' leases.
+    let body = encode_outage(outage_ms, founded.timestamp_ms);
+    let outage = next_entry(&LogBase::after(excluded.header()), term, Kind::Cursor, body, now_ms);
+    vec![excluded, outage]
 }

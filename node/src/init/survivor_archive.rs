@@ -33,6 +33,7 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
     if released.base.map_or(released.index == 0, |base| base.next_offset == 0) {
         return Ok(None);
     }
+
     let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
     let found = examine(&wal, &recovered)?;
     wal.close()?;
@@ -40,18 +41,24 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
 }
 
 pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
-    let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
-    let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
-    let is_held = |id| is_intact(wal.disk(), id) || has_intact_index(wal.disk(), id);
+    let mut state = state_of(wal, recovered)?;
+    let log_begins = recovered.base.next_offset;
+    let first_offset = state.first_offset();
+
+    let mut intact = BTreeMap::new();
+    let mut is_held =
+        |id| *intact.entry(id).or_insert_with(|| is_intact(wal.disk(), id) || has_intact_index(wal.disk(), id));
     let mut lacks_before = |list: &FileList| {
         let mut kept = list.newest_first().filter(|file| file.next_offset > first_offset);
-        let lacking = kept.find(|file| !*intact.entry(file.id).or_insert_with(|| is_held(file.id)));
-        Some(log_begins).filter(|begins| *begins > first_offset.max(list.front)).or(lacking.map(|it| it.next_offset))
+        let lacking = kept.find(|file| !is_held(file.id));
+        if log_begins > first_offset.max(list.front) { Some(log_begins) } else { lacking.map(|file| file.next_offset) }
     };
+
     let Some(offset) = lacks_before(state.archive()) else { return Ok(SurvivorArchive::Complete) };
     let Some(mut list) = last_list(wal, recovered, |list| lacks_before(list).is_none())? else {
         return Ok(SurvivorArchive::LacksBefore(offset));
     };
+
     list.files.retain(|file| file.next_offset > first_offset);
     state.restore_archive(FileList { as_of: state.archive().as_of, ..list });
     Ok(state.archive_entry().map_or(SurvivorArchive::Complete, |entry| SurvivorArchive::Earlier(entry.to_vec())))
@@ -63,11 +70,14 @@ fn last_list<D: Disk>(
     recovered: &Recovered,
     mut is_complete: impl FnMut(&FileList) -> bool,
 ) -> Result<Option<FileList>, RecoverError> {
-    let (disk, reader, base) = (wal.disk(), wal.reader(), recovered.base.index);
+    let disk = wal.disk();
+    let reader = wal.reader();
+    let base = recovered.base.index;
     let mut usable = graven_snapshot::stored(disk)?.into_iter().filter(|index| base > 0 && *index >= base);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok());
     let index = oldest.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
     let mut state = ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
+
     let mut found = is_complete(state.archive()).then(|| state.archive().clone());
     for index in index + 1..=wal.tail().index {
         let frame = reader.frame(index).map_err(RestoreError::Read)?;

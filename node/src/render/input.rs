@@ -110,10 +110,12 @@ fn parse_line(input: &[u8]) -> Result<Option<InputRecord<'static>>, String> {
     if !input.trim_ascii_start().starts_with(b"{") {
         return Err(invalid("expected an object".to_owned()));
     }
+
     let mut line: Line = serde_json::from_slice(input).map_err(|cause| invalid(without_position(&cause)))?;
     if line.cut {
         return Err("is a shortened record; read it without `preview`".to_owned());
     }
+
     let payload = match (line.text.take(), &line.base64) {
         (Some(text), None) => text.into_bytes(),
         (None, Some(encoded)) => decode("base64", encoded)?,
@@ -137,15 +139,20 @@ impl Line {
         };
         let timestamp_ms = self.kafka.and_then(|kafka| kafka.timestamp);
         let Some(JsonBytes(meta)) = self.meta else {
-            let (key, headers) = (key.flatten().map(Cow::Owned), self.headers.unwrap_or_default());
+            let key = key.flatten().map(Cow::Owned);
+            let headers = self.headers.unwrap_or_default();
             return Ok(encode(&RecordFields { key, headers, is_null: self.null == Some(true) }, timestamp_ms));
         };
+
         let own = RecordFields::of(&meta);
         let differences = [
             ("key", key.is_some_and(|key| key.as_deref() != own.key.as_deref())),
             ("headers", self.headers.is_some_and(|headers| headers != own.headers)),
             ("null", self.null.is_some_and(|is_null| is_null != own.is_null)),
-            ("kafka", timestamp_ms.is_some() && timestamp_ms != RecordMeta::decode(&meta).map(|it| it.timestamp_ms)),
+            (
+                "kafka",
+                timestamp_ms.is_some() && timestamp_ms != RecordMeta::decode(&meta).map(|meta| meta.timestamp_ms),
+            ),
         ];
         match differences.into_iter().find(|(_, differs)| *differs) {
             Some((name, _)) => Err(format!("has a \"meta\" that differs from its {name:?}; remove one of them")),
@@ -196,6 +203,7 @@ impl JsonPointer {
             };
             value = inner.ok_or_else(|| format!("has no key at {}", self.0))?;
         }
+
         match value.get().as_bytes() {
             b"null" => Ok(None),
             [b'"', ..] => serde_json::from_str(value.get()).map_err(not_json),

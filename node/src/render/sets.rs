@@ -44,16 +44,17 @@ impl Selection {
 
     /// Appends a record to `out` as a line of JSON.
     pub fn json(&self, out: &mut Vec<u8>, place: Place<'_>, (meta, payload): (&[u8], &[u8]), preview: Preview) {
-        let (name, own) = place.stream.unzip();
+        let (name, stream_offset) = place.stream.unzip();
         let (offset, stream, partition) = match self {
             Selection::Plain => {
                 return json_preview(out, (place.offset, place.timestamp, name), meta, payload, preview);
             }
             Selection::Partition(number) => (None, None, Some(*number)),
-            Selection::Topic(topic) => (own, None, name.map(|name| partition_of(topic, name))),
-            Selection::Prefix => (own, name, None),
+            Selection::Topic(topic) => (stream_offset, None, name.map(|name| partition_of(topic, name))),
+            Selection::Prefix => (stream_offset, name, None),
         };
         json_preview(out, (offset.unwrap_or(place.offset), place.timestamp, stream), meta, payload, preview);
+
         out.truncate(out.len() - "}\n".len());
         // Writing into memory cannot fail.
         if let Some(partition) = partition {

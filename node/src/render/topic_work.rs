@@ -14,8 +14,8 @@ pub fn add_partition(out: &mut Vec<u8>, partition: u32) {
 /// The streams to which a topic's cursor has moved dead letters.
 #[must_use]
 pub fn dead_letter_streams(info: &TopicCursorInfo) -> Vec<String> {
-    let name = |it: &PartitionCursor| dead_letter_stream(&partition_name(&info.topic, it.partition));
-    info.partitions.iter().filter(|it| it.failed > 0).map(name).collect()
+    let name = |cursor: &PartitionCursor| dead_letter_stream(&partition_name(&info.topic, cursor.partition));
+    info.partitions.iter().filter(|cursor| cursor.failed > 0).map(name).collect()
 }
 
 /// Formats a topic's cursor as JSON for a list of cursors. The JSON omits the cursor's unfinished

@@ -28,7 +28,7 @@ pub struct Downloads<'a> {
     outage_max: Duration,
     /// Whether an object that the server refuses, while it answers listings, counts as missing.
     pub gives_up_refused: bool,
-    /// When the first request has failed since the last success.
+    /// The time of the first failure since the last successful request.
     failing_since: Cell<Option<Instant>>,
     bytes: Cell<u64>,
     progress: &'a dyn Fn(u64),
@@ -63,7 +63,7 @@ impl<'a> Downloads<'a> {
         Downloads { outage_max, ..self }
     }
 
-    /// Repeats a request about `key` while its failure may pass.
+    /// Repeats a request about `key` while its failure may be temporary.
     pub(super) async fn retry<T>(&self, key: &str, request: impl Fn() -> Request<T>) -> Result<T, BucketError> {
         let mut pause = PAUSE_MIN;
         loop {
