@@ -3,6 +3,7 @@
 pub(crate) mod dead_letters;
 pub(crate) mod info;
 mod reads;
+mod take;
 pub(crate) mod topic;
 mod topic_info;
 mod topic_start;
@@ -16,19 +17,18 @@ use graven_net::task;
 use graven_net::tls::{Role, Scope};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Taken, Terms, WorkRecord,
 };
 use graven_replica::Replica;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
-use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::{TRIMMED, WorkQueue};
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
 use super::execute::{Change, Execute, Target};
-use super::streams::feed::{first_offset, follow, unread};
+use super::streams::feed::{follow, unread};
 use crate::ask::{look, look_linearizable, submit};
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_permit;
@@ -37,15 +37,12 @@ use crate::refused::Refused;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
 const TAKE_BYTES_MAX: usize = 1900 << 10;
-/// How long a worker's request for records waits if the queue is empty.
-const TAKE_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting worker's request polls for records that are due for redelivery. A new append
 /// wakes the request immediately.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
 /// workers get later records, which may be readable.
 const UNDELIVERED_DELAY_MS: u64 = 2000;
-const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
 /// access covers only the cursors that the scope names.
@@ -210,48 +207,6 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
     })
 }
 
-impl Execute for TakeWork {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
-        take_from_stream(context, caller, self, Order::Any).await
-    }
-}
-
-/// Leases records from the work queue of one stream. If no record is available and the request
-/// allows waiting, waits for records.
-fn take_from_stream<'a>(
-    context: &'a Arc<NodeContext>,
-    caller: &'a Caller,
-    TakeWork { cursor, terms, waits }: TakeWork,
-    order: Order,
-) -> BoxFuture<'a, Result<Taken, Refused>> {
-    Box::pin(async move {
-        let (stream, terms) = (stream_of(&context.log, caller, &cursor).await?, of_caller(terms, caller));
-        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
-        let is_done = !waits || taken.is_drained || !taken.records.is_empty();
-        if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
-            return Ok(taken);
-        }
-        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
-        if taken.records.is_empty() {
-            // Pause so that the worker does not retry in a busy loop. Records may look available
-            // for a long time although none can be leased, for example while the replicated table
-            // is full or this node's clock is ahead.
-            tokio::time::sleep(EMPTY_PAUSE).await;
-        }
-        Ok(taken)
-    })
-}
-
-/// Prefixes the worker's name with the caller's name, so that no other caller can replay the
-/// worker's take requests.
-fn of_caller(terms: Terms, caller: &Caller) -> Terms {
-    let worker =
-        if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
-    Terms { worker, ..terms }
-}
-
 /// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
 /// at the deadline `until`.
 pub(super) async fn wait(
@@ -279,38 +234,6 @@ pub(super) async fn wait(
 pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool, Failure> {
     look(log, move |replica| replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it)))
         .await
-}
-
-/// Leases the next records of the work queue to a worker, and reads them from the log.
-async fn take(
-    context: &Arc<NodeContext>,
-    caller: &Caller,
-    (stream, cursor): (&Stream, &CursorName),
-    terms: &Terms,
-    order: Order,
-) -> Result<Taken, Refused> {
-    let (at, mut first) = ((stream, cursor.name.as_str()), 0);
-    loop {
-        let take = CursorChange::Take { terms: terms.clone(), first, end: 0 };
-        let applied: Applied = match order {
-            Order::Any => change(&context.log, caller, at, take).await?,
-            Order::ByOffset => {
-                let take = OrderedTake::Stream(CursorCommand::new(stream.info.id, cursor.name.clone(), take));
-                submit(&context.log, caller, take).await?.typed()?
-            }
-        };
-        if applied.taken.is_empty() {
-            let is_drained = stream.info.is_closed && applied.offset == stream.info.next_offset;
-            return Ok(Taken { is_drained, ..Taken::default() });
-        }
-        let taken = deliver(context, caller, at, terms, applied).await?;
-        if !taken.records.is_empty() {
-            return Ok(taken);
-        }
-        // None of the leased records could be delivered. A trim of the whole log may have removed
-        // them without updating the work queue, so retry from the stream's real first offset.
-        first = first_offset(context, current(&context.log, stream.info.id).await?).await?;
-    }
 }
 
 /// Reads the records that were just leased to a worker, and releases the lease if the read fails.

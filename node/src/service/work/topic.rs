@@ -7,21 +7,19 @@ use futures_util::future::{BoxFuture, select_all};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::streams::StreamStart;
-use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, ManageTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, TopicManagement,
-};
-use graven_protocol::work::{CursorName, TakeWork, Taken, Terms};
+use graven_protocol::topic_work::{CountPartitions, CreateTopicCursor, ManageTopicCursor, TopicManagement};
+use graven_protocol::work::CursorName;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::WorkQueue;
 use graven_replica::work::table::CursorKey;
-use graven_replica::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
+use graven_replica::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
 use graven_replica::{Answer, Rejection, Replica};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::topic_start::resolve;
-use super::{CHECK_EVERY, EMPTY_PAUSE, TAKE_WAIT, current, deliver, named, of_caller, stream_of, take_from_stream};
+use super::{CHECK_EVERY, named, stream_of};
 use crate::ask::{look, look_linearizable, read_index, submit};
 use crate::context::NodeContext;
 use crate::context::topic_waiters::Line;
@@ -29,7 +27,6 @@ use crate::range::now_ms;
 use crate::refused::Refused;
 use crate::service::Admitted;
 use crate::service::execute::{Change, Execute, Target};
-use crate::service::streams::feed::first_offset;
 
 /// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`. The
 /// cursor must already be permitted in partition 0. A right to the name `T` also covers the streams
@@ -60,7 +57,7 @@ impl<'a> TopicCursor<'a> {
         Ok(TopicCursor { context, caller, key: (topic.info.id, name.clone()), partitions_max })
     }
 
-    fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
+    pub(super) fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
         let command = TopicCursorCommand { key: self.key.clone(), partitions_max: self.partitions_max, change };
         match order {
             Order::Any => Box::pin(submit(&self.context.log, self.caller, command)),
@@ -72,32 +69,9 @@ impl<'a> TopicCursor<'a> {
         Ok(self.submit(change, Order::Any).await?.typed()?)
     }
 
-    /// Leases records from the topic's next partition in turn, and reads the records from the log.
-    fn take<'b>(&'b self, terms: &'b Terms, order: Order) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
-        Box::pin(async move {
-            let (TopicCursor { context, caller, key, .. }, mut trimmed) = (self, None);
-            loop {
-                let take = TopicChange::Take { terms: terms.clone(), trimmed };
-                let TakenFrom { leased, is_drained, is_full } = self.submit(take, order).await?.typed()?;
-                let Some((partition, stream, applied)) = leased else {
-                    return Ok(TakenFromTopic {
-                        partition: 0,
-                        taken: Taken { is_drained, ..Taken::default() },
-                        is_full,
-                    });
-                };
-                let taken = deliver(context, caller, (&stream, &key.1), terms, applied).await?;
-                if !taken.records.is_empty() {
-                    return Ok(TakenFromTopic { partition, taken, is_full });
-                }
-                trimmed = Some((partition, first_offset(context, current(&context.log, stream.info.id).await?).await?));
-            }
-        })
-    }
-
     /// Waits until some partition has records to give out, as far as this node knows. Returns
     /// `None` at the deadline `until`.
-    async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+    pub(super) async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
         if Instant::now() >= until {
             return Ok(None);
         }
@@ -149,53 +123,6 @@ impl<'a> TopicCursor<'a> {
 #[derive(Debug, Default)]
 pub struct WorkTurn {
     _line: Option<OwnedMutexGuard<Line>>,
-}
-
-impl Execute for TakeFromTopic {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
-        take_from_topic(context, caller, self.0, Order::Any).await
-    }
-}
-
-impl Execute for TakeOrdered {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
-        match self {
-            TakeOrdered::Stream(request) => {
-                let taken = take_from_stream(context, caller, request, Order::ByOffset).await?;
-                Ok(TakenFromTopic { taken, ..TakenFromTopic::default() })
-            }
-            TakeOrdered::Topic(request) => take_from_topic(context, caller, request, Order::ByOffset).await,
-        }
-    }
-}
-
-/// Leases records from any partition of a topic's work queue. If no record is available and the
-/// request allows waiting, waits for records.
-fn take_from_topic<'a>(
-    context: &'a Arc<NodeContext>,
-    caller: &'a Caller,
-    TakeWork { cursor, terms, waits }: TakeWork,
-    order: Order,
-) -> BoxFuture<'a, Result<TakenFromTopic, Refused>> {
-    Box::pin(async move {
-        let (cursor, terms) = (TopicCursor::open(context, caller, &cursor).await?, of_caller(terms, caller));
-        let reply = cursor.take(&terms, order).await?;
-        if !waits || reply.taken.is_drained || !reply.taken.records.is_empty() {
-            return Ok(reply);
-        }
-        let Some(_turn) = cursor.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
-        let reply = cursor.take(&terms, order).await?;
-        if reply.taken.records.is_empty() {
-            // Pause so that the worker does not retry in a busy loop. Records may look available
-            // for a long time although none can be leased.
-            tokio::time::sleep(EMPTY_PAUSE).await;
-        }
-        Ok(reply)
-    })
 }
 
 impl Execute for CountPartitions {
