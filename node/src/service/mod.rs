@@ -20,6 +20,7 @@ mod bucket;
 pub(crate) mod cluster_status;
 mod cursors;
 mod execute;
+mod feeds;
 mod forward;
 mod groups;
 pub(crate) mod keys;

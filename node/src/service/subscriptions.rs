@@ -6,12 +6,9 @@
 //! subscription's first read from an older segment also runs on the blocking pool.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
-use graven_net::task;
-use graven_net::task::JoinHandle;
 use graven_replica::View;
 use graven_replica::archive::remote::ObjectFault;
 use graven_replica::archive::{RecordReadError, RecordReader};
@@ -19,15 +16,13 @@ use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 
+use super::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, check_within_log, wait_for_change};
 use crate::ask::read_index;
 use crate::context::space_state::SpaceState;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::damage::{DamageReports, intact};
-use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
+use crate::disk_calls::{DiskReads, Waiter, with_permit};
 use crate::refused::unreadable;
-
-/// Interval between progress messages to an idle subscriber.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// A subscription stops reading ahead once this many consecutive bytes were found in the page
 /// cache. The value is larger than the kernel's usual readahead.
@@ -77,15 +72,7 @@ struct OldRead {
     /// Whether this is a read-ahead, started before the subscriber asked. A failed read-ahead is
     /// repeated, because the cause may be gone by then.
     ahead: bool,
-    reading: JoinHandle<Result<Result<Found, RecordReadError>, Failure>>,
-}
-
-impl Drop for OldRead {
-    fn drop(&mut self) {
-        // Cancels the read if it is still queued for the disk. A read that has started runs to its
-        // end.
-        self.reading.abort();
-    }
+    reading: Reading<Result<Found, RecordReadError>>,
 }
 
 /// Reads the next frames of `feed` and verifies them, which also brings all their bytes into memory
@@ -104,10 +91,7 @@ pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) 
         // Asks the leader for the true end of the log. On a partitioned node this fails, and the
         // client tries another node.
         let next_offset = read_index(&context.log).await?.max(next_offset);
-        if from > next_offset {
-            let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
-            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
-        }
+        check_within_log(from, next_offset)?;
     }
     let feed = NodeFeed::new(&context.log, &context.storage, from, request.until);
     Ok(Opened { from, feed })
@@ -268,9 +252,9 @@ impl NodeFeed {
             let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, false, view, max_bytes)));
             // The read stays in `self.old` while it is awaited. If this future is dropped, the next
             // call resumes the same read.
-            let (found, ahead) = ((&mut old.reading).await, old.ahead);
+            let (found, ahead) = (old.reading.result().await, old.ahead);
             self.old = None;
-            let found = found.map_err(ended)??;
+            let found = found?;
             if !ahead || found.as_ref().is_ok_and(|found| !found.frames.is_empty() && found.broken.is_none()) {
                 return Ok(found);
             }
@@ -298,11 +282,9 @@ impl NodeFeed {
 
     fn begin(&self, age: Age, ahead: bool, view: &View, max_bytes: usize) -> OldRead {
         let permits = if age == Age::Old { &self.log.disk_reads.old } else { &self.log.disk_reads.recent };
-        let permits = Arc::clone(permits);
         let (reader, feed, view) = (self.log.reader.clone(), self.feed.clone(), *view);
         let from = feed.next_offset();
-        let reading = async move { with_permit(&permits, move || read(&reader, feed, &view, max_bytes)).await };
-        OldRead { from, ahead, reading: task::spawn(reading) }
+        OldRead { from, ahead, reading: Reading::start(permits, move || read(&reader, feed, &view, max_bytes)) }
     }
 }
 
@@ -316,9 +298,8 @@ impl Feed for NodeFeed {
                 return FeedItem::End(failure.clone());
             }
             let mut view = self.log.space.unexpired(*self.view.borrow_and_update());
-            if view.diverged {
-                let message = "this node's log differs from the others'; read from another node";
-                return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
+            if let Err(failure) = check_not_diverged(&view) {
+                return FeedItem::End(failure);
             }
             if self.trimmed_too {
                 view.first_offset = 0;
@@ -356,10 +337,9 @@ impl Feed for NodeFeed {
                 Step::CaughtUp { next_offset } => return FeedItem::CaughtUp { next_offset },
                 Step::Wait => {}
             }
-            match tokio::time::timeout(PROGRESS_EVERY, self.view.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return FeedItem::End(stopping()),
-                Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
+
+            if let Some(item) = wait_for_change(&mut self.view, self.feed.next_offset()).await {
+                return item;
             }
         }
     }

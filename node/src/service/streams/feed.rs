@@ -2,12 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
-use graven_net::task;
-use graven_net::task::JoinHandle;
 use graven_net::tls::Access;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_replica::View;
@@ -22,12 +19,10 @@ use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
 use crate::context::stream_followers::Following;
 use crate::context::{NodeContext, Storage};
-use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
+use crate::disk_calls::{DiskReads, Waiter, with_permit};
+use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
 use crate::service::rights::check_stream_id;
 use crate::service::subscriptions::{NodeFeed, read_failure};
-
-/// Interval between progress messages to an idle subscriber.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// The source of a client's subscription.
 #[derive(Debug)]
@@ -65,6 +60,7 @@ impl Feed for ClientFeed {
 /// Delivers the committed records of one stream to a subscriber.
 #[derive(Debug)]
 pub struct StreamFeed {
+    reading: Option<Reading<FinishedRead>>,
     context: Arc<NodeContext>,
     /// The replica's published state. Holding this receiver also marks this node as having readers,
     /// and the leader then sends new commits to this node without delay.
@@ -75,7 +71,6 @@ pub struct StreamFeed {
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
     /// once per offset.
     told: Option<u64>,
-    reading: Option<Reading>,
     /// The frames and gap notices from the last read that have not been sent to the subscriber yet.
     unsent: VecDeque<FeedItem>,
     /// Whether the last item sent to the subscriber was a notice of an offset gap left by
@@ -85,8 +80,12 @@ pub struct StreamFeed {
     archive: ArchiveWatch,
 }
 
-/// A stream read that is in progress on the blocking pool.
-type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, RecordReadError>), Failure>>;
+/// The result of a read on the blocking pool, with the cursor that the read has advanced.
+#[derive(Debug)]
+struct FinishedRead {
+    cursor: StreamCursor,
+    step: Result<StreamStep, RecordReadError>,
+}
 
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
@@ -305,17 +304,16 @@ impl StreamFeed {
     }
 
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
-    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
+    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading<FinishedRead> {
         self.reading.get_or_insert_with(|| {
             let (reader, mut cursor) = (self.context.storage.records.clone(), self.cursor.clone());
             let DiskReads { recent, old } = &self.context.storage.disk_reads;
-            let permits = Arc::clone(if cursor.is_near_end(&reader) { recent } else { old });
+            let permits = if cursor.is_near_end(&reader) { recent } else { old };
             let first_offset = self.view.borrow().first_offset;
-            let work = move || {
+            Reading::start(permits, move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
-                (cursor, step)
-            };
-            task::spawn(async move { with_permit(&permits, work).await })
+                FinishedRead { cursor, step }
+            })
         })
     }
 
@@ -327,9 +325,9 @@ impl StreamFeed {
             let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context.storage, &error));
         }
-        let read = self.begin_read(stream, max_bytes).await;
+        let read = self.begin_read(stream, max_bytes).result().await;
         self.reading = None;
-        let (cursor, step) = read.map_err(ended)??;
+        let FinishedRead { cursor, step } = read?;
         self.cursor = cursor;
         step.map_err(|error| unread(&self.context.storage, &error))
     }
@@ -349,10 +347,10 @@ impl Feed for StreamFeed {
             }
             let seen = self.followed.stream.borrow_and_update().clone();
             let Some(stream) = seen.filter(|stream| !stream.info.is_dropped) else { return FeedItem::End(gone()) };
-            if self.view.borrow().diverged {
-                let message = "this node's log differs from the others'; read from another node";
-                return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
+            if let Err(failure) = check_not_diverged(&self.view.borrow()) {
+                return FeedItem::End(failure);
             }
+
             let end = stream.info.next_offset;
             if next < end {
                 let read = tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await;
@@ -381,25 +379,13 @@ impl Feed for StreamFeed {
                 self.told = Some(next);
                 return FeedItem::CaughtUp { next_offset: next };
             }
-            match tokio::time::timeout(PROGRESS_EVERY, self.followed.stream.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return FeedItem::End(stopping()),
-                Err(_) => return FeedItem::Progress { next_offset: next },
+            if let Some(item) = wait_for_change(&mut self.followed.stream, next).await {
+                return item;
             }
         }
     }
 
     fn is_gap(&self, _: u64) -> bool {
         self.is_at_gap
-    }
-}
-
-impl Drop for StreamFeed {
-    fn drop(&mut self) {
-        // Cancels the read if it is still queued for the disk. A read that has started runs to its
-        // end.
-        if let Some(reading) = &self.reading {
-            reading.abort();
-        }
     }
 }

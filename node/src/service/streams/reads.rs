@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use graven_net::server::{ErrorCode, Failure};
-use graven_net::task;
-use graven_net::task::JoinHandle;
+use graven_net::server::Failure;
 use graven_replica::View;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
@@ -13,7 +11,9 @@ use tokio::sync::watch;
 
 use super::feed::unread;
 use crate::context::NodeContext;
-use crate::disk_calls::{DiskReads, Waiter, ended, with_permit};
+use crate::disk_calls::{DiskReads, Waiter};
+pub use crate::service::feeds::Reading;
+use crate::service::feeds::check_not_diverged;
 
 /// Access to the records of streams. This type does not check the caller's rights, because a read
 /// needs the `Stream` object, which only authorized callers obtain.
@@ -24,11 +24,6 @@ pub struct StreamReads {
     /// without delay.
     pub(super) view: watch::Receiver<View>,
 }
-
-/// A read on the blocking pool. Dropping this handle cancels the read, unless the read has already
-/// started.
-#[derive(Debug)]
-pub struct Reading<T>(JoinHandle<Result<T, Failure>>);
 
 impl StreamReads {
     pub(crate) fn new(context: &Arc<NodeContext>) -> StreamReads {
@@ -41,10 +36,7 @@ impl StreamReads {
     /// This node's log has diverged, so nothing may be read from it.
     pub fn first_offset(&self) -> Result<u64, Failure> {
         let view = self.view.borrow();
-        if view.diverged {
-            let message = "this node's log differs from the others'; read from another node";
-            return Err(Failure::refused(ErrorCode::Damaged, message));
-        }
+        check_not_diverged(&view)?;
         Ok(view.first_offset)
     }
 
@@ -68,9 +60,9 @@ impl StreamReads {
         read: impl FnOnce(&StreamReads) -> T + Send + 'static,
     ) -> Reading<T> {
         let DiskReads { recent, old } = &self.context.storage.disk_reads;
-        let permits = Arc::clone(if self.context.storage.reader.age_at(log_offset) == Age::Old { old } else { recent });
+        let permits = if self.context.storage.reader.age_at(log_offset) == Age::Old { old } else { recent };
         let reads = self.clone();
-        Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
+        Reading::start(permits, move || read(&reads))
     }
 
     /// Runs `read`, which starts requests to the bucket but fails with `ObjectFault::Pending`
@@ -98,21 +90,5 @@ impl StreamReads {
     /// to the scrubber.
     pub fn failure(&self, error: &RecordReadError) -> Failure {
         unread(&self.context.storage, error)
-    }
-}
-
-impl<T: 'static> Reading<T> {
-    /// Waits for the result. Cancel safe, but must not be called again after it has returned.
-    ///
-    /// # Errors
-    /// The node is stopping.
-    pub async fn result(&mut self) -> Result<T, Failure> {
-        (&mut self.0).await.map_err(ended)?
-    }
-}
-
-impl<T> Drop for Reading<T> {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
@@ -18,17 +17,16 @@ use graven_replica::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
 use super::compacted::ArchiveWatch;
-use super::reads::{Reading, StreamReads};
+use super::reads::StreamReads;
 use crate::ask::{look, read_index};
 use crate::budget::Charge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
 use crate::disk_calls::{Waiter, stopping};
+use crate::service::feeds::{PROGRESS_EVERY, Reading, check_within_log};
 use crate::service::rights::streams_of;
 use crate::service::subscriptions::start_offset;
 
-/// Interval between progress messages to an idle subscriber.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
 /// Maximum number of streams with unread records, summed over all topic and prefix subscriptions of
@@ -234,10 +232,7 @@ async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeR
     let from = start_offset(&context.log, &context.storage, &start, request.skip_trimmed || request.resume).await?;
     if from > context.log.view.borrow().next_offset && !request.resume {
         let next_offset = read_index(&context.log).await?;
-        if from > next_offset {
-            let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
-            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
-        }
+        check_within_log(from, next_offset)?;
     }
     Ok(from)
 }
