@@ -71,10 +71,14 @@ impl Acknowledged {
         let (value, text) = if self.ranges.is_empty() {
             (Value::Null, "nothing was acknowledged".to_owned())
         } else {
-            let (mut value, ranges) = (json!(self.report()), self.lines().collect::<Vec<_>>().join(", "));
-            value.as_object_mut().map(|fields| fields.remove("term"));
+            let mut value = json!(self.report());
+            if let Some(fields) = value.as_object_mut() {
+                fields.remove("term");
+            }
+            let ranges = self.lines().collect::<Vec<_>>().join(", ");
             (value, format!("acknowledged before that: {ranges} ({} records)", self.records))
         };
+
         let mut failure = failure.with("acknowledged", value);
         if let Failure::Error(error) = &mut failure {
             error.message = format!("{}; {text}", error.message);

@@ -125,6 +125,7 @@ impl Append {
         if self.at.or(self.delay).is_some() && self.schedule().is_none() {
             return Err(Failure::usage("--at and --in need --stream or --topic"));
         }
+
         // Opens all files before connecting, so that a mistyped file name fails before any record
         // is sent.
         let sources = input::open_all(&self.files)?;
@@ -135,9 +136,8 @@ impl Append {
     }
 
     async fn append(&self, global: &Global, sources: Vec<input::Source>, format: InputFormat) -> CliResult {
-        let nothing = |failure: Failure| failure.with("acknowledged", Value::Null);
         let mut signals = Signals::install()?;
-        let client = signals.interrupt(context::connect(global)).await.map_err(nothing)?;
+        let client = signals.interrupt(context::connect(global)).await.map_err(nothing_acknowledged)?;
         match self.append_with(client.clone(), global, sources, format, signals).await {
             Err(failure) => Err(crate::space::name_hold(&client, failure).await),
             done => done,
@@ -152,27 +152,22 @@ impl Append {
         format: InputFormat,
         mut signals: Signals,
     ) -> CliResult {
-        let nothing = |failure: Failure| failure.with("acknowledged", Value::Null);
-        let limit = client.max_record_bytes();
-        let cut = match (self.whole, self.chunk) {
-            (true, _) => Split::Whole,
-            (_, Some(size)) if size > limit => {
-                let message = format!("--chunk {size} is more than max_record_bytes ({limit}); nothing was sent");
-                return Err(nothing(Failure::new(ErrorCode::TooLarge, message).with("limit", limit)));
-            }
-            (_, Some(size)) => Split::Chunks(size),
-            _ => Split::Lines,
-        };
+        let max_record_bytes = client.max_record_bytes();
+        let split = self.split(max_record_bytes).map_err(nothing_acknowledged)?;
+        let grouping = Grouping { records: self.batch, max_record_bytes };
+
         if self.receipt {
-            signals.interrupt(check_receipts(&client)).await.map_err(nothing)?;
+            signals.interrupt(check_receipts(&client)).await.map_err(nothing_acknowledged)?;
         }
-        let (appender, route) = signals.interrupt(self.open(&client)).await.map_err(nothing)?;
-        let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing)?;
-        let cut = if takes_json || !matches!(format, InputFormat::Raw(_)) { cut.for_json() } else { cut };
+        let (appender, route) = signals.interrupt(self.open(&client)).await.map_err(nothing_acknowledged)?;
+        let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing_acknowledged)?;
+        let split = if takes_json || !matches!(format, InputFormat::Raw(_)) { split.for_json() } else { split };
+
         if let Some(schedule) = self.schedule() {
-            let queue = Queue::start(sources, cut, format, Grouping { records: self.batch, max_record_bytes: limit })?;
+            let queue = Queue::start(sources, split, format, grouping)?;
             return Box::pin(schedule.run(&client, global, &queue, &mut signals)).await;
         }
+
         let (sender, acks) = appender.split();
         let under_lock = async {
             match self.lock {
@@ -180,12 +175,14 @@ impl Append {
                 None => Ok(AppendOptions::default()),
             }
         };
-        let options = signals.interrupt(under_lock).await.map_err(nothing)?;
+        let options = signals.interrupt(under_lock).await.map_err(nothing_acknowledged)?;
+
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
-        let queue = Queue::start(sources, cut, format, Grouping { records: self.batch, max_record_bytes: limit })?;
+        let queue = Queue::start(sources, split, format, grouping)?;
         let (partitions, sent) = mpsc::channel();
         let sender = Sender { queue: Arc::clone(&queue), sender, route, partitions };
         let sending = task::spawn(sender.run(AppendOptions { expect: self.expect, ..options }));
+
         let mut run = Run {
             out: Out::stdout()?,
             acknowledged: Acknowledged::new(self.destination()),
@@ -193,12 +190,14 @@ impl Append {
             sent,
             progress: Progress::new(global, size, BYTES),
             acks: self.acks,
-            receipts: self.receipt.then(|| (client.clone(), self.only_stream())),
+            receipts: self.receipt.then(|| ReceiptSource { client: client.clone(), stream: self.only_stream() }),
             json: global.json,
         };
+
         let result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
         let Run { mut out, acknowledged, progress, .. } = run;
         drop(progress);
+
         match result {
             // With --acks, each offset range was already printed when it was acknowledged.
             Ok(()) if self.acks || self.receipt => Ok(()),
@@ -210,6 +209,21 @@ impl Append {
             }),
             Err(Failure::StdoutClosed) => Err(Failure::StdoutClosed),
             Err(failure) => Err(acknowledged.add_to(failure)),
+        }
+    }
+
+    /// How to split the input into records of at most `limit` bytes.
+    fn split(&self, limit: usize) -> CliResult<Split> {
+        if self.whole {
+            return Ok(Split::Whole);
+        }
+        match self.chunk {
+            Some(size) if size > limit => {
+                let message = format!("--chunk {size} is more than max_record_bytes ({limit}); nothing was sent");
+                Err(Failure::new(ErrorCode::TooLarge, message).with("limit", limit))
+            }
+            Some(size) => Ok(Split::Chunks(size)),
+            None => Ok(Split::Lines),
         }
     }
 
@@ -240,6 +254,7 @@ impl Append {
             }
             found => found?.map(|found| (found.content_type, found.count)),
         };
+
         let (content_type, count) = found.unwrap_or_default();
         if count > 1 && self.stream.is_some() {
             let advice = "--stream appends only to partition 0, --topic to the partition of each key";
@@ -255,6 +270,7 @@ impl Append {
             let at = memchr::memchr(b'=', header).ok_or_else(wrong)?;
             headers.push(&header[..at], Some(&header[at + 1..]));
         }
+
         let key = self.key.as_ref().map(|key| key.as_bytes().to_vec().into());
         let has_others = key.is_some() || !headers.is_empty() || self.whole || self.chunk.is_some();
         match (self.format, &self.key_from) {
@@ -290,6 +306,10 @@ impl Append {
     fn only_stream(&self) -> Option<String> {
         self.stream.clone().or_else(|| Some(partition_name(self.topic.as_ref()?, self.partition?)))
     }
+}
+
+fn nothing_acknowledged(failure: Failure) -> Failure {
+    failure.with("acknowledged", Value::Null)
 }
 
 /// Fails if the cluster cannot issue signed receipts for appends. Called before anything is
@@ -368,10 +388,15 @@ struct Run {
     sent: mpsc::Receiver<u32>,
     progress: Progress,
     acks: bool,
-    /// With `--receipt`: the client through which receipts are fetched, and the name of the target
-    /// stream, if any.
-    receipts: Option<(Client, Option<String>)>,
+    /// Set with `--receipt`.
+    receipts: Option<ReceiptSource>,
     json: bool,
+}
+
+struct ReceiptSource {
+    client: Client,
+    /// The target stream; `None` for the log.
+    stream: Option<String>,
 }
 
 impl Run {
@@ -390,6 +415,7 @@ impl Run {
         // With --acks, a closed stdout ends the command. Without --acks, the whole input is still
         // appended, and only the final summary is lost.
         let watch = if self.acks { self.out.watch() } else { None };
+
         loop {
             tokio::select! {
                 biased;
@@ -418,6 +444,7 @@ impl Run {
                 () = &mut deadline, if stopping => return Err(Failure::interrupted().with_outcome(Outcome::Unknown)),
             }
         }
+
         match sending.await {
             Ok(Ok(())) if stopping => Err(Failure::interrupted()),
             Ok(Ok(())) => Ok(()),
@@ -432,7 +459,8 @@ impl Run {
         self.acknowledged.add(partition, ack);
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
-        if let Some((client, stream)) = &self.receipts {
+
+        if let Some(ReceiptSource { client, stream }) = &self.receipts {
             // Later batches may be stored too, so a failure here must not report the outcome
             // *refused*.
             let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
@@ -442,6 +470,7 @@ impl Run {
                 self.out.json(&receipt.map_err(|error| unknown(error.into()))?).map_err(unknown)?;
             }
         }
+
         if !self.acks {
             return Ok(());
         }

@@ -34,11 +34,18 @@ pub(crate) struct Delivered {
 struct Progress {
     /// Bytes written to stdout so far.
     written: u64,
-    /// One element for each record that stdout's reader has not consumed yet: the byte position in
-    /// the output at which the record ends, and the record's offset plus one.
-    ends: VecDeque<(u64, u64)>,
+    /// The records that stdout's reader has not consumed yet.
+    ends: VecDeque<RecordEnd>,
     /// The offset after the last record that stdout's reader has consumed.
     offset: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RecordEnd {
+    /// The byte position in the output at which the record ends.
+    position: u64,
+    /// The record's offset plus one.
+    next_offset: u64,
 }
 
 impl Delivered {
@@ -66,7 +73,9 @@ impl Delivered {
         // that queue small.
         self.offset();
         let progress = &mut *self.progress();
-        progress.ends.extend(ends.map(|(end, offset)| (progress.written + end as u64, offset)));
+        for (end, next_offset) in ends {
+            progress.ends.push_back(RecordEnd { position: progress.written + end as u64, next_offset });
+        }
     }
 
     pub(crate) fn wrote(&self, bytes: usize) {
@@ -80,10 +89,13 @@ impl Delivered {
         // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
         // only make this estimate too low, which is safe.
         let unread = self.pipe.as_ref().map_or(0, |pipe| rustix::io::ioctl_fionread(pipe).unwrap_or(u64::MAX));
-        let taken = progress.written.saturating_sub(unread);
-        while let Some((_, offset)) = progress.ends.front().copied().filter(|(end, _)| *end <= taken) {
+        let consumed = progress.written.saturating_sub(unread);
+
+        while let Some(&end) = progress.ends.front()
+            && end.position <= consumed
+        {
             progress.ends.pop_front();
-            progress.offset = progress.offset.max(offset);
+            progress.offset = progress.offset.max(end.next_offset);
         }
         progress.offset
     }
@@ -117,6 +129,7 @@ impl ReadCursor {
             let message = format!("the stream {:?} was dropped during the read, with its cursors", stream.name());
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
+
         match &self.cursor {
             Target::One(cursor) => cursor.commit(expected, offset).await,
             Target::Topic(cursors) => cursors.commit().await,
@@ -142,8 +155,12 @@ pub(crate) async fn keep_committed(
         // A topic's cursors get a final update even if the log offset is unchanged, because they
         // may have to skip trimmed records.
         let is_due = offset > committed || is_last && matches!(cursor.cursor, Target::Topic(_));
-        match if is_due { cursor.commit(committed, offset).await } else { Ok(()) } {
-            Ok(()) => (committed, unsure) = (offset, None),
+        let result = if is_due { cursor.commit(committed, offset).await } else { Ok(()) };
+        match result {
+            Ok(()) => {
+                committed = offset;
+                unsure = None;
+            }
             Err(Failure::Error(error))
                 if !is_last && matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) =>
             {
@@ -151,6 +168,7 @@ pub(crate) async fn keep_committed(
             }
             Err(failure) => return Err(failure),
         }
+
         if is_last && committed >= delivered.offset() {
             return Ok(());
         }

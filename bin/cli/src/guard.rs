@@ -57,6 +57,7 @@ pub(crate) async fn run(
     let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
     let mut hangup = signals::hangup()?;
     let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
+
     // This process adopts orphaned descendants until the guard process reports the command's
     // process id. If the guard is killed before that, this process can still find the command, even
     // if the command has left the guard's process group.
@@ -64,7 +65,9 @@ pub(crate) async fn run(
     members::adopt_orphans(true);
     let mut guard = start_guard(global, session.id(), ttl, fence, command, for_guard).map_err(failed)?;
     let group = guard.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    let guard_started = group.and_then(|pid| members::identity(pid.as_raw_nonzero().get())).map_or(0, |it| it.started);
+    let guard_started =
+        group.and_then(|pid| members::identity(pid.as_raw_nonzero().get())).map_or(0, |process| process.started);
+
     let mut deadline = session.deadline();
     let mut link = Master::begin(socket, *deadline.borrow_and_update()).map_err(failed)?;
     loop {
@@ -85,15 +88,16 @@ pub(crate) async fn run(
             signal = signals.next() => signal,
             () = signals::next_hangup(&mut hangup) => Signal::HUP,
         };
-        let is_key = [Signal::INT, Signal::HUP].contains(&signal) && signals::is_in_foreground();
-        let _ = link.send(Notice::Got(signal, if is_key { Sent::ByTerminal } else { Sent::Unknown }));
+        let is_from_terminal = [Signal::INT, Signal::HUP].contains(&signal) && signals::is_in_foreground();
+        let _ = link.send(Notice::Got(signal, if is_from_terminal { Sent::ByTerminal } else { Sent::Unknown }));
     }
+
     members::adopt_orphans(false);
     let reports = link.reports();
     let is_complete =
         matches!(reports.last(), Some(Report::Ended(_) | Report::NotStarted(_))) || reports == [Report::Lost];
     if let Some(group) = group.filter(|_| !is_complete) {
-        end_unguarded((group, guard_started), &reports).await;
+        end_unguarded(group, guard_started, &reports).await;
     }
     outcome(&reports, command)
 }
@@ -125,7 +129,7 @@ fn start_guard(
 
 /// Kills the user's command and its descendants after the guard process was killed. The caller
 /// keeps the session, and thus the lock, alive until those processes have exited.
-async fn end_unguarded((group, guard_started): (Pid, u64), reports: &[Report]) {
+async fn end_unguarded(group: Pid, guard_started: u64, reports: &[Report]) {
     let mut members = Members::of(group);
     if reports.is_empty() {
         members.add_adopted(guard_started);
@@ -135,6 +139,7 @@ async fn end_unguarded((group, guard_started): (Pid, u64), reports: &[Report]) {
             members.add(*process);
         }
     }
+
     let mut warning = watch::LockWarning::default();
     loop {
         match members.kill(Scope::All) {

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -55,35 +55,42 @@ pub(crate) struct Source {
     pub(crate) size: Option<u64>,
 }
 
+impl Source {
+    fn stdin() -> Source {
+        Source { name: "stdin".to_owned(), reader: Box::new(io::stdin()), size: None }
+    }
+
+    fn open(path: &Path) -> CliResult<Source> {
+        if path.as_os_str() == "-" {
+            return Ok(Source::stdin());
+        }
+
+        let failed = |error: io::Error| {
+            let why = too_many_open(&error).unwrap_or_else(|| error.to_string());
+            Failure::usage(format!("cannot open {}: {why}; nothing was sent", path.display()))
+        };
+        let file = File::open(path).map_err(failed)?;
+        let meta = file.metadata().map_err(failed)?;
+        if meta.is_dir() {
+            return Err(Failure::usage(format!("{} is a directory; nothing was sent", path.display())));
+        }
+
+        let size = meta.is_file().then_some(meta.len());
+        Ok(Source { name: path.display().to_string(), reader: Box::new(file), size })
+    }
+}
+
 /// Opens all input files. `-` stands for stdin, which is also used if `files` is empty.
 pub(crate) fn open_all(files: &[PathBuf]) -> CliResult<Vec<Source>> {
-    let stdin = || Source { name: "stdin".to_owned(), reader: Box::new(io::stdin()), size: None };
     if files.is_empty() {
-        return Ok(vec![stdin()]);
+        return Ok(vec![Source::stdin()]);
     }
+
     raise_open_files_limit();
     // Reserve some file descriptors while the inputs are opened, so that enough remain for
     // connecting to the cluster afterwards.
     let _reserved: Vec<_> = (0..CONNECTION_FILES).map(|_| File::open("/dev/null")).collect();
-    files
-        .iter()
-        .map(|path| {
-            if path.as_os_str() == "-" {
-                return Ok(stdin());
-            }
-            let failed = |error: io::Error| {
-                let why = too_many_open(&error).unwrap_or_else(|| error.to_string());
-                Failure::usage(format!("cannot open {}: {why}; nothing was sent", path.display()))
-            };
-            let file = File::open(path).map_err(failed)?;
-            let meta = file.metadata().map_err(failed)?;
-            if meta.is_dir() {
-                return Err(Failure::usage(format!("{} is a directory; nothing was sent", path.display())));
-            }
-            let size = meta.is_file().then_some(meta.len());
-            Ok(Source { name: path.display().to_string(), reader: Box::new(file), size })
-        })
-        .collect()
+    files.iter().map(|path| Source::open(path)).collect()
 }
 
 /// File descriptors kept free for the client: enough for connections to seven nodes, with a margin.
@@ -133,14 +140,14 @@ pub(crate) struct Queue {
 
 #[derive(Default)]
 struct State {
-    batches: VecDeque<Open>,
+    batches: VecDeque<QueuedBatch>,
     bytes: usize,
     end: Option<CliResult>,
     stopped: bool,
 }
 
 /// A queued batch of records. The newest batch in the queue may still grow.
-struct Open {
+struct QueuedBatch {
     batch: Batch,
     records: u32,
     bytes: usize,
@@ -180,6 +187,7 @@ impl Queue {
             grouping,
             format,
         });
+
         let feeding = Arc::clone(&queue);
         std::thread::Builder::new()
             .name("input".to_owned())
@@ -204,16 +212,17 @@ impl Queue {
                 let mut state = self.lock();
                 match self.ready_at(&state) {
                     Some(at) if at <= Instant::now() => {
-                        let Some(open) = state.batches.pop_front() else { return Ok(None) };
-                        state.bytes -= open.bytes;
+                        let Some(queued) = state.batches.pop_front() else { return Ok(None) };
+                        state.bytes -= queued.bytes;
                         self.room.notify_one();
-                        return Ok(Some(open.batch));
+                        return Ok(Some(queued.batch));
                     }
                     None if state.stopped => return Ok(None),
                     None if state.end.is_some() => return state.end.take().unwrap_or(Ok(())).map(|()| None),
                     at => at,
                 }
             };
+
             match until {
                 Some(at) => {
                     let _ = tokio::time::timeout_at(at.into(), self.arrived.notified()).await;
@@ -259,6 +268,7 @@ impl Queue {
         let is_json = matches!(self.format, InputFormat::Json);
         let mut splitter =
             Splitter::new(split, if is_json { JSON_GROWTH_MAX * (limit + MAX_META_BYTES) } else { limit });
+
         loop {
             let room = splitter.room();
             let read = match source.reader.read(room) {
@@ -270,12 +280,14 @@ impl Queue {
                 }
             };
             self.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
+
             let mut state = Some(self.wait_for_room()?);
             let push = |input: &[u8]| {
                 // Check the queue's size for each record too, not only for each read: if large
                 // headers are added to every record, a single read of the input can produce an
                 // unbounded amount of data.
-                if state.take_if(|state| state.bytes >= WAITING_BYTES + LARGE_CALL_BYTES).is_some() {
+                if state.as_ref().is_some_and(|state| state.bytes >= WAITING_BYTES + LARGE_CALL_BYTES) {
+                    drop(state.take());
                     self.arrived.notify_one();
                     state = self.wait_for_room().ok();
                 }
@@ -284,6 +296,7 @@ impl Queue {
             let result = if read == 0 { splitter.finish(push) } else { splitter.advance(read, push) };
             drop(state);
             self.arrived.notify_one();
+
             result.map_err(|unfit| {
                 Halt::Failed(match unfit {
                     Unfit::TooLarge { size } => too_large(&source.name, size, limit),
@@ -310,16 +323,18 @@ impl Queue {
         if size > self.grouping.max_record_bytes {
             return Err(Unfit::TooLarge { size });
         }
+
         let cost = meta.len() + payload.len() + RECORD_OVERHEAD;
-        let (most_records, most_bytes) = match self.grouping.records {
+        let (max_records, max_bytes) = match self.grouping.records {
             Some(records) => (records, LARGE_CALL_BYTES),
             None => (u32::MAX, CALL_BYTES),
         };
         let fits =
-            state.batches.back().is_some_and(|open| open.records < most_records && open.bytes + cost <= most_bytes);
+            state.batches.back().is_some_and(|queued| queued.records < max_records && queued.bytes + cost <= max_bytes);
         if !fits {
-            state.batches.push_back(Open { batch: Batch::new(), records: 0, bytes: 0, since: Instant::now() });
+            state.batches.push_back(QueuedBatch { batch: Batch::new(), records: 0, bytes: 0, since: Instant::now() });
         }
+
         if let Some(open) = state.batches.back_mut() {
             open.batch.push_with_meta(meta, payload).map_err(|_| Unfit::TooLarge { size })?;
             open.records += 1;
@@ -406,6 +421,7 @@ impl Splitter {
             }
             Split::Whole | Split::JsonWhole => {}
         }
+
         self.buffer.copy_within(start..self.filled, 0);
         self.filled -= start;
         self.searched = self.filled;
@@ -433,6 +449,7 @@ impl Splitter {
         if end - start > self.limit {
             return Err(Unfit::TooLarge { size: end - start });
         }
+
         let record = &self.buffer[start..end];
         match self.split {
             Split::JsonLines => text_file::json_line(record).map_or(Ok(()), each),

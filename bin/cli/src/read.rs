@@ -137,20 +137,25 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     if printer.left == 0 {
         return printer.finish();
     }
+
     let mut committer = None;
     let run = async {
-        let (client, mut args) = (context::connect(global).await?, args.clone());
+        let client = context::connect(global).await?;
+        let mut args = args.clone();
         if let Some(id) = args.after {
             args.from = From::Offset(id.offset.saturating_add(1));
         }
-        if let Some((topic, number)) = args.topic.take_if(|_| args.partition.is_some()).zip(args.partition) {
+        if let Some(number) = args.partition
+            && let Some(topic) = args.topic.take()
+        {
             args.stream = Some(partition(&client, &topic, number, global).await?);
         }
+
         let Some(name) = args.cursor.clone() else {
             return follow(&client, &args, global, &mut printer, watch.as_ref()).await;
         };
-        let (cursor, offset, delivered) = open_cursor(&client, &name, &mut args, &mut printer).await?;
-        let Committer { task, delivered, .. } = committer.insert(Committer::start(cursor, offset, delivered));
+        let started = open_cursor(&client, &name, &mut args, &mut printer).await?;
+        let Committer { task, delivered, .. } = committer.insert(started);
         let deliver = async {
             follow(&client, &args, global, &mut printer, watch.as_ref()).await?;
             printer.out.flush()?;
@@ -164,11 +169,13 @@ async fn read(args: &Read, global: &Global) -> CliResult {
             ended = Committer::ended(task) => ended,
         }
     };
+
     let result = tokio::select! {
         biased;
         result = run => result,
         _ = stopped => if args.follow { Ok(()) } else { Err(interrupted()) },
     };
+
     let result = match result {
         Err(Failure::StdoutClosed) => Ok(()),
         Err(failure) => printer.out.flush().and(Err(failure)),
@@ -180,27 +187,25 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     }
 }
 
-/// Creates the cursor `name` if needed, and starts the read at the cursor's position. Also returns
-/// the initial offset for tracking which records stdout's reader has consumed.
-async fn open_cursor(
-    client: &Client,
-    name: &str,
-    args: &mut Read,
-    printer: &mut Printer,
-) -> CliResult<(ReadCursor, u64, Arc<Delivered>)> {
+/// Creates the cursor `name` if needed, and makes the read begin at the cursor's position. Starts
+/// the task that moves the cursor.
+async fn open_cursor(client: &Client, name: &str, args: &mut Read, printer: &mut Printer) -> CliResult<Committer> {
     let is_named = args.stream.is_some() || args.topic.is_some();
     let stream = if is_named { Source::confirmed(client, args).await?.stream } else { None };
+
     if let Some(topic) = &args.topic {
         let (offsets, _) = client.topic_cursor(topic, name).create(start_of(args.from)).await?;
         let delivered = printer.out.track(0);
-        let cursors = Arc::new(TopicCursors::new(client, (topic, name), offsets, Arc::clone(&delivered)));
-        (args.from, printer.cursors) = (From::Start, Some(Arc::clone(&cursors)));
-        return Ok((ReadCursor { cursor: Target::Topic(cursors), stream }, 0, delivered));
+        let cursors = Arc::new(TopicCursors::new(client, topic, name, offsets, Arc::clone(&delivered)));
+        args.from = From::Start;
+        printer.cursors = Some(Arc::clone(&cursors));
+        return Ok(Committer::start(ReadCursor { cursor: Target::Topic(cursors), stream }, 0, delivered));
     }
+
     let cursor = AnyCursor::new(client, args.stream.as_deref(), name);
     let (offset, _) = cursor.create(args.from).await?;
     args.from = From::Offset(offset);
-    Ok((ReadCursor { cursor: Target::One(cursor), stream }, offset, printer.out.track(offset)))
+    Ok(Committer::start(ReadCursor { cursor: Target::One(cursor), stream }, offset, printer.out.track(offset)))
 }
 
 /// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.
@@ -273,16 +278,9 @@ async fn follow(
     watch: Option<&ClosedWatch>,
 ) -> CliResult {
     if let Some(name) = &args.node {
-        if !client.nodes().contains(name) {
-            // The requested node may have joined the cluster after the client file was written.
-            // Querying the status makes the client learn all current members.
-            let _ = client.status().await;
-        }
-        let known = client.nodes();
-        if !known.contains(name) {
-            return Err(context::unknown_node(name, &known));
-        }
+        check_node(client, name).await?;
     }
+
     let source = Source::find(client, args, global).await?;
     if printer.selection == Selection::Plain {
         source.note_partitions(global).await;
@@ -290,6 +288,7 @@ async fn follow(
     if let Some(id) = args.after {
         source.check_id(id, global).await?;
     }
+
     let Some(plan) = plan(args, source.offsets.clone())? else { return Ok(()) };
     if let Some(trimmed) = plan.trimmed {
         printer.trimmed(trimmed.start, trimmed.end, global)?;
@@ -297,6 +296,7 @@ async fn follow(
     if let From::Time(time) = args.from {
         printer.from_time = time;
     }
+
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
@@ -304,7 +304,9 @@ async fn follow(
     // compaction, and there may be many gaps.
     printer.notes_gap = source.stream.is_some() && !args.is_set();
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
-    if let (From::Last(count), false) = (args.from, source.knows_first) {
+    if let From::Last(count) = args.from
+        && !source.knows_first
+    {
         options.start = Start::Last(count);
     }
     let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
@@ -335,6 +337,21 @@ async fn follow(
     // reading up to the current end of the log.
     let end = Source::find(client, args, global).await?.offsets.end;
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
+}
+
+/// Fails if the cluster has no node `name`.
+async fn check_node(client: &Client, name: &str) -> CliResult {
+    if !client.nodes().iter().any(|node| node == name) {
+        // The requested node may have joined the cluster after the client file was written.
+        // Querying the status makes the client learn all current members.
+        let _ = client.status().await;
+    }
+
+    let known = client.nodes();
+    if !known.iter().any(|node| node == name) {
+        return Err(context::unknown_node(name, &known));
+    }
+    Ok(())
 }
 
 /// Tells the user what a read of compacted streams may lack if it begins at the offset `from`.
@@ -381,7 +398,7 @@ pub(crate) async fn subscribe(
         match client.subscribe_with(options.clone()).await {
             Ok(subscription) => return Ok(subscription),
             Err(error) if error.code() == ErrorCode::OutOfRange && Instant::now() < deadline => {
-                tokio::time::sleep(BEHIND_FOR).await;
+                tokio::time::sleep(LAG_RETRY_PAUSE).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -389,7 +406,7 @@ pub(crate) async fn subscribe(
 }
 
 /// Pause before retrying a subscription on a lagging follower: about one heartbeat interval.
-const BEHIND_FOR: Duration = Duration::from_millis(20);
+const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Plan {
@@ -423,6 +440,7 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
         From::Offset(offset) => offset,
         From::Time(_) => first,
     };
+
     let until = match args.until {
         Some(Until::Offset(until)) if args.follow => Some(until),
         Some(Until::Offset(until)) => Some(until.min(next)),
@@ -433,6 +451,7 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     if until.is_some_and(|until| until <= offset) {
         return Ok(None);
     }
+
     let begin = offset.max(first);
     let trimmed = (offset < begin).then(|| offset..until.map_or(begin, |until| until.min(begin)));
     let start = match args.from {
@@ -445,16 +464,24 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     Ok(Some(Plan { start, until, trimmed }))
 }
 
-/// Detects a read that reconnects without progress. Holds the offset and the time of the first such
-/// reconnect. The subscription alone would retry forever, because a node that waits for its bucket
-/// sends heartbeats before it fails.
+/// Detects a read that reconnects without progress. The subscription alone would retry forever,
+/// because a node that waits for its bucket sends heartbeats before it fails.
 #[derive(Default)]
-struct Stall(Option<(u64, Instant)>);
+struct Stall {
+    /// The read position at the latest reconnect.
+    offset: u64,
+    /// The time of the first reconnect at `offset`.
+    since: Option<Instant>,
+}
 
 impl Stall {
     /// Notes a reconnect at the offset `next`, which `notice` describes. Fails after `patience`.
     fn check(&mut self, next: u64, patience: Option<Duration>, notice: &str) -> CliResult {
-        let (_, since) = *self.0.insert(self.0.filter(|(at, _)| *at == next).unwrap_or((next, Instant::now())));
+        if self.offset != next {
+            *self = Stall { offset: next, since: None };
+        }
+
+        let since = self.since.get_or_insert_with(Instant::now);
         if patience.is_some_and(|patience| since.elapsed() > patience) {
             return Err(Failure::new(ErrorCode::Unavailable, format!("the read makes no progress: {notice}")));
         }
@@ -490,6 +517,7 @@ async fn stream(
                 item
             }
         };
+
         match item {
             None => return Ok(()),
             Some(Err(error)) => return Err(error.into()),

@@ -172,11 +172,15 @@ impl Work {
         guard::check_program(&self.command)?;
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
-            let (stop, guard) = (watch::Sender::new(false), GuardedCommands::start(self.lease)?);
+            let stop = watch::Sender::new(false);
+            let guard = GuardedCommands::start(self.lease)?;
             let shared = Shared { global, stop, guard, noted_full: Cell::new(None) };
             let stop = &shared.stop;
+
             let run = async {
-                if let (Some(topic), Some(partition)) = (&self.topic, self.partition) {
+                if let Some(topic) = &self.topic
+                    && let Some(partition) = self.partition
+                {
                     topic_cursors::stream_of(&client, topic, partition).await?;
                 }
                 if !self.failed {
@@ -185,6 +189,7 @@ impl Work {
                 if let Some(out) = Output::of(self) {
                     out.prepare(&client, global).boxed_local().await?;
                 }
+
                 let run = if self.failed {
                     self.redrive(&client, &shared).boxed_local()
                 } else {
@@ -198,6 +203,7 @@ impl Work {
                 };
                 try_join(note, run).await.map(drop)
             };
+
             let stopping = async {
                 signals.recv().await;
                 stop.send_replace(true);
@@ -229,18 +235,22 @@ impl Work {
 
     /// Creates the cursor if needed, and runs `--at-once` workers until they end.
     async fn serve(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
-        let (Shared { global, stop, .. }, options) = (shared, self.options());
+        let Shared { global, stop, .. } = shared;
+        let options = self.options();
         // If one worker fails, tell the others to stop once their current command has finished.
         let work =
             async |worker| self.work(worker, shared).await.inspect_err(|_| stop.send_modify(|stop| *stop = true));
+
         if let Some(topic) = self.whole_topic() {
             let cursor = client.topic_cursor(topic, &self.cursor);
-            if cursor.create(start_of(self.from)).await?.1 {
+            let (_, is_new) = cursor.create(start_of(self.from)).await?;
+            if is_new {
                 note(global, format_args!("created the cursor {} in all partitions", self.cursor));
             }
             let workers = try_join_all((0..self.at_once).map(|_| cursor.work_with(&options))).await?;
             return join_all(workers.into_iter().map(work)).await.into_iter().collect();
         }
+
         let stream = client.stream(&self.stream_of(self.partition.unwrap_or(0)));
         if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
             note(global, format_args!("created the cursor {} at offset {offset}", self.cursor));
@@ -253,7 +263,8 @@ impl Work {
     }
 
     fn describe_failure(&self, partition: u32, task: &Task) -> String {
-        let (record, attempt) = (self.label(partition, task.offset), task.attempt);
+        let record = self.label(partition, task.offset);
+        let attempt = task.attempt;
         match task.records().len() {
             1 if attempt >= self.attempts => {
                 format!(
@@ -268,9 +279,12 @@ impl Work {
 
     fn options(&self) -> WorkOptions {
         let mut options = WorkOptions::default();
-        (options.batch, options.lease, options.attempts, options.retry) =
-            (self.batch, self.lease, self.attempts, self.retry);
-        (options.start, options.ordered) = (start_of(self.from), self.ordered);
+        options.batch = self.batch;
+        options.lease = self.lease;
+        options.attempts = self.attempts;
+        options.retry = self.retry;
+        options.start = start_of(self.from);
+        options.ordered = self.ordered;
         options.name = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id());
         options
     }
@@ -278,7 +292,8 @@ impl Work {
     /// Takes records from the work queue and runs the command on them, until `stop` is set or the
     /// stream is closed and drained.
     async fn work(&self, mut worker: Worker, shared: &Shared<'_>) -> CliResult {
-        let (Shared { global, stop, .. }, mut pause) = (shared, FIRST_PAUSE);
+        let Shared { global, stop, .. } = shared;
+        let mut pause = FIRST_PAUSE;
         while !*stop.borrow() {
             // Do not cancel this request on a signal: records that the request had already leased
             // would be blocked until the lease expires.
@@ -297,16 +312,17 @@ impl Work {
                 // retrying is useless.
                 Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
                 Err(error) => {
-                    passing(error, global)?;
+                    tolerate_transient(error, global)?;
                     sleep(FIRST_PAUSE, stop).await;
                     continue;
                 }
             };
+
             let partition = self.partition.unwrap_or(task.partition());
             let outcome = if *stop.borrow() {
                 Ok(Outcome::Interrupted)
             } else {
-                self.execute((partition, task.records()), &task, shared).await
+                self.execute(partition, task.records(), &task, shared).await
             };
             let reported = match &outcome {
                 Ok(Outcome::Done | Outcome::Stored) => task.ack().await,
@@ -327,7 +343,8 @@ impl Work {
                 }
                 Ok(Outcome::Postponed | Outcome::Interrupted) | Err(_) => task.release(Duration::ZERO).await,
             };
-            reported.or_else(|error| passing(error, global))?;
+            reported.or_else(|error| tolerate_transient(error, global))?;
+
             match outcome? {
                 Outcome::Postponed => {
                     note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
@@ -352,11 +369,14 @@ impl Work {
         let only = self.partition.unwrap_or(0);
         let partitions = match self.whole_topic() {
             Some(topic) => {
-                client.topic_cursor(topic, &self.cursor).info().await?.map(|it| 0..it.partitions.len() as u32)
+                client.topic_cursor(topic, &self.cursor).info().await?.map(|info| 0..info.partitions.len() as u32)
             }
             None => client.stream(&self.stream_of(only)).cursor(&self.cursor).get().await?.map(|_| only..only + 1),
         };
-        let (mut count, mut kept, mut held) = (0, Vec::new(), Ok(()));
+
+        let mut count = 0;
+        let mut kept = Vec::new();
+        let mut held = Ok(());
         for partition in partitions.ok_or_else(|| crate::cursors::unknown(&self.cursor))? {
             let letters = client.stream(&dead_letter_stream(&self.stream_of(partition)));
             if *shared.stop.borrow() || letters.info().await?.is_none() {
@@ -370,6 +390,7 @@ impl Work {
                 kept.push(letters.name().to_owned());
             }
         }
+
         if count == 0 {
             return held;
         }
@@ -382,8 +403,10 @@ impl Work {
     async fn redrive_partition(&self, partition: u32, letters: &NamedStream, shared: &Shared<'_>) -> CliResult<usize> {
         let Shared { global, stop, .. } = shared;
         let mut options = self.options();
-        (options.attempts, options.retry) = (u32::MAX, Duration::ZERO);
+        options.attempts = u32::MAX;
+        options.retry = Duration::ZERO;
         let mut worker = letters.work_with(&self.cursor, &options).await?;
+
         // Keep the lease on records that fail again, so that this run does not receive them twice.
         let mut failed = Vec::new();
         while !*stop.borrow()
@@ -393,7 +416,7 @@ impl Work {
                 task.ack().await?;
                 continue;
             };
-            match self.execute((partition, std::slice::from_ref(&record)), &task, shared).await? {
+            match self.execute(partition, std::slice::from_ref(&record), &task, shared).await? {
                 Outcome::Done | Outcome::Stored => task.ack().await?,
                 Outcome::NotStored(error) => {
                     join_all(failed.into_iter().chain([task]).map(|task| task.release(Duration::ZERO))).await;
@@ -405,9 +428,10 @@ impl Work {
                 }
             }
         }
+
         let count = failed.len();
         for task in failed {
-            task.release(Duration::ZERO).await.or_else(|error| passing(error, global))?;
+            task.release(Duration::ZERO).await.or_else(|error| tolerate_transient(error, global))?;
         }
         Ok(count)
     }
@@ -416,7 +440,8 @@ impl Work {
     async fn check_none_left(&self, letters: &NamedStream) -> CliResult {
         let unfinished = letters.cursor(&self.cursor).info().await?.map(|info| info.unfinished).unwrap_or_default();
         let Some(last) = unfinished.iter().max_by_key(|letter| letter.until) else { return Ok(()) };
-        let (count, seconds) = (unfinished.len(), last.until.saturating_sub(now_ms()).div_ceil(1000));
+        let count = unfinished.len();
+        let seconds = last.until.saturating_sub(now_ms()).div_ceil(1000);
         let message = format!(
             "{count} of the records in {} are not handled, because another run has taken them ({}); if that was \
              killed, run this again in {seconds} s",
@@ -456,31 +481,42 @@ impl Work {
         }
     }
 
-    /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
-    /// lease of `task` is lost.
-    async fn execute(
-        &self,
-        (partition, records): (u32, &[WorkRecord]),
-        task: &Task,
-        shared: &Shared<'_>,
-    ) -> CliResult<Outcome> {
-        let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(partition, records));
+    /// Builds the user's command, with the environment variables that describe its first record.
+    fn command_for(&self, partition: u32, first: &WorkRecord) -> Command {
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
         if Output::of(self).is_some() {
             command.stdout(Stdio::piped());
         }
+
         command.env("GRAVEN_STREAM", self.stream_of(partition)).env("GRAVEN_OFFSET", first.offset.to_string());
         command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
         if let Some(topic) = &self.topic {
             command.env("GRAVEN_TOPIC", topic).env("GRAVEN_PARTITION", partition.to_string());
         }
+
         // Omits a key that is too long or contains a NUL byte: in an environment variable it would
         // keep the command from starting.
         match first.key().filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0)) {
             Some(key) => command.env("GRAVEN_KEY", OsStr::from_bytes(&key)),
             None => command.env_remove("GRAVEN_KEY"),
         };
+        command
+    }
+
+    /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
+    /// lease of `task` is lost.
+    async fn execute(
+        &self,
+        partition: u32,
+        records: &[WorkRecord],
+        task: &Task,
+        shared: &Shared<'_>,
+    ) -> CliResult<Outcome> {
+        let Shared { stop, guard, .. } = shared;
+        let input = self.input(partition, records);
+        let mut command = self.command_for(partition, &records[0]);
+
         // Start the command in its own process group. It can then be killed together with its
         // children, and Ctrl-C in the terminal does not reach it.
         let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
@@ -488,14 +524,19 @@ impl Work {
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let group = group.ok_or_else(|| Failure::internal("a new process has no id"))?;
         guard.add(group);
+
         // Write stdin from a separate task and ignore errors, because the command may never read
         // it.
         let feeder = child.stdin.take().map(|mut stdin| task::spawn(async move { stdin.write_all(&input).await }));
         let (last_line, seen) = watch::channel(Vec::new());
         let copier = child.stderr.take().map(|stderr| task::spawn(copy_stderr(stderr, last_line)));
+
         let end = self.supervise(&mut child, group, task).await;
         guard.remove(group);
-        feeder.inspect(|feeder| feeder.abort());
+        if let Some(feeder) = feeder {
+            feeder.abort();
+        }
+
         let status = match end {
             End::Late => return Ok(Outcome::Failed(format!("the command ran longer than {:?}", self.limit))),
             End::Lost => return Ok(Outcome::Lost),
@@ -503,6 +544,7 @@ impl Work {
             End::Succeeded(output) => return Ok(self.store(task, &output).await),
             End::Exited(status) => status,
         };
+
         if let Some(copier) = copier {
             // Wait only briefly for the rest of stderr: a child of the command may keep the stderr
             // pipe open.
@@ -531,6 +573,7 @@ impl Work {
             () = task.lost() => End::Lost,
             () = tokio::time::sleep(self.limit) => End::Late,
         };
+
         let is_ended = match end {
             // Wait for the whole process group, not only for the command, because the command's
             // children may outlive it.
@@ -581,15 +624,23 @@ fn failure_of(status: ExitStatus, last_line: &str, is_stopping: bool) -> Outcome
 /// line in `last_line`, for use as the error message.
 async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
     const KEPT_BYTES: usize = 256;
-    let (mut buffer, mut is_ended) = ([0; 4096], true);
+    let mut buffer = [0; 4096];
+    let mut is_line_start = true;
     while let Ok(len @ 1..) = from.read(&mut buffer).await {
         let _ = tokio::io::stderr().write_all(&buffer[..len]).await;
         last_line.send_modify(|line| {
-            for byte in &buffer[..len] {
-                if std::mem::replace(&mut is_ended, *byte == b'\n') && *byte != b'\n' {
-                    line.clear();
+            for &byte in &buffer[..len] {
+                if byte == b'\n' {
+                    is_line_start = true;
+                    continue;
                 }
-                line.extend((line.len() < KEPT_BYTES && *byte != b'\n').then_some(byte));
+                if is_line_start {
+                    line.clear();
+                    is_line_start = false;
+                }
+                if line.len() < KEPT_BYTES {
+                    line.push(byte);
+                }
             }
         });
     }
@@ -597,7 +648,7 @@ async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
 
 /// Prints a transient error and returns `Ok`, so that the worker continues. Returns any other
 /// error.
-fn passing(error: RequestError, global: &Global) -> CliResult {
+fn tolerate_transient(error: RequestError, global: &Global) -> CliResult {
     use ErrorCode::{Conflict, Damaged, DiskFull, SessionExpired, Timeout, Unavailable};
     if !matches!(error.code(), Unavailable | Timeout | DiskFull | Conflict | Damaged | SessionExpired) {
         return Err(error.into());
@@ -621,6 +672,7 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
         attempts: u32,
         meta: serde_json::Value,
     }
+
     let Letter { offset, timestamp, cursor, attempts, meta } = serde_json::from_slice(&letter.meta).ok()?;
     let fields = RecordFields::of(&letter.meta);
     let meta = match meta["base64"].as_str() {
@@ -630,6 +682,8 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
         None if meta.is_null() && !fields.is_empty() => fields.encode(timestamp.cast_signed()),
         None => meta.as_str().unwrap_or_default().into(),
     };
-    let (attempt, payload) = (attempts.saturating_add(letter.attempt), letter.payload.clone());
+
+    let attempt = attempts.saturating_add(letter.attempt);
+    let payload = letter.payload.clone();
     (cursor == own_cursor).then_some(WorkRecord { offset, timestamp, attempt, meta, payload })
 }

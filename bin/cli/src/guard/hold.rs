@@ -26,8 +26,8 @@ impl Hold {
         let (ending, wants_end) = watch::channel(false);
         let is_over = Arc::new(AtomicBool::new(false));
         let mut global = global.clone();
-        global.timeout = global.timeout.min(ttl.max(LEAST_TIMEOUT));
-        let task = task::spawn(keep(global, session, ttl, wants_end, Arc::clone(&is_over)));
+        global.timeout = global.timeout.min(ttl.max(MIN_TIMEOUT));
+        let task = task::spawn(keep_renewing(global, session, ttl, wants_end, Arc::clone(&is_over)));
         Hold { ending, is_over, task }
     }
 
@@ -45,7 +45,7 @@ impl Hold {
     }
 }
 
-async fn keep(
+async fn keep_renewing(
     global: Global,
     session: u64,
     ttl: Duration,
@@ -57,6 +57,7 @@ async fn keep(
         if client.is_none() {
             client = context::connect(&global).await.ok();
         }
+
         let mut pause = RETRY_INTERVAL;
         if let Some(client) = &client {
             if *ending.borrow_and_update() {
@@ -77,7 +78,7 @@ async fn keep(
 
 /// The client timeout is derived from the session's time to live, but is never less than this.
 /// Connecting can take this long on a busy machine.
-const LEAST_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the cluster to confirm the end of the session. An unconfirmed session simply

@@ -162,9 +162,11 @@ impl GuardEnd {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        let (Some(stdin), Some(Notice::Until(until))) = (received, Notice::decode(bytes)) else {
+        let stdin = received.ok_or(std::io::ErrorKind::InvalidData)?;
+        let Some(Notice::Until(until)) = Notice::decode(bytes) else {
             return Err(std::io::ErrorKind::InvalidData.into());
         };
+
         // macOS has no `MSG_CMSG_CLOEXEC`, so set close-on-exec separately. The descriptor cannot
         // leak in between, because the guard process has not started a child yet.
         fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
@@ -185,6 +187,7 @@ impl GuardEnd {
                 Err(_) => self.is_alone = true,
             }
         }
+
         let whole = self.unread.len() / NOTICE_BYTES * NOTICE_BYTES;
         let notices: Vec<u8> = self.unread.drain(..whole).collect();
         notices.chunks_exact(NOTICE_BYTES).filter_map(|notice| Notice::decode(*notice.first_chunk()?)).collect()

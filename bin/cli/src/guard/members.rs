@@ -60,8 +60,8 @@ impl Members {
     /// [`adopt_orphans`].
     pub(super) fn add_adopted(&mut self, since: u64) {
         let own = getpid().as_raw_nonzero().get();
-        let children = processes().unwrap_or_default().into_iter().filter(|it| it.parent == own);
-        self.found.extend(children.map(|it| it.id).filter(|id| id.started >= since));
+        let children = processes().unwrap_or_default().into_iter().filter(|process| process.parent == own);
+        self.found.extend(children.map(|process| process.id).filter(|id| id.started >= since));
     }
 
     /// The command's live processes, excluding the guard and the calling process. `None` if there
@@ -71,33 +71,40 @@ impl Members {
         let guard = self.group;
         let mut members: BTreeSet<i32> = processes
             .iter()
-            .filter(|it| {
-                it.group == guard || scope == Scope::All && (it.parent == guard || self.found.contains(&it.id))
+            .filter(|process| {
+                process.group == guard
+                    || scope == Scope::All && (process.parent == guard || self.found.contains(&process.id))
             })
-            .map(|it| it.id.pid)
+            .map(|process| process.id.pid)
             .collect();
+
         let mut count = 0;
         while scope == Scope::All && count < members.len() {
             count = members.len();
-            let children: Vec<i32> =
-                processes.iter().filter(|it| members.contains(&it.parent)).map(|it| it.id.pid).collect();
+            let children: Vec<i32> = processes
+                .iter()
+                .filter(|process| members.contains(&process.parent))
+                .map(|process| process.id.pid)
+                .collect();
             members.extend(children);
         }
-        let running: BTreeSet<Identity> = processes.iter().map(|it| it.id).collect();
+
+        let running: BTreeSet<Identity> = processes.iter().map(|process| process.id).collect();
         self.found.retain(|id| running.contains(id));
+
         let own = getpid().as_raw_nonzero().get();
         let alive: Vec<Process> = processes
             .into_iter()
-            .filter(|it| members.contains(&it.id.pid) && ![own, guard].contains(&it.id.pid))
+            .filter(|process| members.contains(&process.id.pid) && ![own, guard].contains(&process.id.pid))
             .collect();
-        self.found.extend(alive.iter().map(|it| it.id));
+        self.found.extend(alive.iter().map(|process| process.id));
         Some(alive)
     }
 
     /// Sends a signal to each of the command's processes that has left the command's process group.
     pub(super) fn signal_outside(&mut self, signal: Signal) {
         let guard = self.group;
-        for member in self.alive(Scope::All).unwrap_or_default().iter().filter(|it| it.group != guard) {
+        for member in self.alive(Scope::All).unwrap_or_default().iter().filter(|process| process.group != guard) {
             member.signal(signal);
         }
     }
@@ -108,12 +115,14 @@ impl Members {
     pub(super) fn kill(&mut self, scope: Scope) -> Option<Vec<Process>> {
         for _ in 0..KILL_PASSES {
             let alive = self.alive(scope)?;
-            let fresh: Vec<&Process> = alive.iter().filter(|it| !self.killed.contains(&it.id)).collect();
+            let fresh: Vec<&Process> = alive.iter().filter(|process| !self.killed.contains(&process.id)).collect();
             if fresh.is_empty() {
                 return Some(alive);
             }
-            fresh.iter().for_each(|it| it.signal(Signal::KILL));
-            self.killed.extend(fresh.iter().map(|it| it.id));
+            for process in fresh {
+                process.signal(Signal::KILL);
+                self.killed.insert(process.id);
+            }
         }
         self.alive(scope)
     }
@@ -126,7 +135,9 @@ const KILL_PASSES: usize = 16;
 impl Process {
     fn signal(&self, signal: Signal) {
         // Errors are ignored: a process that was not signalled shows up again in the next scan.
-        let _ = Pid::from_raw(self.id.pid).map(|pid| kill_process(pid, signal));
+        if let Some(pid) = Pid::from_raw(self.id.pid) {
+            let _ = kill_process(pid, signal);
+        }
     }
 
     /// Whether the calling process lacks the permission to signal this process, typically because
@@ -171,9 +182,11 @@ impl Process {
         let name = start.split_once(" (")?.1.to_owned();
         let fields: Vec<&str> = rest.split(' ').collect();
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+
         // A zombie main thread does not mean that the process is gone: other threads may still run.
         let is_gone = ["Z", "X"].contains(fields.first()?) && number(THREADS)? <= 1;
-        let (parent, group) = (fields.get(PARENT)?.parse().ok()?, fields.get(GROUP)?.parse().ok()?);
+        let parent = fields.get(PARENT)?.parse().ok()?;
+        let group = fields.get(GROUP)?.parse().ok()?;
         (!is_gone).then_some(Process { id: Identity { pid, started: number(STARTED)? }, name, parent, group })
     }
 }

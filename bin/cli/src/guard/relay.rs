@@ -15,12 +15,18 @@ use rustix::process::Signal;
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     /// Signals that the guard process received itself, each with its arrival time.
-    witnessed: Vec<(Signal, Duration)>,
+    witnessed: Vec<TimedSignal>,
     /// Signals that `graven lock` received and that have not been forwarded yet, each with the time
     /// at which it will be forwarded.
-    pending: Vec<(Signal, Duration)>,
+    pending: Vec<TimedSignal>,
     /// The last signal that `graven lock` received and its arrival time, to detect duplicates.
-    last: Option<(Signal, Duration)>,
+    last: Option<TimedSignal>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct TimedSignal {
+    signal: Signal,
+    at: Duration,
 }
 
 /// How long forwarding a signal is delayed, to see whether the guard process receives the same
@@ -40,34 +46,35 @@ impl Relay {
     /// Records a signal that the guard process received itself. In that case the command received
     /// the signal too, so any pending forwarding of that signal is cancelled.
     pub(super) fn witness(&mut self, signal: Signal, now: Duration) {
-        if let Some(at) = self.pending.iter().position(|(pending, _)| *pending == signal) {
-            self.pending.remove(at);
+        if let Some(index) = self.pending.iter().position(|pending| pending.signal == signal) {
+            self.pending.remove(index);
         } else if self.witnessed.len() < WAITING_MAX {
-            self.witnessed.push((signal, now));
+            self.witnessed.push(TimedSignal { signal, at: now });
         }
     }
 
     /// Records a signal that `graven lock` received, to be forwarded after `wait`.
     pub(super) fn got(&mut self, signal: Signal, wait: Duration, now: Duration) {
-        let is_same = self.last.is_some_and(|(last, at)| last == signal && now < at + SAME_WITHIN);
-        self.last = Some((signal, now));
+        let is_same = self.last.is_some_and(|last| last.signal == signal && now < last.at + SAME_WITHIN);
+        self.last = Some(TimedSignal { signal, at: now });
         if !is_same && !self.has_reached_command(signal, now) && self.pending.len() < WAITING_MAX {
-            self.pending.push((signal, now + wait));
+            self.pending.push(TimedSignal { signal, at: now + wait });
         }
     }
 
     /// Whether the guard process recently received `signal`, which implies that the command
     /// received it too. If so, the signal is removed from the list of received signals.
     pub(super) fn has_reached_command(&mut self, signal: Signal, now: Duration) -> bool {
-        self.witnessed.retain(|(_, at)| now < *at + WITNESSED_FOR);
-        let found = self.witnessed.iter().position(|(witnessed, _)| *witnessed == signal);
-        found.map(|at| self.witnessed.remove(at)).is_some()
+        self.witnessed.retain(|witnessed| now < witnessed.at + WITNESSED_FOR);
+        let Some(index) = self.witnessed.iter().position(|witnessed| witnessed.signal == signal) else { return false };
+        self.witnessed.remove(index);
+        true
     }
 
     /// Removes and returns a signal whose forwarding delay has passed.
     pub(super) fn due(&mut self, now: Duration) -> Option<Signal> {
-        let at = self.pending.iter().position(|(_, due)| *due <= now)?;
-        Some(self.pending.remove(at).0)
+        let index = self.pending.iter().position(|pending| pending.at <= now)?;
+        Some(self.pending.remove(index).signal)
     }
 }
 

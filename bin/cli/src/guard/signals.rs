@@ -80,7 +80,8 @@ pub(super) fn is_in_foreground() -> bool {
     let mut fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').skip(2)).into_iter().flatten();
     // The next fields of `/proc/self/stat` are: process group, session, terminal, foreground
     // process group.
-    let (group, foreground) = (fields.next(), fields.nth(2));
+    let group = fields.next();
+    let foreground = fields.nth(2);
     group.is_some() && group == foreground
 }
 

@@ -55,11 +55,13 @@ impl Guard {
         // to avoid being terminated. The command does not inherit these handlers.
         let signals = CaughtSignals::install()?;
         let _others = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()].map(signal);
+
         let ttl = Duration::from_millis(self.ttl_ms);
         if until.saturating_sub(since_boot()) < ttl / WARNED_AT {
             link.report(Report::Lost);
             return Ok(ExitCode::FAILURE);
         }
+
         let mut command = self.command.iter();
         let program = command.next().map_or_else(Default::default, Clone::clone);
         let mut command = match Command::new(program).args(command).stdin(stdin).spawn() {
@@ -73,6 +75,7 @@ impl Guard {
         if let Some(process) = command.id().and_then(|id| identity(i32::try_from(id).ok()?)) {
             link.report(Report::Started(process));
         }
+
         let mut watch = Watch {
             ttl,
             until,
@@ -88,6 +91,7 @@ impl Guard {
         if let Some(hold) = hold {
             hold.end().await;
         }
+
         // Without /proc, leftover processes cannot be listed. Kills the whole process group
         // instead, including this process.
         if watch.members.alive(Scope::Group).is_none() {
@@ -116,13 +120,15 @@ impl Watch {
     /// Supervises the command until none of its processes is left. Returns its exit status, and the
     /// task that renews the session if the guard process had to start such a task.
     async fn run(&mut self, command: &mut Child, hold: impl Fn() -> Hold) -> (u8, Option<Hold>) {
-        let (mut status, mut held) = (None, None);
+        let mut status = None;
+        let mut held = None;
         loop {
             tokio::select! {
                 ended = command.wait(), if status.is_none() => status = Some(ended.map_or(1, exit_code)),
                 signal = self.signals.next() => self.relay.witness(signal, since_boot()),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
+
             // Reads the clock before receiving the newest deadline. In the other order, a
             // suspension between the two steps could pair a stale deadline with a fresh time and
             // wrongly kill the command.
@@ -139,11 +145,13 @@ impl Watch {
                 // have succeeded after all.
                 self.is_lost = false;
             }
+
             if status.is_none() {
                 while let Some(signal) = self.relay.due(now) {
                     self.pass_on(signal).await;
                 }
             }
+
             // Kill the command's processes when the lock is about to expire. Also kill them when
             // the command has exited, because leftover child processes would otherwise keep running
             // without the lock.
@@ -186,8 +194,11 @@ impl Watch {
     async fn pass_on(&mut self, signal: Signal) {
         self.signal_group(signal).await;
         if let Some(process) = self.protected().first() {
-            let (name, text) = (name_of(signal), process_text(process));
-            warn(&format!("cannot pass {name} on to {text}, which runs as another user"));
+            warn(&format!(
+                "cannot pass {} on to {}, which runs as another user",
+                name_of(signal),
+                process_text(process)
+            ));
         }
     }
 
@@ -210,26 +221,35 @@ impl Watch {
 pub(super) struct LockWarning {
     /// When the guard process first noticed a process that survived being killed.
     since: Option<Duration>,
-    told: Option<(Duration, bool)>,
+    last: Option<PrintedWarning>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PrintedWarning {
+    at: Duration,
+    /// Whether the warning said that the session is over.
+    is_over: bool,
 }
 
 impl LockWarning {
     pub(super) fn about(&mut self, processes: &[Process], is_over: bool, now: Duration) {
-        let Some(first) = processes.iter().find(|it| it.is_protected()).or(processes.first()) else { return };
+        let Some(first) = processes.iter().find(|process| process.is_protected()).or(processes.first()) else { return };
         let since = *self.since.get_or_insert(now);
-        let is_told = self.told.is_some_and(|(at, told_over)| told_over == is_over && now < at + WARNING_INTERVAL);
+        let is_repeat = self.last.is_some_and(|last| last.is_over == is_over && now < last.at + WARNING_INTERVAL);
         // Does not warn right away about a killed process, which needs a moment to exit.
-        if is_told || !first.is_protected() && now < since + ENDS_WITHIN {
+        if is_repeat || !first.is_protected() && now < since + ENDS_WITHIN {
             return;
         }
-        self.told = Some((now, is_over));
+
+        self.last = Some(PrintedWarning { at: now, is_over });
         let why = if first.is_protected() { "runs as another user" } else { "does not end" };
         let lock = if is_over {
             "the session is over, and others may hold its locks beside it"
         } else {
             "its lock is kept as long as it runs"
         };
-        let (text, pid) = (process_text(first), first.id.pid);
+        let text = process_text(first);
+        let pid = first.id.pid;
         warn(&format!("{text} {why} and cannot be ended from here: {lock}; end it with `sudo kill {pid}`"));
     }
 }

@@ -53,7 +53,9 @@ impl WorkGuard {
             let pipe = std::io::stdin().as_fd().try_clone_to_owned().and_then(Receiver::from_owned_fd);
             let mut pipe =
                 pipe.map_err(|cause| Failure::internal(format!("stdin is not the pipe of graven: {cause}")))?;
-            let (lease, mut groups) = (Duration::from_millis(self.lease_ms), HashSet::new());
+            let lease = Duration::from_millis(self.lease_ms);
+            let mut groups = HashSet::new();
+
             // A worker renews its leases every third of the lease period, so at least two thirds of
             // each lease remain when the worker's heartbeats stop.
             loop {
@@ -66,6 +68,7 @@ impl WorkGuard {
                     Err(_) => end_groups(groups.drain().filter_map(Pid::from_raw), Duration::ZERO).await,
                 }
             }
+
             end_groups(groups.into_iter().filter_map(Pid::from_raw), GRACE_MAX.min(lease / 4)).await;
             Ok(())
         })
@@ -81,6 +84,7 @@ pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Dur
         members.signal_outside(Signal::TERM);
         let _ = kill_process_group(*group, Signal::TERM);
     }
+
     while !left.is_empty() {
         // An empty process group is dropped from the list at once, because its id may be reused.
         let is_late = Instant::now() >= deadline;

@@ -73,10 +73,12 @@ impl Printer {
                 self.left = 0;
                 break;
             }
+
             self.from_time = 0;
             self.left -= 1;
             self.printed += 1;
-            let (buffer, stream) = (self.out.buffer(), records.stream().zip(records.stream_offset()));
+            let buffer = self.out.buffer();
+            let stream = records.stream().zip(records.stream_offset());
             match self.format {
                 Format::None => {}
                 Format::Raw => buffer.extend_from_slice(&record.payload),
@@ -89,6 +91,7 @@ impl Printer {
             if matches!(self.format, Format::Raw | Format::Hex) {
                 self.out.buffer().extend(self.ending);
             }
+
             if let Some((cursors, (name, offset))) = self.cursors.as_ref().zip(stream) {
                 cursors.note(record.offset + 1, name, offset + 1);
             }

@@ -46,8 +46,11 @@ impl<'a> Source<'a> {
             },
             () = no_leader_answers(client, args.node.as_deref(), global) => {}
         }
+
         let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
-        let (node, mut offsets, mut stream) = (bounds.node, bounds.first_offset..bounds.next_offset, None);
+        let node = bounds.node;
+        let mut offsets = bounds.first_offset..bounds.next_offset;
+        let mut stream = None;
         if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
             let unknown =
                 |why: &str| Failure::new(ErrorCode::Unavailable, format!("no leader answers, and {node} {why}"));
@@ -62,6 +65,7 @@ impl<'a> Source<'a> {
             }
             stream = Some((client.stream(name), details.info.id));
         }
+
         note(
             global,
             format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
@@ -79,11 +83,13 @@ impl<'a> Source<'a> {
         if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
             let stream = client.stream(name);
             let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(name))?;
-            (source.stream, source.offsets) = (Some((stream, info.id)), 0..info.next_offset);
+            source.stream = Some((stream, info.id));
+            source.offsets = 0..info.next_offset;
         }
         if args.stream.is_none() {
             let bounds = client.bounds(Consistency::Linearizable, source.node.as_deref()).await?;
-            (source.offsets, source.knows_first) = (bounds.first_offset..bounds.next_offset, !args.is_set());
+            source.offsets = bounds.first_offset..bounds.next_offset;
+            source.knows_first = !args.is_set();
         }
         Ok(source)
     }
@@ -143,11 +149,15 @@ impl<'a> Source<'a> {
             return Ok(id.check(None)?);
         }
         let mut options = SubscribeOptions::new(Start::Offset(id.offset));
-        (options.until, options.skip_trimmed) = (Some(id.offset + 1), true);
+        options.until = Some(id.offset + 1);
+        options.skip_trimmed = true;
         let mut subscription = self.subscribe(options, Vec::new(), global).await?;
+
         loop {
             match wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
-                Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
+                Some(Item::Records(records)) => {
+                    return Ok(id.check(records.iter().next().map(|record| record.timestamp))?);
+                }
                 Some(Item::Trimmed { .. }) => return self.check_skipped(id, global).await,
                 Some(_) => {}
                 None if self.args.is_set() => return self.check_skipped(id, global).await,

@@ -33,10 +33,17 @@ pub(crate) struct TopicCursors {
 
 #[derive(Debug)]
 struct State {
-    /// The printed records that may not be delivered yet, each as (next log offset, partition, next
-    /// offset in the partition).
-    printed: VecDeque<(u64, u32, u64)>,
+    /// The printed records that may not be delivered yet.
+    printed: VecDeque<Printed>,
     partitions: BTreeMap<u32, Partition>,
+}
+
+/// The position after a printed record, in the log and in the record's partition.
+#[derive(Debug, Clone, Copy)]
+struct Printed {
+    log_offset: u64,
+    partition: u32,
+    offset: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,7 +60,8 @@ struct Partition {
 impl TopicCursors {
     pub(super) fn new(
         client: &Client,
-        (topic, name): (&str, &str),
+        topic: &str,
+        name: &str,
         offsets: Vec<Option<u64>>,
         delivered: Arc<Delivered>,
     ) -> Self {
@@ -78,7 +86,7 @@ impl TopicCursors {
     /// order in which they were made.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
-        state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));
+        state.printed.push_back(Printed { log_offset, partition: partition_of(&self.topic, stream), offset });
         if state.printed.len().is_multiple_of(PRINTED_BETWEEN_CHECKS) {
             state.deliver(self.delivered.offset());
         }
@@ -87,8 +95,7 @@ impl TopicCursors {
     /// Moves the partitions' cursors past the records that the reader of stdout has consumed.
     pub(crate) async fn commit(&self) -> CliResult {
         self.state().deliver(self.delivered.offset());
-        let is_due = |partition: &Partition| partition.delivered > partition.committed.unwrap_or(0);
-        let due: Vec<u32> = self.state().partitions.iter().filter(|it| is_due(it.1)).map(|it| *it.0).collect();
+        let due = self.state().due_partitions();
         let commits = futures_util::stream::iter(due).map(|number| self.commit_partition(number));
         commits.buffer_unordered(COMMITS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
     }
@@ -100,10 +107,12 @@ impl TopicCursors {
             Some(committed) => committed,
             None => cursor.create(Start::Offset(0)).await?.0,
         };
+
         let note = |committed, unsure| {
             let mut state = self.state();
             let partition = state.partitions.entry(number).or_default();
-            (partition.committed, partition.unsure) = (Some(committed), unsure);
+            partition.committed = Some(committed);
+            partition.unsure = unsure;
         };
         for target in unsure.into_iter().chain([delivered]) {
             if target > committed {
@@ -119,10 +128,21 @@ impl TopicCursors {
 
 impl State {
     fn deliver(&mut self, log_offset: u64) {
-        while let Some((_, number, offset)) = self.printed.front().copied().filter(|printed| printed.0 <= log_offset) {
+        while let Some(&printed) = self.printed.front()
+            && printed.log_offset <= log_offset
+        {
             self.printed.pop_front();
-            let partition = self.partitions.entry(number).or_default();
-            partition.delivered = partition.delivered.max(offset);
+            let partition = self.partitions.entry(printed.partition).or_default();
+            partition.delivered = partition.delivered.max(printed.offset);
         }
+    }
+
+    /// The partitions whose cursors lag behind the delivered records.
+    fn due_partitions(&self) -> Vec<u32> {
+        self.partitions
+            .iter()
+            .filter(|(_, partition)| partition.delivered > partition.committed.unwrap_or(0))
+            .map(|(number, _)| *number)
+            .collect()
     }
 }

@@ -108,10 +108,13 @@ fn not_stored(error: RequestError, out: &str) -> NotStored {
     let failure = error.failure();
     let is_invalid =
         failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
+
     // Remove the line number within the transaction from the error message. The user did not write
     // the transaction, so the number would mean nothing to them.
     let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
-    let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
+    let message =
+        format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, reason)| reason));
+
     match failure.outcome {
         Outcome::Refused if is_invalid => NotStored::Invalid(message),
         Outcome::Refused => {
