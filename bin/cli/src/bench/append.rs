@@ -72,6 +72,7 @@ impl Append {
             warm = Some((begin, clients.start(begin, begin + length)));
             tokio::time::sleep_until(begin.into()).await;
         }
+
         let before = Counters::read(client).await;
         if let Some(stages) = &mut stages {
             stages.begin(client).await;
@@ -84,6 +85,7 @@ impl Append {
                 (begin, self.load.unconnected(config)?.start(begin, begin + length))
             }
         };
+
         let end = begin + length;
         let is_interrupted = tokio::select! {
             () = tokio::time::sleep_until(end.into()) => false,
@@ -92,6 +94,7 @@ impl Append {
         if is_interrupted {
             running.stop();
         }
+
         // Cap the duration at --seconds, because the clients stop counting at that time, even if
         // this task wakes up later.
         let seconds = begin.elapsed().as_secs_f64().min(self.seconds as f64);
@@ -100,6 +103,7 @@ impl Append {
         if let Some(stages) = &mut stages {
             stages.end(client).await;
         }
+
         let outcome = running.finish(global).await?;
         let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
         if let Some(stages) = &stages {
@@ -109,11 +113,11 @@ impl Append {
     }
 
     fn figures(&self, outcome: &Outcome, seconds: f64, cpu: f64, before: &Counters, after: &Counters) -> Value {
-        let frames = after.most_since(before, |stats| stats.frames);
+        let frames = after.max_increase(before, |stats| stats.frames);
         let mut figures = outcome.latencies.with_throughput(outcome.records, self.load.calls.size, seconds);
         figures["mean_us"] = json!(outcome.latencies.mean_us());
         figures["errors"] = json!(outcome.errors);
-        figures["elections"] = json!(after.most_since(before, |stats| stats.elections));
+        figures["elections"] = json!(after.max_increase(before, |stats| stats.elections));
         figures["records_per_frame"] = json!(outcome.records as f64 / frames.max(1) as f64);
         figures["clients_cpu_seconds_per_million_records"] = json!(per_million(cpu, outcome.records));
         figures["nodes"] = after.to_json(before, outcome.records);
@@ -140,6 +144,7 @@ impl Append {
             of("/max_us"),
             of("/clients_cpu_seconds_per_million_records"),
         );
+
         for node in figures["nodes"].as_array().into_iter().flatten() {
             text.push_str(&format!(
                 "{}: {} syncs, {} frames, {:.1} s of CPU ({:.1} for a million records), {} of memory\n",

@@ -7,7 +7,7 @@ use graven_net::client::{Client, ClientConfig, Consistency};
 use serde_json::{Value, json};
 
 use super::cluster::on_temporary_cluster;
-use super::load::{RECORD_BYTES, beside};
+use super::load::{RECORD_BYTES, under_load};
 use super::number;
 use crate::context::Signals;
 use crate::dev::Cluster;
@@ -62,8 +62,9 @@ impl CatchUp {
             tokio::time::sleep(BASELINE).await;
             Ok(())
         };
-        beside(Some(self.rate), config, global, baseline()).await?;
-        let ((), before) = beside(Some(self.rate), config, global, baseline()).await?;
+        under_load(Some(self.rate), config, global, baseline()).await?;
+        let ((), before) = under_load(Some(self.rate), config, global, baseline()).await?;
+
         let leader = cluster.leader().await?;
         let Some(follower) = client.nodes().into_iter().find(|name| *name != leader) else {
             return Err(Failure::internal("there is no follower"));
@@ -71,8 +72,9 @@ impl CatchUp {
         cluster.kill(&follower);
         let from = next_offset(&client, &leader).await?;
         let missed = reaches(&client, &leader, from + self.missed / RECORD_BYTES as u64);
-        beside(None, config, global, missed).await?;
+        under_load(None, config, global, missed).await?;
         tokio::time::sleep(DISK_SETTLES).await;
+
         let catch_up = async {
             cluster.restart(&follower).await?;
             let began = Instant::now();
@@ -82,7 +84,8 @@ impl CatchUp {
             reaches(&Client::connect(config.clone()).await?, &follower, until).await?;
             Ok((began.elapsed().as_secs_f64(), (until - from) * RECORD_BYTES as u64))
         };
-        let ((seconds, bytes), during) = beside(Some(self.rate), config, global, catch_up).await?;
+        let ((seconds, bytes), during) = under_load(Some(self.rate), config, global, catch_up).await?;
+
         let [p99_before, p99] = [before, during].map(|latencies| latencies.quantile_us(0.99));
         Ok(json!({
             "mb_per_second": bytes as f64 / 1e6 / seconds,
@@ -101,11 +104,13 @@ async fn next_offset(client: &Client, node: &str) -> CliResult<u64> {
 
 /// Waits until `node` has all records before `offset` and knows that they are committed.
 async fn reaches(client: &Client, node: &str, offset: u64) -> CliResult {
-    let (mut at, mut since) = (0, Instant::now());
+    let mut at = 0;
+    let mut since = Instant::now();
     while at < offset {
         let next = next_offset(client, node).await?;
         if next > at {
-            (at, since) = (next, Instant::now());
+            at = next;
+            since = Instant::now();
         } else if since.elapsed() > STUCK_AFTER {
             return Err(Failure::internal(format!("{node} has been at offset {at} for {STUCK_AFTER:?}")));
         }

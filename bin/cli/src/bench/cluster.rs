@@ -43,7 +43,8 @@ pub(super) async fn on_temporary_cluster<T>(
     work: impl AsyncFnOnce(ClientConfig, &mut Cluster) -> CliResult<T>,
 ) -> CliResult<T> {
     let scratch = Scratch::create_here()?;
-    let (dir, base_port) = (scratch.path.clone(), Some(free_base_port(3)?));
+    let dir = scratch.path.clone();
+    let base_port = Some(free_base_port(3)?);
     let home = Home::open(&Request { dir, nodes: Some(3), base_port, settings: Vec::new() })?;
     Cluster::run(home, global, work).await
 }
@@ -63,14 +64,14 @@ impl Counters {
     }
 
     /// The largest increase of one counter on any single node since the sample `before`.
-    pub(super) fn most_since(&self, before: &Counters, counter: fn(&NodeStats) -> u64) -> u64 {
+    pub(super) fn max_increase(&self, before: &Counters, counter: fn(&NodeStats) -> u64) -> u64 {
         self.0.keys().map(|name| self.since(before, name, counter)).max().unwrap_or(0)
     }
 
     /// Each node's CPU time, syncs and frames since `before`, and its memory use, as JSON.
     /// `records` is the number of records appended or read in that time.
     pub(super) fn to_json(&self, before: &Counters, records: u64) -> Value {
-        let node = |(name, stats): (&String, &NodeStats)| {
+        let node = |name: &str, stats: &NodeStats| {
             let cpu_seconds = self.since(before, name, |stats| stats.cpu_us) as f64 / 1e6;
             json!({
                 "name": name,
@@ -81,7 +82,7 @@ impl Counters {
                 "frames": self.since(before, name, |stats| stats.frames),
             })
         };
-        self.0.iter().map(node).collect()
+        self.0.iter().map(|(name, stats)| node(name, stats)).collect()
     }
 }
 

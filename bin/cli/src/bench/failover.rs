@@ -35,11 +35,19 @@ const CLIENTS: usize = 8;
 const IN_FLIGHT: usize = 4;
 const BEFORE: Duration = Duration::from_millis(500);
 
+/// The first acknowledgement of the newest term seen so far. The term is 0 before any has arrived.
+#[derive(Clone, Copy)]
+struct FirstAck {
+    term: u64,
+    at: Instant,
+}
+
 impl Failover {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         context::block_on_load(global, self.restart.unwrap_or(1), async {
             let mut signals = Signals::install()?;
-            let (mut gaps, mut elections) = (Vec::new(), 0);
+            let mut gaps = Vec::new();
+            let mut elections = 0;
             for _ in 0..self.runs {
                 let gap = on_temporary_cluster(global, async |config, cluster| {
                     let Some(clients) = self.restart else {
@@ -51,6 +59,7 @@ impl Failover {
                 });
                 gaps.push((gap.await?.as_secs_f64() * 1e4).round() / 10.0);
             }
+
             let (min, max) = gaps.iter().fold((f64::MAX, 0.0), |(min, max), gap| (gap.min(min), gap.max(max)));
             let median = super::median(gaps.clone());
             let mut figures = json!({ "median_ms": median, "min_ms": min, "max_ms": max, "runs_ms": gaps });
@@ -69,9 +78,11 @@ impl Failover {
 /// Kills and restarts all nodes. Returns the time until all clients have appended again, and the
 /// number of leaders elected in that time.
 async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) -> CliResult<(Duration, usize)> {
-    let (mut clients, mut acknowledged) = (JoinSet::new(), Vec::new());
+    let mut clients = JoinSet::new();
+    let mut acknowledged = Vec::new();
     for _ in 0..count {
-        let (client, (sender, newest)) = (Client::lazy(config.clone())?, watch::channel((0, Instant::now())));
+        let client = Client::lazy(config.clone())?;
+        let (sender, newest) = watch::channel(FirstAck { term: 0, at: Instant::now() });
         acknowledged.push(newest);
         clients.spawn(async move {
             match client.appender().await {
@@ -80,12 +91,15 @@ async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) ->
             }
         });
     }
+
     let restarting = async {
         terms_after(0, &mut acknowledged).await;
         tokio::time::sleep(BEFORE).await;
-        config.endpoints.keys().for_each(|name| cluster.kill(name));
+        for name in config.endpoints.keys() {
+            cluster.kill(name);
+        }
         cluster.stopped().await;
-        let term = acknowledged.iter().map(|newest| newest.borrow().0).max().unwrap_or(0);
+        let term = acknowledged.iter().map(|newest| newest.borrow().term).max().unwrap_or(0);
         let restarted = Instant::now();
         cluster.restart_ended()?;
         let mut terms = terms_after(term, &mut acknowledged).await;
@@ -96,6 +110,7 @@ async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) ->
         terms.extend(terms_after(term, &mut acknowledged).await);
         Ok((gap, terms.len()))
     };
+
     tokio::select! {
         biased;
         Some(ended) = clients.join_next() => Err(ended.map_err(Failure::internal)?),
@@ -105,10 +120,10 @@ async fn restart_all(config: ClientConfig, cluster: &mut Cluster, count: u32) ->
 
 /// Waits until each client has received an acknowledgement from a leader of a Raft term later than
 /// `term`. Returns those terms.
-async fn terms_after(term: u64, clients: &mut [watch::Receiver<(u64, Instant)>]) -> BTreeSet<u64> {
+async fn terms_after(term: u64, clients: &mut [watch::Receiver<FirstAck>]) -> BTreeSet<u64> {
     let mut terms = BTreeSet::new();
     for newest in clients {
-        let later = newest.wait_for(|(later, _)| *later > term).await.map(|newest| newest.0);
+        let later = newest.wait_for(|ack| ack.term > term).await.map(|newest| newest.term);
         // The client has failed. Wait forever here, because the caller reports the failure.
         let Ok(later) = later else { return std::future::pending().await };
         terms.insert(later);
@@ -118,21 +133,23 @@ async fn terms_after(term: u64, clients: &mut [watch::Receiver<(u64, Instant)>])
 
 async fn kill_leader(config: ClientConfig, cluster: &Cluster) -> CliResult<Duration> {
     let client = Client::connect(config).await?;
-    let acknowledged = watch::Sender::new((0, Instant::now()));
+    let acknowledged = watch::Sender::new(FirstAck { term: 0, at: Instant::now() });
     let mut clients = JoinSet::new();
     for _ in 0..CLIENTS {
         clients.spawn(append(client.appender().await?, IN_FLIGHT, acknowledged.clone()));
     }
+
     let killing = async {
         tokio::time::sleep(BEFORE).await;
         let leader = cluster.leader().await?;
         let mut newest = acknowledged.subscribe();
-        let (term, _) = *newest.wait_for(|(term, _)| *term > 0).await.map_err(Failure::internal)?;
+        let term = newest.wait_for(|ack| ack.term > 0).await.map_err(Failure::internal)?.term;
         let killed = Instant::now();
         cluster.kill(&leader);
-        let (_, next) = *newest.wait_for(|(later, _)| *later > term).await.map_err(Failure::internal)?;
+        let next = newest.wait_for(|ack| ack.term > term).await.map_err(Failure::internal)?.at;
         Ok(next.saturating_duration_since(killed))
     };
+
     tokio::select! {
         gap = killing => gap,
         Some(ended) = clients.join_next() => Err(ended.map_err(Failure::internal)?),
@@ -140,7 +157,7 @@ async fn kill_leader(config: ClientConfig, cluster: &Cluster) -> CliResult<Durat
 }
 
 /// Appends until an error. Publishes the time of the first acknowledgement in each term.
-async fn append(mut appender: Appender, in_flight: usize, acknowledged: watch::Sender<(u64, Instant)>) -> Failure {
+async fn append(mut appender: Appender, in_flight: usize, acknowledged: watch::Sender<FirstAck>) -> Failure {
     loop {
         while appender.in_flight() < in_flight {
             if let Err(error) = appender.send([[0x5a; RECORD_BYTES]]).await {
@@ -150,9 +167,9 @@ async fn append(mut appender: Appender, in_flight: usize, acknowledged: watch::S
         match appender.next_ack().await {
             Some(Ok(ack)) => {
                 acknowledged.send_if_modified(|newest| {
-                    let is_newer = ack.term > newest.0;
+                    let is_newer = ack.term > newest.term;
                     if is_newer {
-                        *newest = (ack.term, Instant::now());
+                        *newest = FirstAck { term: ack.term, at: Instant::now() };
                     }
                     is_newer
                 });

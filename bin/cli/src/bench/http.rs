@@ -80,6 +80,7 @@ impl Http {
         let epoch = Instant::now();
         let begin = epoch + WARM_UP + Duration::from_millis(u64::from(self.connections + self.followers));
         let span = Span { epoch, begin, end: begin + Duration::from_secs(self.seconds) };
+
         for _ in 0..self.followers {
             let events = follow(&address).await?;
             followers.spawn(async move { measure_events(events, span).await });
@@ -89,6 +90,7 @@ impl Http {
             let sender = connect(&address).await?;
             appends.spawn(self.clone().append(sender, address.clone(), number, span));
         }
+
         let sent = Latencies::sum(&join_all(appends).await?)?;
         let received = Latencies::sum(&join_all(followers).await?)?;
         let records = sent.count() * u64::from(self.calls.batch);
@@ -123,12 +125,14 @@ impl Http {
             if at >= span.end {
                 break;
             }
+
             let request =
                 Request::post("/v1/log").header("host", &address).header("content-type", "application/x-ndjson");
             let request = request.body(Full::new(self.body(span.epoch))).map_err(Failure::internal)?;
             let response = sender.send_request(request).await.map_err(lost)?;
             let response = accepted(response).await?;
             response.into_body().collect().await.map_err(lost)?;
+
             let now = Instant::now();
             if (span.begin..span.end).contains(&now) {
                 latencies.record(now - at);
@@ -208,7 +212,8 @@ async fn follow(address: &str) -> CliResult<Response<Incoming>> {
 /// record's arrival at the subscriber.
 async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Latencies> {
     let mut latencies = Latencies::new()?;
-    let (mut body, text) = (events.into_body(), memmem::Finder::new("\"text\":\""));
+    let mut body = events.into_body();
+    let text = memmem::Finder::new("\"text\":\"");
     loop {
         let frame = tokio::time::timeout_at((span.end + LAST_EVENTS).into(), body.frame()).await;
         let Ok(Some(frame)) = frame else { return Ok(latencies) };

@@ -95,14 +95,17 @@ impl Clients {
         let mut tasks = JoinSet::new();
         let mut calls = Vec::new();
         for connection in self.connections.iter().cycle().take(self.load.clients as usize) {
-            let due = self.load.rate.map(|_| {
-                let (call, due) = mpsc::channel(WAITING_CALLS);
-                calls.push(call);
-                due
-            });
+            let mut due = None;
+            if self.load.rate.is_some() {
+                let (sender, receiver) = mpsc::channel(WAITING_CALLS);
+                calls.push(sender);
+                due = Some(receiver);
+            }
+
             let mut client =
                 Appending { load: self.load.clone(), begin, end, stop: Arc::clone(&stop), due, first_due: None };
-            let (connection, appender) = (connection.clone(), self.appenders.pop());
+            let connection = connection.clone();
+            let appender = self.appenders.pop();
             tasks.spawn(async move {
                 if let Some(appender) = appender {
                     return client.run(appender).await;
@@ -114,6 +117,7 @@ impl Clients {
                 }
             });
         }
+
         if let Some(rate) = self.load.rate {
             let stop = Arc::clone(&stop);
             task::spawn_blocking(move || {
@@ -150,7 +154,7 @@ impl Running {
     }
 }
 
-/// Size in bytes of each record of the background load that [`beside`] generates.
+/// Size in bytes of each record of the background load that [`under_load`] generates.
 pub(super) const RECORD_BYTES: usize = 256;
 /// Records per append of the background load when its rate is limited.
 const RATED_BATCH: u32 = 16;
@@ -158,7 +162,7 @@ const BULK_BATCH: u32 = 1000;
 
 /// Runs `work` under a background load of appends, unthrottled if `records_per_second` is `None`.
 /// Returns the result of `work` and the append latencies. Fails if an append fails.
-pub(super) async fn beside<T>(
+pub(super) async fn under_load<T>(
     records_per_second: Option<u64>,
     config: &ClientConfig,
     global: &Global,
@@ -217,7 +221,9 @@ impl Appending {
         let Calls { size, batch } = self.load.calls;
         let in_flight = self.load.in_flight as usize;
         let payload: Vec<u8> = (0..size).map(|_| rand::random()).collect();
-        let (mut sent_at, mut is_sending) = (VecDeque::new(), true);
+
+        let mut sent_at = VecDeque::new();
+        let mut is_sending = true;
         loop {
             tokio::select! {
                 biased;
@@ -226,6 +232,7 @@ impl Appending {
                         is_sending = false;
                         continue;
                     };
+
                     let mut records = Batch::new();
                     for _ in 0..batch {
                         records.push(&payload).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
@@ -241,6 +248,7 @@ impl Appending {
                         Some(Err(error)) => return outcome.ended_by(error.into()),
                         None => return Ok(outcome),
                     };
+
                     let now = Instant::now();
                     if let Some(sent) = sent_at.pop_front()
                         && (self.begin..self.end).contains(&now)

@@ -62,7 +62,8 @@ impl Lock {
     }
 
     async fn latencies(&self, client: &Client) -> CliResult<Value> {
-        let (session, other) = (client.session(TTL).await?, client.session(TTL).await?);
+        let session = client.session(TTL).await?;
+        let other = client.session(TTL).await?;
         let [mut append, mut lock, mut hand_over] = [Latencies::new()?, Latencies::new()?, Latencies::new()?];
         let record = vec![b'x'; 256];
         let end = Instant::now() + Duration::from_secs_f64(self.seconds);
@@ -91,6 +92,7 @@ impl Lock {
             hand_over.record(granted.duration_since(released));
             holder = (held?, next, own);
         }
+
         let mut figures = json!({});
         for (name, latencies) in [("append", append), ("lock_and_release", lock), ("hand_over", hand_over)] {
             figures[format!("{name}_p50_us")] = json!(latencies.quantile_us(0.5));
@@ -101,13 +103,14 @@ impl Lock {
 
     /// Measures the CPU use of the nodes and of this process while no requests are sent.
     async fn cores(&self, client: &Client) -> Cores {
-        let (before, own) = (Counters::read(client).await, own_cpu_seconds());
+        let before = Counters::read(client).await;
+        let own = own_cpu_seconds();
         tokio::time::sleep(Duration::from_secs_f64(self.seconds)).await;
         let after = Counters::read(client).await;
         let nodes = after.to_json(&before, 1);
         let seconds = nodes.as_array().into_iter().flatten().map(|node| number(node, "/cpu_seconds")).sum::<f64>();
         Cores {
-            frames: after.most_since(&before, |stats| stats.frames),
+            frames: after.max_increase(&before, |stats| stats.frames),
             nodes: seconds / self.seconds,
             client: (own_cpu_seconds() - own) / self.seconds,
         }

@@ -11,7 +11,8 @@ pub(super) fn create_log(dir: &Path, options: &Options) -> Result<(), CreateErro
 
 /// Builds the log entry that follows the entry `before`. `body` holds `count` encoded records.
 pub(super) fn records_after(before: &LogBase, count: u32, body: Body, crc: u32) -> Frame {
-    let (index, base_offset) = (before.index + 1, before.next_offset);
+    let index = before.index + 1;
+    let base_offset = before.next_offset;
     let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset, count, timestamp_ms: 0 };
     Frame::seal(spec, before.chain, body, crc)
 }

@@ -96,9 +96,10 @@ impl Quic {
     /// once per round.
     async fn measure(&self, dir: &Path) -> CliResult<Vec<Rounds>> {
         let tls = create_identity(dir)?;
-        let mut all: Vec<Rounds> = settings(self).into_iter().map(|setting| (setting, Vec::new())).collect();
+        let mut all: Vec<Rounds> =
+            settings(self).into_iter().map(|(mtu, window)| Rounds { mtu, window, rounds: Vec::new() }).collect();
         for _ in 0..self.rounds {
-            for ((mtu, window), rounds) in &mut all {
+            for Rounds { mtu, window, rounds } in &mut all {
                 rounds.push(self.one_round(dir, &tls, *mtu, *window).await?);
             }
         }
@@ -111,17 +112,21 @@ impl Quic {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, listener.port));
         let connection = RawConnection::dial(address, NAME, raw_settings(mtu, window), tls).await;
         let connection = connection.map_err(Failure::internal)?;
+
         connection.send(WARM_UP_BYTES).await.map_err(Failure::internal)?;
         connection.receive(WARM_UP_BYTES).await.map_err(Failure::internal)?;
+
         let mut trips = Latencies::new()?;
         let end = Instant::now() + Duration::from_secs_f64(self.seconds);
         connection.echo(ECHO_BYTES, end, |took| trips.record(took)).await.map_err(Failure::internal)?;
+
         let rate = |took: Duration| self.bytes as f64 / 1e6 / took.as_secs_f64();
         let send_mb = rate(connection.send(self.bytes).await.map_err(Failure::internal)?);
         let receive_mb = rate(connection.receive(self.bytes).await.map_err(Failure::internal)?);
         let datagram_bytes = connection.datagram_bytes();
         connection.close();
         listener.end().await;
+
         let at = |quantile| trips.histogram().value_at_quantile(quantile) as f64 / 1000.0;
         Ok(Figures { p50_us: at(0.5), p99_us: at(0.99), send_mb, receive_mb, datagram_bytes })
     }
@@ -154,16 +159,20 @@ fn raw_settings(mtu: u16, window_bytes: u64) -> RawSettings {
 /// The pairs of datagram size and flow-control window to measure: each `--mtu` with the first
 /// `--window`, then each other `--window` with the first `--mtu`.
 fn settings(bench: &Quic) -> Vec<(u16, u64)> {
-    let first = |all: &[u64]| all.first().copied().unwrap_or(WINDOW_BYTES);
-    let (window, mtu) = (first(&bench.window), bench.mtu.first().copied().unwrap_or(MTU_MAX));
+    let window = bench.window.first().copied().unwrap_or(WINDOW_BYTES);
+    let mtu = bench.mtu.first().copied().unwrap_or(MTU_MAX);
     let mtus = bench.mtu.iter().map(|mtu| (*mtu, window));
     mtus.chain(bench.window.iter().skip(1).map(|window| (mtu, *window))).collect()
 }
 
 /// A pair of datagram size and flow-control window, with its results from each round.
-type Rounds = ((u16, u64), Vec<Figures>);
+struct Rounds {
+    mtu: u16,
+    window: u64,
+    rounds: Vec<Figures>,
+}
 
-fn to_json(((mtu, window), rounds): &Rounds) -> Value {
+fn to_json(Rounds { mtu, window, rounds }: &Rounds) -> Value {
     let of = |get: fn(&Figures) -> f64| (super::median(rounds.iter().map(get).collect()) * 10.0).round() / 10.0;
     json!({
         "mtu": mtu,

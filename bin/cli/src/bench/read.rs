@@ -90,7 +90,9 @@ impl Read {
 
     fn text(&self, figures: &Value) -> String {
         let of = |pointer: &str| number(figures, pointer);
-        let (all, mb, subscribers) = (of("/records_per_second"), of("/mb_per_second"), self.subscribers);
+        let all = of("/records_per_second");
+        let mb = of("/mb_per_second");
+        let subscribers = self.subscribers;
         match self.rate {
             None => format!(
                 "{all:.0} records/s, {mb:.1} MB/s to {subscribers} subscribers together\nthe slowest: {:.0} records/s, {:.1} MB/s\n",
@@ -125,11 +127,12 @@ async fn read(
     readers: impl Iterator<Item = Client>,
     patience: Duration,
 ) -> CliResult<Value> {
-    let there = writer.bounds(Consistency::Linearizable, None).await?;
+    let bounds = writer.bounds(Consistency::Linearizable, None).await?;
     let (from, until) = match bench.records {
-        0 => (there.first_offset, there.next_offset),
-        records => (there.next_offset, fill(bench, writer, records).await?),
+        0 => (bounds.first_offset, bounds.next_offset),
+        records => (bounds.next_offset, fill(bench, writer, records).await?),
     };
+
     let before = Counters::read(writer).await;
     let begin = Instant::now();
     let end = begin + Duration::from_secs(bench.seconds);
@@ -151,8 +154,10 @@ async fn read(
             CliResult::Ok(received)
         });
     }
+
     let all = join_all(subscribers).await?;
     let after = Counters::read(writer).await;
+
     let sum = |of: fn(&Received) -> u64| all.iter().map(of).sum::<u64>();
     let seconds = all.iter().map(|received| received.seconds).fold(0.0, f64::max);
     let slowest = |of: fn(&Received) -> u64| {
@@ -206,6 +211,7 @@ async fn follow(
     for _ in 0..APPENDERS {
         appenders.push(writer.appender().await?);
     }
+
     let start = Instant::now();
     let clock =
         Clock { run, start, measured_from: WARM_UP, measured_until: WARM_UP + Duration::from_secs(bench.seconds) };
@@ -227,6 +233,7 @@ async fn follow(
             Err(Failure::internal("a subscription ended"))
         });
     }
+
     let before = Counters::read(writer).await;
     let size = bench.size;
     let runtime = tokio::runtime::Handle::current();
@@ -237,10 +244,12 @@ async fn follow(
     }
     let after = Counters::read(writer).await;
     writer.append([clock.record(Duration::MAX, bench.size)]).await?;
+
     let all = join_all(subscribers).await?;
     if all.iter().any(|latencies| latencies.count() != appended) {
         return Err(Failure::internal("a subscriber did not receive every record exactly once"));
     }
+
     let together = Latencies::sum(&all)?;
     let mut figures = together.with_throughput(together.count(), bench.size, bench.seconds as f64);
     figures["subscribers"] = json!(bench.subscribers);

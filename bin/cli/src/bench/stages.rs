@@ -41,7 +41,9 @@ impl Stages {
             let leads = times.of(Stage::Commit).count() > 0;
             let sum = if leads { &mut self.leader } else { &mut self.followers };
             sum.spreads.resize(Stage::ALL.len(), LatencyHistogram::default());
-            sum.spreads.iter_mut().zip(&times.spreads).for_each(|(sum, times)| sum.add(times));
+            for (sum, times) in sum.spreads.iter_mut().zip(&times.spreads) {
+                sum.add(times);
+            }
         }
     }
 
@@ -50,6 +52,7 @@ impl Stages {
         if self.leader.spreads.is_empty() {
             return Vec::new();
         }
+
         let row = |name: String, at: &str, spread: LatencyHistogram| {
             json!({
                 "stage": name,
@@ -61,6 +64,7 @@ impl Stages {
                 "share": spread.mean_us() / call_us.max(1.0),
             })
         };
+
         let mut rows = Vec::new();
         let mut outside_us = call_us;
         for (stage, parts) in LEADERS {
@@ -71,6 +75,7 @@ impl Stages {
                 |part: &Stage| row(format!("{}.{}", stage.as_str(), part.as_str()), "leader", self.leader.of(*part));
             rows.extend(parts.iter().map(part));
         }
+
         rows.push(json!({
             "stage": "outside",
             "at": "client",

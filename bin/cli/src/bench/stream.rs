@@ -50,15 +50,19 @@ impl Stream {
         let client = Client::connect(config).await?;
         let memory = memory(&client).await;
         let streams: Vec<NamedStream> = (0..self.streams).map(|at| client.stream(&format!("bench/{at}"))).collect();
+
         let begin = Instant::now();
         let created = futures_util::stream::iter(&streams).map(|stream| stream.create(StreamAttributes::default()));
         created.buffer_unordered(CREATED_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
         let created_per_s = f64::from(self.streams) / begin.elapsed().as_secs_f64();
-        let (mut one, mut any) = (0, 0);
+
+        let mut one = 0;
+        let mut any = 0;
         for _ in 0..TURNS {
             one += self.append(&streams[..1]).await?;
             any += self.append(&streams).await?;
         }
+
         let mut opened = Latencies::new()?;
         let end = Instant::now() + Duration::from_secs_f64(self.seconds);
         for stream in streams.iter().cycle().step_by(STEP) {
@@ -70,6 +74,7 @@ impl Stream {
             stream.subscribe(Start::Beginning).await?.next().await.transpose()?;
             opened.record(begin.elapsed());
         }
+
         let per_s = |appends: u64| (appends as f64 / self.seconds).round();
         Ok(json!({
             "streams": self.streams,

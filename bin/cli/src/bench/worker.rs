@@ -41,6 +41,7 @@ impl Worker {
         process.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).kill_on_drop(true);
         let mut child = process.spawn().map_err(Failure::internal)?;
         let Some(stdout) = child.stdout.take() else { return Err(Failure::internal("the worker has no stdout")) };
+
         let mut line = String::new();
         let mut lines = BufReader::new(stdout);
         let read = tokio::time::timeout(START_TIMEOUT, lines.read_line(&mut line)).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, NodeHealth};
+use graven_protocol::space::SpaceUse;
 use graven_protocol::stream_retention::LogFront;
 use graven_protocol::{StorageHealth, SyncHealth, Usage};
 
@@ -36,7 +37,7 @@ pub(super) struct ClusterFacts {
     /// The usage of the shared tables; empty if the node did not report it.
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
     /// What takes the leader's disk space; empty if the leader did not report it.
-    pub(super) space: graven_protocol::space::SpaceUse,
+    pub(super) space: SpaceUse,
     /// Whether a node has refused its health report because of this client's rights.
     pub(super) lacks_rights: bool,
     /// The stream cursors with the largest lag.
@@ -52,6 +53,28 @@ pub(super) struct ClusterFacts {
     pub(super) refusals: BTreeMap<String, String>,
 }
 
+impl ClusterFacts {
+    /// The facts before anything but the cluster's status has been queried.
+    pub(super) fn new(earlier: ClusterStatus, status: ClusterStatus, client: Credentials) -> ClusterFacts {
+        ClusterFacts {
+            earlier,
+            status,
+            nodes: [].into(),
+            members: None,
+            front: None,
+            uncompacted: Default::default(),
+            tables: Vec::new(),
+            space: SpaceUse::default(),
+            lacks_rights: false,
+            cursors: Vec::new(),
+            groups: None,
+            client,
+            refused: None,
+            refusals: [].into(),
+        }
+    }
+}
+
 /// The health report of a node, and the local times at which the report was requested and received.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NodeFacts {
@@ -61,13 +84,22 @@ pub(super) struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// The difference between the node's clock and this host's clock, and the uncertainty of that
-    /// difference, in milliseconds.
-    pub(super) fn clock(&self) -> (i64, i64) {
+    pub(super) fn clock(&self) -> ClockOffset {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-        let way = signed(self.answered_ms.saturating_sub(self.asked_ms));
-        (signed(self.health.clock_ms) - signed(self.asked_ms) - way / 2, way / 2 + 1)
+        let round_trip_ms = signed(self.answered_ms.saturating_sub(self.asked_ms));
+        ClockOffset {
+            ahead_ms: signed(self.health.clock_ms) - signed(self.asked_ms) - round_trip_ms / 2,
+            uncertainty_ms: round_trip_ms / 2 + 1,
+        }
     }
+}
+
+/// The difference between a node's clock and this host's clock.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClockOffset {
+    /// Negative if the node's clock is behind.
+    pub(super) ahead_ms: i64,
+    pub(super) uncertainty_ms: i64,
 }
 
 /// The expiry dates and key permissions of a client's or a node's TLS files.

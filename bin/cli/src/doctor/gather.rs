@@ -13,7 +13,7 @@ use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
-use graven_protocol::space::{DescribeSpace, SpaceUse};
+use graven_protocol::space::DescribeSpace;
 use graven_protocol::stream_retention::DescribeFront;
 use graven_protocol::tables::DescribeTables;
 use graven_protocol::topic_info::DescribeGroups;
@@ -40,30 +40,18 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         ca_expires: health::expires(&config.ca),
         readable_keys: health::readable_keys([config.key.as_path()]),
     };
+
     let mut client = None;
     let earlier = match cluster_status(global, &mut client).await {
         Ok(status) => status,
         Err(Failure::Error(error)) if error.code == ErrorCode::Unauthenticated => {
             let nothing = ClusterStatus { cluster_id: None, leader: None, nodes: Vec::new() };
-            return Ok(ClusterFacts {
-                earlier: nothing.clone(),
-                status: nothing,
-                nodes: [].into(),
-                members: None,
-                front: None,
-                uncompacted: Default::default(),
-                tables: Vec::new(),
-                space: SpaceUse::default(),
-                lacks_rights: false,
-                cursors: Vec::new(),
-                groups: None,
-                client: credentials,
-                refused: Some(error.message),
-                refusals: [].into(),
-            });
+            let facts = ClusterFacts::new(nothing.clone(), nothing, credentials);
+            return Ok(ClusterFacts { refused: Some(error.message), ..facts });
         }
         Err(failure) => return Err(failure),
     };
+
     tokio::time::sleep(LAG_INTERVAL).await;
     let mut status = cluster_status(global, &mut client).await?;
     // If there is no leader, polls for longer than an election takes before reporting the missing
@@ -75,22 +63,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         tokio::time::sleep(LAG_INTERVAL).await;
         status = cluster_status(global, &mut client).await?;
     }
-    let mut facts = ClusterFacts {
-        earlier,
-        status,
-        nodes: [].into(),
-        members: None,
-        front: None,
-        uncompacted: Default::default(),
-        tables: Vec::new(),
-        space: SpaceUse::default(),
-        lacks_rights: false,
-        cursors: Vec::new(),
-        groups: None,
-        client: credentials,
-        refused: None,
-        refusals: [].into(),
-    };
+
+    let mut facts = ClusterFacts::new(earlier, status, credentials);
     let Some(client) = client else { return Ok(facts) };
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
@@ -101,6 +75,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }
+
     let mut asked = JoinSet::new();
     for node in facts.status.nodes.iter().filter(|node| node.reachable) {
         asked.spawn(ask(client.clone(), node.name.clone()));
@@ -109,6 +84,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     for node in facts.status.nodes.iter().filter(|node| !node.reachable) {
         silent.spawn(refusal(client.clone(), node.name.clone()));
     }
+
     while let Some(answer) = asked.join_next().await {
         match answer {
             Ok(Ok((name, node))) => drop(facts.nodes.insert(name, node)),
@@ -148,7 +124,8 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let log = log_of(&config);
     let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
     let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
-    let syncs = measured(&config.data_dir);
+    let syncs = measure_syncs(&config.data_dir);
+
     // If the log could not be read, skip the checks for conditions that forbid the node to start.
     let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
     let files = FileFacts {
@@ -200,9 +177,11 @@ fn log_of(config: &NodeConfig) -> LogIs {
             return LogIs::Unreadable(format!("{error}{cause}"));
         }
     };
+
     if let Some(foreign) = checked.log.as_ref().and_then(|log| foreign(config, &log.identity)) {
         return LogIs::NotOurs(foreign);
     }
+
     // Skip damage to the file `recovering`. That damage prevents the node from starting, so
     // `barred` reports it.
     let flaws = checked.flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Marker));
@@ -237,7 +216,7 @@ fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<Strin
 }
 
 /// Measures some syncs of a small file in `dir`. Returns `None` if the file cannot be written.
-fn measured(dir: &Path) -> Option<SyncHealth> {
+fn measure_syncs(dir: &Path) -> Option<SyncHealth> {
     let path = dir.join(format!(".graven-doctor-{}", std::process::id()));
     let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&path).ok()?;
     let took = sync_times(&mut file);

@@ -188,7 +188,8 @@ impl Found {
     }
 
     fn place(&mut self, name: &str, place: &StorageHealth, growth: Option<Growth>) {
-        let (node, filesystem) = (Some(name), &place.filesystem);
+        let node = Some(name);
+        let filesystem = &place.filesystem;
         match filesystem.as_str() {
             "tmpfs" | "ramfs" => {
                 let what = format!("its data directory is in memory ({filesystem}): a power failure loses all of it");
@@ -202,11 +203,13 @@ impl Found {
             }
             _ => {}
         }
+
         if place.sync == "none" {
             let what = "wal.sync is \"none\": a power failure loses acknowledged records";
             let advice = "remove wal.sync and wal.unsafe_no_sync from its graven.toml, and restart it";
             self.add(Level::Error, "no_sync", node, what, advice);
         }
+
         self.space(name, place, growth);
         self.readable_keys(node, &place.readable_keys);
         if !place.quarantined.is_empty() {
@@ -226,7 +229,9 @@ impl Found {
         if place.total_bytes == 0 {
             return;
         }
-        let (free, node) = (place.free_bytes, Some(name));
+
+        let free = place.free_bytes;
+        let node = Some(name);
         let advice = "enlarge the file system, remove other files from it (never from the data directory), or see `graven space`";
         let left = format!("{} of {} are free", human_size(free), human_size(place.total_bytes));
         if free < place.reserve_bytes {
@@ -234,6 +239,7 @@ impl Found {
             self.add(Level::Error, "disk_space", node, what, advice);
             return;
         }
+
         let hours = growth.filter(|growth| growth.ms >= GROWTH_SEEN_MS && growth.bytes > 0).map(|growth| {
             let hours = u128::from(free) * u128::from(growth.ms) / u128::from(growth.bytes) / 3_600_000;
             u64::try_from(hours).unwrap_or(u64::MAX)
@@ -287,7 +293,7 @@ const SPACE_PART: u64 = 20;
 /// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
 /// Slow syncs cause elections.
 const SLOW_SYNC_US: u64 = 50_000;
-/// With fewer syncs than these, a single slow one would decide the median or the p99.
+/// Minimum sample sizes. With fewer syncs, one slow sync would decide the median or the p99.
 const SYNCS_FOR_MEDIAN: u64 = 3;
 const SYNCS_FOR_P99: u64 = 200;
 /// An open-file limit below this causes a warning. This value is the default of most shells, and is

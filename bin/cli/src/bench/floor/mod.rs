@@ -117,25 +117,28 @@ impl Floor {
         let window = self.in_flight.map_or(window, |calls| u64::from(calls).min(window));
         let begin = Instant::now() + WARM_UP;
         let end = begin + Duration::from_secs(self.seconds);
-        let (done, sent) = (watch::Sender::new(0), Sent::default());
+
+        let done = watch::Sender::new(0);
+        let sent = Sent::default();
         let mut latencies = Latencies::new()?;
         let on_done = |calls: u64, now: Instant| {
             let mut sent = sent.borrow_mut();
             let mut from = *done.borrow();
-            while let Some((last, at)) = sent.front().copied()
+            while let Some(SentWrite { total_calls, at }) = sent.front().copied()
                 && from < calls
             {
-                let to = last.min(calls);
+                let to = total_calls.min(calls);
                 if (begin..end).contains(&now) {
                     latencies.record_n(now - at, to - from);
                 }
-                if last <= calls {
+                if total_calls <= calls {
                     sent.pop_front();
                 }
                 from = to;
             }
             now < end
         };
+
         tokio::select! {
             failed = send(call, window, sender, done.subscribe(), &sent) => Err(failed),
             received = receive(receiver, &done, on_done) => received,
@@ -157,9 +160,15 @@ async fn dial(port: u16, lane: Lane, tls: &TlsIdentity) -> CliResult<RawConnecti
     RawConnection::dial(address, NAME, settings(lane), tls).await.map_err(Failure::internal)
 }
 
-/// The unacknowledged writes to the QUIC stream. Each element holds the total number of appends
-/// sent up to and including that write, and the time of the write.
-type Sent = RefCell<VecDeque<(u64, Instant)>>;
+/// The unacknowledged writes to the QUIC stream.
+type Sent = RefCell<VecDeque<SentWrite>>;
+
+#[derive(Clone, Copy)]
+struct SentWrite {
+    /// The number of appends sent up to and including this write.
+    total_calls: u64,
+    at: Instant,
+}
 
 /// Sends append requests until an error occurs, with at most `window` requests in flight.
 async fn send(
@@ -179,7 +188,7 @@ async fn send(
         };
         let count = room.min(together as u64);
         next += count;
-        sent.borrow_mut().push_back((next, Instant::now()));
+        sent.borrow_mut().push_back(SentWrite { total_calls: next, at: Instant::now() });
         if let Err(error) = sender.send(&mut [calls.slice(..count as usize * call.len())]).await {
             return error;
         }
@@ -201,6 +210,7 @@ async fn receive(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         bytes.extend(chunks.iter().flatten());
+
         // Acknowledgements are cumulative 8-byte counts, so only the last complete count matters.
         let whole = bytes.len() / 8 * 8;
         if let Some(last) = bytes[..whole].last_chunk() {

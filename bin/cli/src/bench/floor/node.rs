@@ -88,32 +88,41 @@ async fn serve(
     let tls = load_identity(&node.dir)?;
     let lane = if node.follower.is_empty() { Lane::Peer } else { Lane::Client };
     let listener = RawListener::bind(settings(lane), &tls).map_err(Failure::internal)?;
+
     let synced = Synced::new(vec![0; 1 + node.follower.len()]);
     let (own, own_end) = mpsc::unbounded_channel();
-    let (mut queues, mut forwarding) = (vec![own], Vec::new());
+    let mut queues = vec![own];
+    let mut forwarding = Vec::new();
     for (at, port) in (1..).zip(&node.follower) {
         let (queue, end) = mpsc::unbounded_channel();
         queues.push(queue);
         forwarding.push(forward(node, *port, &tls, end, &synced, at));
     }
+
     out::print(&format!("{}\n", listener.address().map_err(Failure::internal)?.port()))?;
     let (mut answers, mut calls) = listener.accept().await.map_err(Failure::internal)?;
+
     let take_in = async {
-        let (mut seen, mut received) = (synced.subscribe(), 0);
+        let mut seen = synced.subscribe();
+        let mut received = 0;
         loop {
             // The benchmark ends when the client disconnects.
             let Some(chunks) = calls.receive().await.ok().filter(|chunks| !chunks.is_empty()) else { return };
             let body = Body::from_chunks(chunks);
             received += body.len() as u64;
-            queues.iter().for_each(|queue| drop(queue.send(body.clone())));
+            for queue in &queues {
+                let _ = queue.send(body.clone());
+            }
             // Backpressure: stops reading while the slowest node is too far behind, which keeps the
             // unbounded queues small.
             let slowest = |synced: &Vec<u64>| synced.iter().min().map_or(0, |calls| calls * node.call_bytes as u64);
             let _ = seen.wait_for(|synced| received - slowest(synced) <= BEHIND_BYTES).await;
         }
     };
+
     let answer = async {
-        let (mut seen, mut told) = (synced.subscribe(), 0);
+        let mut seen = synced.subscribe();
+        let mut told = 0;
         loop {
             let Ok(now) = seen.wait_for(|synced| majority(synced) > told).await.map(|synced| majority(&synced)) else {
                 return;
@@ -124,6 +133,7 @@ async fn serve(
             }
         }
     };
+
     tokio::select! {
         () = take_in => Ok(()),
         () = answer => Ok(()),
@@ -151,8 +161,10 @@ async fn forward(
 ) -> CliResult {
     let connection = dial(port, Lane::Peer, tls).await?;
     let (mut sender, receiver) = connection.open().await.map_err(Failure::internal)?;
+
     let send = async {
-        let (mut seen, mut sent) = (synced.subscribe(), 0);
+        let mut seen = synced.subscribe();
+        let mut sent = 0;
         while let Some(body) = queue.recv().await {
             let bytes = body.len() as u64;
             let in_flight = |synced: &Vec<u64>| sent - (synced[at] * node.call_bytes as u64).min(sent);
@@ -164,6 +176,7 @@ async fn forward(
         }
         Ok(())
     };
+
     let done = watch::Sender::new(0);
     let told = receive(receiver, &done, |calls, _| {
         synced.send_modify(|synced| synced[at] = calls);
@@ -200,6 +213,7 @@ async fn write(
                         None => return Err(Failure::internal("the log's thread ended")),
                     },
                 }
+
         if writing.is_none()
             && let Some((frame, calls)) = frames.next()
         {
@@ -228,6 +242,7 @@ impl Frames<'_> {
         if calls == 0 {
             return None;
         }
+
         let all = Body::from_chunks(std::mem::take(&mut self.waiting));
         let border = calls * self.node.call_bytes;
         self.waiting = all.share(border..have).chunks().to_vec();

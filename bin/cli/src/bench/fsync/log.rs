@@ -45,6 +45,7 @@ impl LogTarget {
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
+
         // A log's first segment is not zero-filled like later segments. Fill it now, with a single
         // sync, so that the measurement starts in a zero-filled segment.
         log.begin(super::LARGEST_BATCH)?;
@@ -65,7 +66,8 @@ impl LogTarget {
         let group = builder.finish(GroupHeaderSpec::default());
         // Computes the body's checksum outside the measured time. A real node also knows the
         // checksum before the entry is built.
-        (self.body, self.body_crc) = (group.body().clone(), group.crc());
+        self.body = group.body().clone();
+        self.body_crc = group.crc();
         Ok(())
     }
 

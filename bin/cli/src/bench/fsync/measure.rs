@@ -68,11 +68,18 @@ impl Figures {
         Quartiles::of(self.rates.clone()).spread()
     }
 
-    /// Measures one time slice: writes until the writes have taken `time`, or `most` batches are
+    /// Measures one time slice: writes until the writes have taken `time`, or `max_batches` are
     /// written, but at least once.
-    pub(super) fn slice(&mut self, target: &mut dyn Target, time: Duration, most: u64, stop: &Stop) -> CliResult {
-        let (mut spent, mut done) = (Duration::ZERO, 0_u64);
-        while done == 0 || (spent < time && done < most) {
+    pub(super) fn slice(
+        &mut self,
+        target: &mut dyn Target,
+        time: Duration,
+        max_batches: u64,
+        stop: &Stop,
+    ) -> CliResult {
+        let mut spent = Duration::ZERO;
+        let mut done = 0_u64;
+        while done == 0 || (spent < time && done < max_batches) {
             stop.check()?;
             if !target.ready()? && done > 0 {
                 break;

@@ -141,6 +141,7 @@ impl Session {
         let place = Place::of(&bench.dir);
         let mut warnings = place.warnings();
         warnings.extend(busy());
+
         let mut size = bench.size.next_multiple_of(MIN_SIZE_BYTES);
         if bench.size < MIN_SIZE_BYTES {
             warnings.push(format!("--size is less than {0}: {0} are used", human_size(MIN_SIZE_BYTES)));
@@ -235,7 +236,9 @@ impl Session {
             let mut players = Vec::new();
             for (subject, rows) in subjects.iter_mut().zip(&mut measured) {
                 players.push(Player { target: &mut subject.raw, figures: &mut rows.raw.figures });
-                if let (Some(log), Some(row)) = (&mut subject.log, &mut rows.log) {
+                if let Some(log) = &mut subject.log
+                    && let Some(row) = &mut rows.log
+                {
                     players.push(Player { target: log, figures: &mut row.figures });
                 }
             }
@@ -315,12 +318,14 @@ impl Session {
 
     /// Measures `writers` threads that write and sync at the same time, each to its own file.
     fn together(&self, writers: u32) -> CliResult<Vec<Row>> {
-        let (method, prepared) = (Method::Fdatasync, Prepared::ZeroFill);
+        let method = Method::Fdatasync;
+        let prepared = Prepared::ZeroFill;
         let make = |writer| {
             let dir = self.subdirectory(&format!("writer-{writer}"))?;
             RawFile::make(dir, method, prepared, self.size / u64::from(writers), &self.stop)
         };
         let mut files = (0..writers).filter_map(|writer| make(writer).transpose()).collect::<CliResult<Vec<_>>>()?;
+
         let mut rows = Vec::new();
         for batch_bytes in BATCHES {
             let work = |file: &mut RawFile| {

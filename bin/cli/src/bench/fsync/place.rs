@@ -93,15 +93,15 @@ fn mount_of(mounts: &str, dir: &Path) -> Option<Mount> {
         let Some((left, right)) = line.split_once(" - ") else { continue };
         let left: Vec<&str> = left.split(' ').collect();
         let right: Vec<&str> = right.split(' ').collect();
-        let (&[_, _, number, _, point, own, ..], &[filesystem, device, ..]) = (left.as_slice(), right.as_slice())
-        else {
-            continue;
-        };
+        let &[_, _, number, _, point, own, ..] = left.as_slice() else { continue };
+        let &[filesystem, device, ..] = right.as_slice() else { continue };
+
         let point = PathBuf::from(unescape(point));
         let depth = point.components().count();
         if !dir.starts_with(&point) || best.as_ref().is_some_and(|(known, _)| *known > depth) {
             continue;
         }
+
         let mut options: Vec<&str> = own.split(',').collect();
         for option in right.get(2).unwrap_or(&"").split(',').filter(|option| !option.is_empty()) {
             if !options.contains(&option) {

@@ -201,6 +201,7 @@ impl RawFile {
             #[cfg(not(target_os = "linux"))]
             Method::DirectDsync => return Err(rustix::io::Errno::INVAL.into()),
         };
+
         self.open = Some(match self.method {
             Method::Msync => {
                 if self.prepared == Prepared::Nothing {

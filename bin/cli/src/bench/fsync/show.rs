@@ -70,7 +70,8 @@ pub(super) fn rounded(value: f64, places: f64) -> f64 {
 impl Report {
     /// The log's sync rate divided by that of the raw file.
     fn share(&self, pair: &Pair) -> f64 {
-        let (log, raw) = (pair.log.figures.syncs_per_second(), self.raw[pair.raw_row].figures.syncs_per_second());
+        let log = pair.log.figures.syncs_per_second();
+        let raw = self.raw[pair.raw_row].figures.syncs_per_second();
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
@@ -109,8 +110,10 @@ impl Report {
         for warning in &self.warnings {
             text.push_str(&format!("warning: {warning}\n"));
         }
+
         text.push_str("\nraw, one sync a batch; times in microseconds\n");
         text.push_str(&table(&HEAD, 2.., self.raw.iter().map(Row::cells)));
+
         if !self.wal.is_empty() {
             text.push_str(
                 "\ngraven's log, one frame and one sync a batch, all methods in turns with their raw files\n",
@@ -126,6 +129,7 @@ impl Report {
             let head = [&HEAD[..1], &["WAL.SYNC"], &HEAD[1..], &["RAW SYNCS/S", "SHARE"]].concat();
             text.push_str(&table(&head, 3.., rows));
         }
+
         text.push_str(
             "\ndurations of the syncs: each column covers 1.5 times the time of the previous one, and a darker one is more frequent\n",
         );
@@ -148,10 +152,13 @@ impl Report {
                 (format!("{kind} {} {} {size}", row.method.name(), row.prepared.name()), &row.figures.latencies)
             })
             .collect();
-        let least = rows.iter().map(|(_, latencies)| latencies.histogram().min()).min().unwrap_or(0);
-        let most = rows.iter().map(|(_, latencies)| latencies.histogram().max()).max().unwrap_or(0);
-        let (first, last) = (column_of(least), column_of(most));
+
+        let min_ns = rows.iter().map(|(_, latencies)| latencies.histogram().min()).min().unwrap_or(0);
+        let max_ns = rows.iter().map(|(_, latencies)| latencies.histogram().max()).max().unwrap_or(0);
+        let first = column_of(min_ns);
+        let last = column_of(max_ns);
         let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+
         let mut text = format!("{:width$}  {}\n", "", axis(first, last));
         for (name, latencies) in &rows {
             let mut counts = vec![0; last - first + 1];

@@ -169,7 +169,7 @@ impl Verdict {
 
 impl Durability {
     fn of(place: &Place, syncs_per_second: f64) -> Durability {
-        let has_no_barriers = place.mount_options.split(',').any(|it| matches!(it, "nobarrier" | "barrier=0"));
+        let has_no_barriers = place.mount_options.split(',').any(|option| matches!(option, "nobarrier" | "barrier=0"));
         if place.is_memory() {
             Durability::Memory
         } else if syncs_per_second > TOO_GOOD {

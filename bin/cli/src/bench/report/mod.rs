@@ -93,14 +93,17 @@ impl Report {
         }
         std::fs::create_dir_all(&self.output)
             .map_err(|error| Failure::usage(format!("cannot create {}: {error}", self.output.display())))?;
+
         // Check the machine's load average now, before the benchmarks add their own load.
         let mut warnings = Vec::from_iter(super::fsync::busy());
         for warning in &warnings {
             note(global, format_args!("warning: {warning}"));
         }
+
         let found = context::block_on(global, measure(self, &wanted, &mut warnings, global))?;
         let figures: Vec<Figure> = wanted.iter().map(|row| Figure::of(self, row, &found)).collect();
         let page = page::write(self, &figures, &found, &warnings)?;
+
         let rows = figures.iter().map(|figure| {
             json!({
                 "what": figure.row.what,
@@ -142,12 +145,14 @@ async fn measure(
             commands.push(command);
         }
     }
+
     let rounds = if report.quick { 1 } else { 3 };
     let mut found: BTreeMap<&'static str, Vec<Value>> = BTreeMap::new();
     for round in 0..rounds {
         for (at, command) in commands.iter().enumerate() {
             let command_line = report.command_line(command);
-            let (number, count) = (round * commands.len() + at + 1, rounds * commands.len());
+            let number = round * commands.len() + at + 1;
+            let count = rounds * commands.len();
             note(global, format_args!("{number} of {count}: {command_line}"));
             match run(&command_line, &mut signals).await? {
                 Ok(figures) => found.entry(command).or_default().push(figures),
@@ -159,6 +164,7 @@ async fn measure(
             }
         }
     }
+
     found.retain(|_, runs| runs.len() == rounds);
     Ok(found.into_iter().map(|(command, runs)| (command, super::medians(&runs))).collect())
 }
@@ -171,13 +177,16 @@ async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Result<Valu
     command.args(command_line.split(' ').skip(1)).args(["--json", "--quiet"]).process_group(0);
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(Failure::internal)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
+
     let mut ended = std::pin::pin!(child.wait_with_output());
     let output = tokio::select! {
         output = &mut ended => output.map_err(Failure::internal)?,
         () = signals.recv() => {
             // SIGTERM lets the child remove its files. The child's process id cannot have been
             // reused, because the child has not been reaped yet.
-            let _ = pid.map(|pid| kill_process(pid, Signal::TERM));
+            if let Some(pid) = pid {
+                let _ = kill_process(pid, Signal::TERM);
+            }
             let _ = ended.await;
             return Err(Failure::interrupted());
         }

@@ -21,6 +21,7 @@ pub(super) fn write(report: &Report, figures: &[Figure], found: &Found, warnings
     for figure in figures {
         let _ = writeln!(text, "{}", line(figure));
     }
+
     text.push_str("\nA higher share is always better: it is graven / limit for rates, and limit / graven for times.\n");
     text.push_str("\nThe limits, measured in the same run:\n\n");
     for command in found
@@ -32,9 +33,11 @@ pub(super) fn write(report: &Report, figures: &[Figure], found: &Found, warnings
     if found.contains_key(DISK) {
         let _ = writeln!(text, "- `{}`: see the chart of the disk", report.command_line(DISK));
     }
-    for (file, title) in charts(&report.output, figures, found)? {
+
+    for Chart { file, title } in charts(&report.output, figures, found)? {
         let _ = write!(text, "\n![{title}]({file})\n");
     }
+
     let page = report.output.join("README.md");
     std::fs::write(&page, text).map_err(|error| cannot(&page, &error))?;
     Ok(page)
@@ -79,25 +82,31 @@ fn numbers(found: &serde_json::Value) -> String {
     let rows = found["settings"].as_array();
     let all = rows.map_or(vec![found], |rows| rows.iter().collect());
     let of_row = |row: &serde_json::Value| {
-        let keys = row.as_object().into_iter().flatten();
-        let number = |(key, value): (&String, &serde_json::Value)| {
-            value.as_f64().map(|value| format!("{key} {}", (value * 10.0).round() / 10.0))
-        };
-        keys.filter_map(number).collect::<Vec<_>>().join(", ")
+        let fields = row.as_object().into_iter().flatten();
+        let numbers =
+            fields.filter_map(|(key, value)| Some(format!("{key} {}", (value.as_f64()? * 10.0).round() / 10.0)));
+        numbers.collect::<Vec<_>>().join(", ")
     };
     all.into_iter().map(of_row).collect::<Vec<_>>().join("; ")
 }
 
-/// Draws the charts for which there are results. Returns the file name and the title of each.
-fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'static str, &'static str)>> {
+struct Chart {
+    file: &'static str,
+    title: &'static str,
+}
+
+/// Draws the charts for which there are results.
+fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<Chart>> {
     let mut drawn = Vec::new();
     let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());
     let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.share()?))).collect();
     if !shares.is_empty() {
-        let (file, title) = ("shares.svg", "Share of what QUIC and disk alone would allow");
+        let file = "shares.svg";
+        let title = "Share of what QUIC and disk alone would allow";
         plots::shares(&dir.join(file), title, &shares).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push((file, title));
+        drawn.push(Chart { file, title });
     }
+
     let mut lines: Vec<(&str, [f64; 4])> = Vec::new();
     for figure in figures {
         let command = figure.row.command;
@@ -110,18 +119,21 @@ fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'sta
         }
     }
     if !lines.is_empty() {
-        let (file, title) = ("latencies.svg", "Latencies");
+        let file = "latencies.svg";
+        let title = "Latencies";
         plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push((file, title));
+        drawn.push(Chart { file, title });
     }
+
     let batches = found.get(DISK).and_then(|disk| disk["raw"].as_array()).into_iter().flatten();
     let line = |row: &serde_json::Value| Some((human_size(row["batch_bytes"].as_u64()?), quantiles_ms(row)?));
     let syncs: Vec<_> = batches.filter_map(line).collect();
     if !syncs.is_empty() {
-        let (file, title) = ("disk.svg", "The disk: time to write and sync a batch of each size, with three writers");
+        let file = "disk.svg";
+        let title = "The disk: time to write and sync a batch of each size, with three writers";
         let lines: Vec<_> = syncs.iter().map(|(size, points)| (size.as_str(), *points)).collect();
         plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
-        drawn.push((file, title));
+        drawn.push(Chart { file, title });
     }
     Ok(drawn)
 }

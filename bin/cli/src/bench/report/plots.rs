@@ -30,6 +30,7 @@ pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
         .x_label_area_size(24)
         .y_label_area_size(LABELS)
         .build_cartesian_2d(0.0..longest, (0..STEP * bars.len() as i32).with_key_points(middles))?;
+
     // Reverse the order, so that the bars run from top to bottom like the rows of the report's
     // table.
     let of = |at: i32| bars.iter().rev().nth((at / STEP) as usize);
@@ -55,7 +56,8 @@ pub(super) fn latencies(file: &Path, title: &str, lines: &[(&str, [f64; 4])]) ->
     let root = SVGBackend::new(file, (WIDTH, 420)).into_drawing_area();
     root.fill(&WHITE)?;
     let all = || lines.iter().flat_map(|(_, points)| *points);
-    let (least, most) = (all().fold(f64::MAX, f64::min), all().fold(0.0, f64::max));
+    let min_ms = all().fold(f64::MAX, f64::min);
+    let max_ms = all().fold(0.0, f64::max);
     let mut chart = ChartBuilder::on(&root)
         .caption(title, TITLE)
         .margin(10)
@@ -63,8 +65,9 @@ pub(super) fn latencies(file: &Path, title: &str, lines: &[(&str, [f64; 4])]) ->
         .y_label_area_size(70)
         .build_cartesian_2d(
             (-STEP / 2..STEP * 7 / 2).with_key_points(vec![0, STEP, 2 * STEP, 3 * STEP]),
-            (least / 2.0..most * 2.0).log_scale(),
+            (min_ms / 2.0..max_ms * 2.0).log_scale(),
         )?;
+
     chart
         .configure_mesh()
         .label_style(FONT)
@@ -74,6 +77,7 @@ pub(super) fn latencies(file: &Path, title: &str, lines: &[(&str, [f64; 4])]) ->
         })
         .y_label_formatter(&|ms| format!("{ms} ms"))
         .draw()?;
+
     for (number, (what, points)) in lines.iter().enumerate() {
         let colour = Palette99::pick(number).to_rgba();
         let points = (0..).step_by(STEP as usize).zip(points.iter().copied());

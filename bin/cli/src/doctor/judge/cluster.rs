@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use graven_net::client::{MemberRole, NodeState, NodeStatus};
+use graven_net::client::{CursorInfo, MemberRole, NodeState, NodeStatus};
 use graven_protocol::stream_retention::LogFront;
+use graven_protocol::topic_info::GroupInfo;
 
-use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::facts::{ClockOffset, ClusterFacts, NodeFacts};
 use super::node::judge_node;
 use super::{Found, Level};
 use crate::out::human_size;
@@ -28,6 +29,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     if cluster.status.leader.is_none() && !is_turned_away {
         no_leader(&cluster.status.nodes, found);
     }
+
     members(cluster, found);
     super::network::judge(cluster, found);
     for node in &cluster.status.nodes {
@@ -52,9 +54,24 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
             None => {}
         }
     }
+
     clocks(cluster, found);
     differences(cluster, found);
     peers(cluster, found);
+    missing_archive_files(cluster, found);
+    archive(cluster, found);
+    bucket(cluster, found);
+    if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
+        let advice = "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
+        found.add(Level::Warning, "long_transaction", None, what, advice);
+    }
+    if let Some(front) = &cluster.front {
+        log_front(front, found);
+    }
+    consumers(cluster, found);
+}
+
+fn missing_archive_files(cluster: &ClusterFacts, found: &mut Found) {
     let is_whole_nowhere = cluster.status.nodes.iter().all(|node| crate::status::lacks_archive(node).is_some());
     let level = if is_whole_nowhere { Level::Error } else { Level::Warning };
     for node in &cluster.status.nodes {
@@ -65,22 +82,21 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
-    archive(cluster, found);
-    bucket(cluster, found);
-    if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
-        let advice = "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
-        found.add(Level::Warning, "long_transaction", None, what, advice);
-    }
-    if let Some(front) = &cluster.front {
-        log_front(front, found);
-    }
+}
+
+/// Reports stalled consumers and full work queues.
+fn consumers(cluster: &ClusterFacts, found: &mut Found) {
     if let Some(groups) = &cluster.groups {
-        groups.iter().filter(|it| it.stalled_ms >= STALLED_MS).for_each(|it| group_stalled(it, found));
+        for group in groups.iter().filter(|group| group.stalled_ms >= STALLED_MS) {
+            group_stalled(group, found);
+        }
     } else {
-        let stalled = cluster.cursors.iter().filter(|it| it.still_ms.min(it.lag_ms) >= STALLED_MS);
-        stalled.for_each(|it| cursor_stalled(it, found));
+        for cursor in cluster.cursors.iter().filter(|cursor| cursor.still_ms.min(cursor.lag_ms) >= STALLED_MS) {
+            cursor_stalled(cursor, found);
+        }
     }
-    for graven_net::client::CursorInfo { name, stream, .. } in cluster.cursors.iter().filter(|it| it.full) {
+
+    for CursorInfo { name, stream, .. } in cluster.cursors.iter().filter(|cursor| cursor.full) {
         let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
         let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
         found.add(Level::Warning, "queue_full", None, what, advice);
@@ -99,6 +115,7 @@ fn bucket(cluster: &ClusterFacts, found: &mut Found) {
         let what = format!("the nodes' buckets differ: {}", nodes.map(has).collect::<Vec<_>>().join(", "));
         found.add(Level::Warning, "bucket_differs", None, what, "give all of them the same [bucket]");
     }
+
     let Some(uploads) = crate::bucket::Uploads::of(&cluster.status) else { return };
     let advice = "appends go on; see \"Trouble\" in docs/bucket.md";
     if let Some(problem) = &uploads.problem {
@@ -128,6 +145,7 @@ fn archive(cluster: &ClusterFacts, found: &mut Found) {
             "trim the log or its streams, or raise wal.segment_bytes to 64M",
         );
     }
+
     if let (count @ 1.., names) = &cluster.uncompacted {
         let more = if *count > names.len() as u64 { ", .." } else { "" };
         let what = format!(
@@ -147,8 +165,8 @@ fn archive(cluster: &ClusterFacts, found: &mut Found) {
 /// A cursor is stalled if it has not moved for this long although records have been waiting.
 const STALLED_MS: u64 = 600_000;
 
-fn group_stalled(group: &graven_protocol::topic_info::GroupInfo, found: &mut Found) {
-    let graven_protocol::topic_info::GroupInfo { name, topic, lag, stalled_ms, uncommitted, .. } = group;
+fn group_stalled(group: &GroupInfo, found: &mut Found) {
+    let GroupInfo { name, topic, lag, stalled_ms, uncommitted, .. } = group;
     let mut what = format!(
         "the cursor {name} of {topic:?} has not moved for {} min in a partition with records, and lags by {lag} in all",
         stalled_ms / 60_000
@@ -160,8 +178,8 @@ fn group_stalled(group: &graven_protocol::topic_info::GroupInfo, found: &mut Fou
     found.add(Level::Warning, "cursor_stalled", None, what, advice);
 }
 
-fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
-    let graven_net::client::CursorInfo { name, stream, offset, lag, still_ms, .. } = cursor;
+fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
+    let CursorInfo { name, stream, offset, lag, still_ms, .. } = cursor;
     let what = format!(
         "the cursor {name} of {stream:?} has been at record {offset} for {} min, and {lag} records wait",
         still_ms / 60_000
@@ -182,7 +200,8 @@ fn log_front(front: &LogFront, found: &mut Found) {
         seconds @ ..172_800 => format!("{} h", seconds / 3600),
         seconds => format!("{} days", seconds / 86_400),
     };
-    let (log, kept) = (human_size(*log_bytes), human_size(*stream_bytes));
+    let log = human_size(*log_bytes);
+    let kept = human_size(*stream_bytes);
     let what = format!(
         "the log is kept from offset {offset} on for a record {of} that is {age} old; the log has {log}, of which streams keep {kept}"
     );
@@ -217,7 +236,8 @@ fn is_crowded(node: &NodeStatus) -> bool {
 }
 
 fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
-    let (all, up) = (nodes.len(), nodes.iter().filter(|node| node.reachable).count());
+    let all = nodes.len();
+    let up = nodes.iter().filter(|node| node.reachable).count();
     let peers = nodes.iter().filter_map(|node| Some((&node.name, text_of(node, UNREACHABLE_PEERS)?)));
     let peers: String = peers.map(|(name, peers)| format!("; {name} does not reach {peers}")).collect();
     let advice = match up {
@@ -302,6 +322,7 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         found.add(Level::Error, "unreachable", name, what, advice);
         return;
     }
+
     match node.state {
         Some(NodeState::Damaged) => {
             let what = "its log is damaged, and no peer has had the missing entries so far";
@@ -321,15 +342,18 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
         }
         Some(NodeState::Ok) | None => {}
     }
+
     if let Some(trouble) = &node.trouble {
         found.add(Level::Error, "disowned", name, trouble.clone(), "stop the process that runs on a copy of the data");
     }
+
     let renew = format!("make a new one with `graven certs node {} --address HOST --dir DIR`", node.name);
     if let Some(problem) = text_of(node, CERTIFICATE_PROBLEM) {
         found.add(Level::Warning, "certificate", name, problem, super::COPY_CERTIFICATE);
     }
     let certificate = format!("the certificate of {}", node.name);
     found.certificate(name, &certificate, node.certificate_expires.as_deref(), super::NEAR_DAYS, now_ms, &renew);
+
     lag(cluster, node, found);
     if let Some(how) = node.behind.as_ref().and_then(describe_lag) {
         let advice = "make its disk and network as fast as those of the other nodes, append more slowly, or keep more of the log ([retention]) if the node is often down for long";
@@ -341,7 +365,8 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
 /// Under load every follower is briefly behind, so a single report would not show real lag.
 fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Found) {
     let committed = cluster.earlier.nodes.iter().filter_map(|node| node.commit_index).max();
-    let (Some(committed), Some(durable)) = (committed, node.durable_index) else { return };
+    let Some(committed) = committed else { return };
+    let Some(durable) = node.durable_index else { return };
     if durable < committed {
         let seconds = super::super::LAG_INTERVAL.as_secs_f32();
         let what = format!("it lacks {} entries that were committed {seconds} s ago", committed - durable);
@@ -358,6 +383,7 @@ fn members(cluster: &ClusterFacts, found: &mut Found) {
         found.add(Level::Note, "changing", None, "a change of voters is in progress", advice);
         return;
     }
+
     let voters = members.members.iter().filter(|member| member.role == MemberRole::Voter).count();
     if voters < VOTERS_MIN {
         let what = format!("the cluster has {voters} voters: the loss of one node stops it");
@@ -371,22 +397,24 @@ fn members(cluster: &ClusterFacts, found: &mut Found) {
 }
 
 fn clocks(cluster: &ClusterFacts, found: &mut Found) {
-    let clocks: Vec<(&String, (i64, i64))> = cluster.nodes.iter().map(|(name, node)| (name, node.clock())).collect();
-    let is_off = |(_, (by, error)): &&(&String, (i64, i64))| by.abs() - error >= CLOCK_WARNING_MS;
-    let offsets = || clocks.iter().map(|(_, (by, _))| *by);
-    let (low, high) = (offsets().min().unwrap_or(0), offsets().max().unwrap_or(0));
+    let clocks: Vec<(&String, ClockOffset)> = cluster.nodes.iter().map(|(name, node)| (name, node.clock())).collect();
+    let is_off = |clock: &ClockOffset| clock.ahead_ms.abs() - clock.uncertainty_ms >= CLOCK_WARNING_MS;
+    let offsets = || clocks.iter().map(|(_, clock)| clock.ahead_ms);
+    let low = offsets().min().unwrap_or(0);
+    let high = offsets().max().unwrap_or(0);
     let level = |by: i64| if by.abs() >= CLOCK_ERROR_MS { Level::Error } else { Level::Warning };
     let advice = "set up time synchronisation (chrony, systemd-timesyncd): certificates and the timestamps of records depend on it";
+
     // If the nodes' clocks agree with each other but not with this host's clock, then this host's
     // clock is wrong.
-    if clocks.len() > 1 && clocks.iter().filter(is_off).count() == clocks.len() && high - low < CLOCK_WARNING_MS {
+    if clocks.len() > 1 && clocks.iter().all(|(_, clock)| is_off(clock)) && high - low < CLOCK_WARNING_MS {
         let what = format!("this host's clock is {} the nodes' clocks", apart(-low));
         found.add(Level::Warning, "clock", None, what, advice);
         return;
     }
-    for (name, (by, _)) in clocks.iter().filter(is_off) {
-        let what = format!("its clock is {} this host's", apart(*by));
-        found.add(level(*by), "clock", Some(name), what, advice);
+    for (name, clock) in clocks.iter().filter(|(_, clock)| is_off(clock)) {
+        let what = format!("its clock is {} this host's", apart(clock.ahead_ms));
+        found.add(level(clock.ahead_ms), "clock", Some(name), what, advice);
     }
 }
 
@@ -404,6 +432,7 @@ fn differences(cluster: &ClusterFacts, found: &mut Found) {
         let advice = "complete the upgrade: one node after another, the leader last";
         found.add(Level::Warning, "versions", None, what, advice);
     }
+
     let known = |node: &NodeFacts| node.health.feature_level_known;
     let highest = cluster.nodes.values().map(known).max().unwrap_or(0);
     let in_force = cluster.nodes.values().map(|node| node.health.feature_level).max().unwrap_or(0);

@@ -61,9 +61,33 @@ pub(super) fn judge_node(status: &NodeStatus, node: &NodeFacts, found: &mut Foun
 }
 
 pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
-    let (name, node) = (files.name.as_str(), Some(files.name.as_str()));
+    let name = files.name.as_str();
+    let node = Some(name);
+    judge_log(files, found);
+
+    found.place(name, &files.place, None);
+    if let Some(syncs) = &files.syncs {
+        found.syncs(name, syncs);
+    }
+
+    let renew = format!("make a new one with `graven certs node {name} --address HOST --dir DIR`");
+    match &files.certificate {
+        CertificateIs::Usable => {}
+        CertificateIs::Incomplete(what) => {
+            found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
+        }
+        CertificateIs::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
+    }
+    found.credentials(node, name, &files.credentials, now_ms, &renew);
+    found.open_files(name, files.open_files);
+}
+
+/// Reports the state of the node's log, and any reason why the node must not start.
+fn judge_log(files: &FileFacts, found: &mut Found) {
+    let node = Some(files.name.as_str());
     let start =
         format!("`graven start --config {}` prints the commands that put a new node in its place", files.config);
+
     match &files.barred {
         Some(Barred::Diverged(why)) => {
             let advice = format!(
@@ -78,6 +102,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
         }
         None => {}
     }
+
     match &files.log {
         LogIs::Running => {}
         // Do not advise starting the node, because an earlier finding says that the node must not
@@ -113,20 +138,6 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
             found.add(Level::Error, "unreadable", node, format!("{}: {what}", files.data_dir), advice);
         }
     }
-    found.place(name, &files.place, None);
-    if let Some(syncs) = &files.syncs {
-        found.syncs(name, syncs);
-    }
-    let renew = format!("make a new one with `graven certs node {name} --address HOST --dir DIR`");
-    match &files.certificate {
-        CertificateIs::Usable => {}
-        CertificateIs::Incomplete(what) => {
-            found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
-        }
-        CertificateIs::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
-    }
-    found.credentials(node, name, &files.credentials, now_ms, &renew);
-    found.open_files(name, files.open_files);
 }
 
 fn number(status: &NodeStatus, field: &str) -> Option<u64> {

@@ -1,4 +1,4 @@
-//! Findings from the nodes' accounts of disk space.
+//! Findings about the disk space that the nodes report.
 
 use super::{Found, Level};
 use crate::doctor::facts::ClusterFacts;

@@ -4,8 +4,8 @@ use graven_protocol::tables::TableUsage;
 
 use super::{Found, Level};
 
-/// Warns from three quarters on, where callers beyond their share are refused. A table that evicts
-/// idle rows is full in normal use.
+/// Warns of a table that is three quarters full, because it then refuses callers that exceed their
+/// share. Skips tables that evict idle rows, which are full in normal use.
 pub(super) fn judge(tables: &[TableUsage], found: &mut Found) {
     for TableUsage { name, used, limit, evicts } in tables {
         if *evicts || *used < limit / 4 * 3 {
