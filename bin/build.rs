@@ -14,14 +14,16 @@ fn main() {
     else {
         return;
     };
+
     let reflog = git.join("logs/HEAD");
     // Find a git file for cargo to watch. It must not change with commits, which would cause
     // rebuilds. It disappears if the sources leave the checkout, and cargo then reruns this script.
     let Some(lasting) =
-        ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|it| it.exists())
+        ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|file| file.exists())
     else {
         return;
     };
+
     if reflog.exists() {
         println!("cargo::rerun-if-changed={}", lasting.display());
         println!("cargo::rustc-env=GRAVEN_REFLOG={}", reflog.display());

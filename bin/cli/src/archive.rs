@@ -43,7 +43,8 @@ impl Archive {
             // Best effort: a lagging node still serves the records from its old files.
             let _ = tokio::time::timeout(FOLLOWERS_WAIT, until_in_use(&client, step)).await;
             let value = json!({"front": front, "bytes": bytes, "raw_bytes": raw_bytes});
-            let (raw, packed) = (human_size(raw_bytes), human_size(bytes));
+            let raw = human_size(raw_bytes);
+            let packed = human_size(bytes);
             out::print_done(
                 global,
                 &value,
@@ -54,24 +55,28 @@ impl Archive {
 }
 
 async fn archive_now(client: &Client, global: &Global) -> CliResult<ArchiveProgress> {
-    let (mut last, mut moved) = (client.run(&ArchiveNow(None)).await?, Instant::now());
-    let (first, mut told) = (last.front, None);
+    let mut last = client.run(&ArchiveNow(None)).await?;
+    let mut last_progress = Instant::now();
+    let first = last.front;
+    let mut noted = None;
     let bar = Progress::new(global, last.goal.until.saturating_sub(first), "{bar:30} {percent} % {msg} {elapsed}");
+
     while !last.is_done {
-        if let Some(what) = last.waits_for.as_ref().filter(|what| told.as_ref() != Some(*what)) {
+        if let Some(what) = last.waits_for.as_ref().filter(|what| noted.as_ref() != Some(*what)) {
             note(global, format_args!("waiting for {what}"));
-            told = Some(what.clone());
+            noted = Some(what.clone());
         }
-        if moved.elapsed() >= global.timeout {
+        if last_progress.elapsed() >= global.timeout {
             let what = last.waits_for.as_deref().unwrap_or("a majority to store its files; see `graven doctor`");
             let message = format!("the archive stands at offset {}, and waits for {what}", last.front);
             return Err(Failure::new(ErrorCode::Timeout, message));
         }
+
         let next = client.run(&ArchiveNow(Some(last.goal))).await?;
         // Attempts that fail again and again are work, but no progress.
         let is_working = next.work != last.work && next.waits_for.is_none();
         if is_working || (next.front, next.step) != (last.front, last.step) {
-            moved = Instant::now();
+            last_progress = Instant::now();
         }
         bar.show(
             next.front.saturating_sub(first),
@@ -100,7 +105,8 @@ pub(crate) fn numbers(node: &NodeStatus) -> Option<[u64; 5]> {
 pub(crate) fn describe(leader: &NodeStatus) -> Option<String> {
     let [bytes, raw_bytes, front, ..] = numbers(leader).filter(|[bytes, ..]| *bytes > 0)?;
     let is_compacting = leader.more.get("compacting") == Some(&Some(NodeValue::Flag(true)));
-    let (raw, packed, more) =
-        (human_size(raw_bytes), human_size(bytes), if is_compacting { "; compacting" } else { "" });
+    let raw = human_size(raw_bytes);
+    let packed = human_size(bytes);
+    let more = if is_compacting { "; compacting" } else { "" };
     Some(format!("archive up to offset {front}: {raw} of records in {packed}{more}"))
 }

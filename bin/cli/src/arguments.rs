@@ -20,14 +20,16 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
         Ok(cli) => return Ok(cli),
         Err(refused) => refused,
     };
+
     use ErrorKind::{InvalidValue, MissingRequiredArgument, UnknownArgument};
     if !matches!(refused.kind(), InvalidValue | MissingRequiredArgument | UnknownArgument) {
         return Err(refused);
     }
+
     let mut forms = vec![Escape::BeginsCommand];
     // `--` usually precedes a program to run. In `key put KEY -- VALUE` it only ends the options,
     // so that interpretation is tried too.
-    forms.extend(arguments.iter().any(|it| it == "--").then_some(Escape::EndsOptions));
+    forms.extend(arguments.iter().any(|argument| argument == "--").then_some(Escape::EndsOptions));
     for escape in forms {
         match with_dashes(arguments, escape) {
             Ok(Some(cli)) => return Ok(cli),
@@ -52,8 +54,10 @@ enum Escape {
 fn with_dashes(arguments: &[OsString], escape: Escape) -> Result<Option<Cli>, clap::Error> {
     let command = allow_dashes(Cli::command(), escape);
     let mut matches = command.clone().try_get_matches_from(arguments)?;
-    let options: Vec<&OsString> = arguments.iter().take_while(|it| *it != "--").collect();
-    let (mut command, mut level) = (&command, &matches);
+
+    let options: Vec<&OsString> = arguments.iter().take_while(|argument| *argument != "--").collect();
+    let mut command = &command;
+    let mut level = &matches;
     let mut has_dash = false;
     loop {
         for arg in command.get_arguments().filter(|arg| takes_value(arg)) {
@@ -68,14 +72,13 @@ fn with_dashes(arguments: &[OsString], escape: Escape) -> Result<Option<Cli>, cl
                 return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
             }
         }
-        match level.subcommand() {
-            Some((name, next)) => match command.find_subcommand(name) {
-                Some(found) => (command, level) = (found, next),
-                None => return Ok(None),
-            },
-            None => break,
-        }
+
+        let Some((name, next)) = level.subcommand() else { break };
+        let Some(found) = command.find_subcommand(name) else { return Ok(None) };
+        command = found;
+        level = next;
     }
+
     if !has_dash {
         return Ok(None);
     }
@@ -93,6 +96,7 @@ fn allow_dashes(command: Command, escape: Escape) -> Command {
         if arg.is_positional() && needs_program && escape == Escape::EndsOptions {
             arg = arg.required(true);
         }
+
         // File names may not begin with a dash: the user can write ./-name instead.
         let is_file =
             arg.is_positional() && arg.get_value_parser().type_id() == std::any::TypeId::of::<std::path::PathBuf>();

@@ -38,7 +38,8 @@ pub(crate) fn exact_time(ms: u64) -> String {
 impl Audit {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         context::with_client(global, async |client| {
-            let (mut out, mut after) = (Out::stdout()?, 0);
+            let mut out = Out::stdout()?;
+            let mut after = 0;
             loop {
                 let events = client.run(&ReadAudit(after)).await?;
                 let Some(last) = events.last() else { return out.flush() };
@@ -60,6 +61,7 @@ fn print(out: &mut Out, event: &AuditEvent, global: &Global) -> CliResult {
             "credential": credential, "fingerprint": fingerprint, "address": address,
         }));
     }
+
     let with = fingerprint.as_ref().map(|hex| format!(" with {credential} {hex:.16}")).unwrap_or_default();
     let from = address.as_ref().map(|address| format!(" from {address}")).unwrap_or_default();
     out.line(&out::printable(&format!("{time}  {what:<9}  {target}, by {by}{with}{from}")).replace('\n', "\\n"))

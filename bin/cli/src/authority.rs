@@ -72,6 +72,7 @@ impl Replace {
                 self.dir.display()
             )));
         }
+
         let conflict = |message: &str| Err(Failure::new(ErrorCode::Conflict, message));
         match Replacement::of(&self.ca()) {
             Replacement::Retired if self.retire => self.finish_retiring(global, &[], &[]),
@@ -105,7 +106,9 @@ impl Replace {
                 sync(&staging).and_then(|()| fs::rename(&staging, self.second())).and_then(|()| sync(&self.ca())),
             )?;
         }
-        let (ca, dir) = (self.publish()?, quoted(&self.dir));
+
+        let ca = self.publish()?;
+        let dir = quoted(&self.dir);
         let next = format!(
             "1. Copy {ca} over the ca.crt of every node and of every client, also those of HTTP and Kafka.\n\
              2. Restart the HTTP and Kafka clients: most read ca.crt only at their start.\n\
@@ -120,11 +123,13 @@ impl Replace {
     }
 
     async fn switch(&self, global: &Global) -> CliResult {
-        let (second, members) = (load(&self.second())?, self.connect(global).await?.members().await?.members);
+        let second = load(&self.second())?;
+        let members = self.connect(global).await?.members().await?.members;
         let both = Authority::load(self.ca()).map_err(Failure::usage)?;
         let probed = self.probe(&members, &second, both.trusted_pem()).await?;
         if !probed.refused.is_empty() {
-            let (names, ca) = (probed.refused.join(", "), quoted(&self.dir.join(AUTHORITY_CERTIFICATE)));
+            let names = probed.refused.join(", ");
+            let ca = quoted(&self.dir.join(AUTHORITY_CERTIFICATE));
             let message =
                 format!("these members do not trust the second authority yet: {names}; copy {ca} over their ca.crt");
             return Err(Failure::new(ErrorCode::Conflict, message).with("members", probed.refused));
@@ -132,8 +137,10 @@ impl Replace {
         for name in &probed.silent {
             out::note(global, format_args!("{name} does not answer; it needs the new ca.crt before it starts again"));
         }
+
         self.mark(Replacement::SWITCHED)?;
         self.reissue_own()?;
+
         let dir = quoted(&self.dir);
         let renew = |member: &MemberEntry| {
             let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
@@ -159,7 +166,8 @@ impl Replace {
     async fn retire(&self, global: &Global) -> CliResult {
         let review = async {
             let client = self.connect(global).await?;
-            let (members, tokens) = (client.members().await?.members, client.tokens().await?);
+            let members = client.members().await?.members;
+            let tokens = client.tokens().await?;
             let users = if self.force { Vec::new() } else { self.users_of_first(&client, &members).await? };
             Ok::<_, Failure>((members, tokens, users))
         };
@@ -170,6 +178,7 @@ impl Replace {
             }
             review => review?,
         };
+
         if !users.is_empty() {
             let message = format!(
                 "the first authority is in use: {}; give each node and client a new certificate, and each address the new \
@@ -179,6 +188,7 @@ impl Replace {
             );
             return Err(Failure::new(ErrorCode::Conflict, message).with("users", users));
         }
+
         self.mark(Replacement::RETIRED)?;
         let members: Vec<String> =
             members.iter().map(|member| format!("{} at {}", member.name, member.peer_address)).collect();
@@ -202,21 +212,25 @@ impl Replace {
     /// Replaces the old CA's files with the new CA's. The old certificate is kept in `retired.crt`,
     /// to verify old receipts.
     fn finish_retiring(&self, global: &Global, members: &[String], tokens: &[String]) -> CliResult {
-        let (ca, second) = (self.ca(), self.second());
-        let moved = || -> io::Result<()> {
-            let (first, retired) = (fs::read_to_string(ca.join(AUTHORITY_CERTIFICATE))?, ca.join("retired.crt"));
+        let ca = self.ca();
+        let second = self.second();
+        let move_files = || -> io::Result<()> {
+            let first = fs::read_to_string(ca.join(AUTHORITY_CERTIFICATE))?;
+            let retired = ca.join("retired.crt");
             let earlier = if retired.exists() { fs::read_to_string(&retired)? } else { String::new() };
             if !earlier.contains(&first) && first != fs::read_to_string(second.join(AUTHORITY_CERTIFICATE))? {
                 replace_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
             }
-            [AUTHORITY_KEY, AUTHORITY_CERTIFICATE]
-                .into_iter()
-                .try_for_each(|file| replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600))
+            for file in [AUTHORITY_KEY, AUTHORITY_CERTIFICATE] {
+                replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600)?;
+            }
+            Ok(())
         };
-        written(&ca, moved())?;
+        written(&ca, move_files())?;
         self.reissue_own()?;
         let published = self.publish()?;
         self.remove_second()?;
+
         let list = |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
         let next = format!(
             "1. Copy {published} over the ca.crt of every node and client. A node then closes all connections that rest on the first.\n   \
@@ -235,11 +249,13 @@ impl Replace {
     }
 
     async fn cancel(&self, global: &Global) -> CliResult {
-        let (first, switched) = (load(&self.ca())?, self.second().join(Replacement::SWITCHED));
+        let first = load(&self.ca())?;
+        let switched = self.second().join(Replacement::SWITCHED);
         if switched.exists() {
             written(&switched, fs::remove_file(&switched).and_then(|()| sync(&self.second())))?;
             self.reissue_own()?;
         }
+
         // A node that already has a certificate from the new CA would become unreachable once that
         // CA is removed.
         let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -265,6 +281,7 @@ impl Replace {
                 &next,
             );
         }
+
         self.remove_second()?;
         let next = format!(
             "1. Copy {} over the ca.crt of every node and client. Clients with certificates of the second need new ones.\n",
@@ -289,6 +306,7 @@ impl Replace {
             .and_then(|issued| issued.save(&certificate, &key))
             .map_err(Failure::usage)?;
         written(&ca, fs::write(&ca, trusted))?;
+
         let deadline = Instant::now() + RELOAD_WAIT;
         let handshake = async |member: &MemberEntry| loop {
             let endpoints = BTreeMap::from([(member.name.clone(), member.address.clone())]);
@@ -305,6 +323,7 @@ impl Replace {
                 Err(error) => return Some(error.code()),
             }
         };
+
         let mut probed = Probed::default();
         for (member, error) in members.iter().zip(join_all(members.iter().map(handshake)).await) {
             match error {
@@ -313,6 +332,7 @@ impl Replace {
                 Some(_) => probed.silent.push(member.name.clone()),
             }
         }
+
         written(&dir, fs::remove_dir_all(&dir))?;
         Ok(probed)
     }
@@ -320,8 +340,8 @@ impl Replace {
     /// Writes the trusted authorities into the cluster directory's `ca.crt`, and returns that
     /// file's name.
     fn publish(&self) -> CliResult<String> {
-        let (file, authority) =
-            (self.dir.join(AUTHORITY_CERTIFICATE), Authority::load(self.ca()).map_err(Failure::usage)?);
+        let file = self.dir.join(AUTHORITY_CERTIFICATE);
+        let authority = Authority::load(self.ca()).map_err(Failure::usage)?;
         written(&file, replace_file(&file, authority.trusted_pem().as_bytes(), 0o644))?;
         Ok(quoted(&file))
     }
@@ -329,7 +349,8 @@ impl Replace {
     /// Reissues the cluster directory's admin certificate from the CA that currently signs new
     /// certificates.
     fn reissue_own(&self) -> CliResult {
-        let (certificate, key) = (self.dir.join("client.crt"), self.dir.join("client.key"));
+        let certificate = self.dir.join("client.crt");
+        let key = self.dir.join("client.key");
         let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
         if !tls::check([&certificate]).is_ok_and(|reports| reports.iter().any(is_admin)) {
             return Ok(());
@@ -370,7 +391,7 @@ fn load(dir: &Path) -> CliResult<Authority> {
 /// Whether the authority in `dir` has signed the certificate in `file`.
 fn is_signed(file: &Path, dir: &Path) -> bool {
     tls::check([file, &dir.join(AUTHORITY_CERTIFICATE)])
-        .is_ok_and(|reports| reports.iter().all(|it| !matches!(it.chain, Some(Err(_)))))
+        .is_ok_and(|reports| reports.iter().all(|report| !matches!(report.chain, Some(Err(_)))))
 }
 
 fn sync(dir: &Path) -> io::Result<()> {

@@ -60,6 +60,7 @@ impl Backup {
             trial::run(&backup, replayed, global)?;
             return print_summary(&self.dir, &manifest, "is complete and undamaged", global);
         }
+
         // With --update, lock the backup directory before reading it, and hold the lock until the
         // command ends.
         let _lock = if self.update { Some(backup::lock(&self.dir).map_err(failure)?) } else { None };
@@ -75,6 +76,7 @@ impl Backup {
                 }
             }
         })?;
+
         if self.is_for_stdout() {
             note(global, format_args!("the backup is complete: {}", contents(&manifest)));
         } else {
@@ -98,7 +100,7 @@ pub(crate) fn verified(dir: &Path, global: &Global) -> CliResult<(backup::Backup
 /// Maximum number of attempts to copy the log. For example, a trim may delete entries that are not
 /// copied yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
-/// A dial of the leader and a commit at a round trip of 600 ms.
+/// Long enough to dial the leader and commit an entry, at round trips of 600 ms.
 const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, global: &Global) -> CliResult<Manifest> {
@@ -109,6 +111,7 @@ async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, globa
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
     }
+
     // A backup to stdout is never retried, because written output cannot be taken back.
     let codes: &[ErrorCode] = if args.is_for_stdout() { &[] } else { &[ErrorCode::Trimmed] };
     retrying(codes, global, async || copy(&client, args, global).await).await
@@ -169,8 +172,8 @@ fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path
 /// blocked. Works by repeatedly requesting archive data, because each request pins the node's files
 /// for a few seconds.
 async fn hold_log(client: Client, node: Option<String>) {
-    let (nodes, nothing) =
-        (node.map_or_else(|| client.nodes(), |node| vec![node]), ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 });
+    let nodes = node.map_or_else(|| client.nodes(), |node| vec![node]);
+    let nothing = ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 };
     for _ in 0..HOLD_RENEWALS {
         tokio::time::sleep(HOLD_EVERY).await;
         // Best effort: a node may be down, or too old to have an archive.
@@ -195,13 +198,15 @@ async fn update(
     global: &Global,
 ) -> CliResult<Manifest> {
     let mut stream = client.backup(args.node.as_deref()).await?;
-    let (has, now) = (old.manifest().cluster_id, stream.head().cluster);
-    if has != now {
+    let backup_cluster = old.manifest().cluster_id;
+    let live_cluster = stream.head().cluster;
+    if backup_cluster != live_cluster {
         return Err(Failure::usage(format!(
-            "{} is a backup of cluster {has:032x}, this is {now:032x}",
+            "{} is a backup of cluster {backup_cluster:032x}, this is {live_cluster:032x}",
             quoted(&args.dir)
         )));
     }
+
     let mut writer = Writer::update(old, replayed, FILE_BYTES).map_err(failure)?;
     let at = *writer.at();
     let has_moved_on = stream.head().first > at.index + 1;
@@ -213,6 +218,7 @@ async fn update(
     if earlier.is_none() {
         stream.skip_to(at.index + 1, at.chain)?;
     }
+
     let manifest = complete(client, args, stream, writer, global).await?;
     if let Some(earlier) = earlier {
         let moved = format!("the earlier backup is now in {}", quoted(&earlier));
@@ -230,14 +236,15 @@ async fn complete(
     mut writer: Writer,
     global: &Global,
 ) -> CliResult<Manifest> {
-    let (node, mut has_state) = (args.node.as_deref(), false);
+    let node = args.node.as_deref();
+    let mut has_state = false;
     for _ in 0..ROUNDS {
-        fill(&mut stream, &mut writer, global).await?;
-        let has_archive = archive(client, node, stream.source(), &mut writer, global).await?;
-        if has_archive && bodies(client, node, &mut writer, global).await? {
+        copy_entries(&mut stream, &mut writer, global).await?;
+        let has_archive = copy_archive(client, node, stream.source(), &mut writer, global).await?;
+        if has_archive && copy_snapshots(client, node, &mut writer, global).await? {
             if !has_state {
                 let codes = [ErrorCode::Unavailable, ErrorCode::Damaged];
-                retrying(&codes, global, async || newest_state(client, node, &mut writer, global).await).await?;
+                retrying(&codes, global, async || copy_newest_state(client, node, &mut writer, global).await).await?;
                 has_state = true;
             }
             // A state machine snapshot that was saved during the copy may be ahead of the copied
@@ -248,10 +255,12 @@ async fn complete(
                 return writer.finish(head.last, head.first_offset, head.next_offset).map_err(failure);
             }
         }
+
         // A snapshot or an archive file was replaced during the copy. Extends the log stream, so
         // that the next round of copying learns of the replacement.
         stream.extend().await?;
     }
+
     if let Some(file) = writer.wanted_archive().map_err(failure)?.first() {
         let message = format!(
             "no node that answers has {} intact; see `graven doctor`, or `graven bucket verify`",
@@ -264,11 +273,14 @@ async fn complete(
 }
 
 /// Writes the remaining log entries of `stream` to the backup.
-async fn fill(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -> CliResult {
-    let (first, last) = (writer.at().index + 1, stream.head().last);
+async fn copy_entries(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -> CliResult {
+    let first = writer.at().index + 1;
+    let last = stream.head().last;
     let bar = Progress::new(global, (last + 1).saturating_sub(first), "{bar:30} {percent} % {msg} {elapsed}");
     while let Some(frame) = stream.next().await {
-        stream.take_notices().iter().for_each(|notice| note(global, notice));
+        for notice in stream.take_notices() {
+            note(global, notice);
+        }
         let frame = frame?;
         writer.push(&frame).map_err(failure)?;
         bar.show(frame.header().index + 1 - first, indicatif::HumanBytes(writer.bytes()));
@@ -291,7 +303,7 @@ const CHUNKS_AT_ONCE: usize = 4;
 /// Copies the archive files that the backup lacks. Returns `false` if a file is gone from all
 /// nodes. The node `source`, which sent the log, is asked first, because that node does not delete
 /// its files during the backup.
-async fn archive(
+async fn copy_archive(
     client: &Client,
     node: Option<&str>,
     source: Option<&str>,
@@ -302,12 +314,16 @@ async fn archive(
     if wanted.is_empty() {
         return Ok(true);
     }
-    let reachable = async || client.status().await.nodes.into_iter().filter(|it| it.reachable).map(|it| it.name);
+
+    let reachable =
+        async || client.status().await.nodes.into_iter().filter(|node| node.reachable).map(|node| node.name);
     let mut nodes: Vec<_> = if let Some(node) = node { vec![node.to_owned()] } else { reachable().await.collect() };
     nodes.sort_by_key(|node| Some(node.as_str()) != source);
-    let (bar, mut copied) = (Progress::new(global, wanted.iter().map(|file| file.bytes).sum::<u64>(), BYTES), 0);
+
+    let bar = Progress::new(global, wanted.iter().map(|file| file.bytes).sum::<u64>(), BYTES);
+    let mut copied = 0;
     for file in &wanted {
-        let fetch = async |(range, crc): (std::ops::Range<u64>, u32)| {
+        let fetch = async |range: std::ops::Range<u64>, crc: u32| {
             let request = ArchiveRange { serial: file.id.serial, crc: file.id.crc, from: range.start, to: range.end };
             let mut fault = None;
             for node in &nodes {
@@ -320,8 +336,10 @@ async fn archive(
             Err(fault)
         };
         let whole = async {
-            let root = if let Some(root) = file.root() { fetch(root).await? } else { Vec::new() };
-            let chunks = stream::iter(checked_chunks(file, &root).ok_or(None)?).map(&fetch).buffered(CHUNKS_AT_ONCE);
+            let root = if let Some((range, crc)) = file.root() { fetch(range, crc).await? } else { Vec::new() };
+            let chunks = stream::iter(checked_chunks(file, &root).ok_or(None)?)
+                .map(|(range, crc)| fetch(range, crc))
+                .buffered(CHUNKS_AT_ONCE);
             let mut chunks: Vec<_> = chunks.try_collect().await?;
             chunks.push(root);
             Ok::<_, Option<graven_protocol::Failure>>(chunks)
@@ -331,6 +349,7 @@ async fn archive(
             Err(None) => return Ok(false),
             Err(Some(fault)) => return Err(Failure::from(fault)),
         };
+
         writer.keep_archive(file.id, &chunks.concat()).map_err(failure)?;
         copied += file.bytes;
         bar.show(copied, "archive");
@@ -340,12 +359,15 @@ async fn archive(
 
 /// Copies the named snapshots that the backup lacks. Returns `false` if any of them has been
 /// replaced by a newer version and is gone from all nodes.
-async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult<bool> {
+async fn copy_snapshots(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult<bool> {
     let wanted = writer.wanted().map_err(failure)?;
-    let (dir, size) = (writer.dir().to_owned(), wanted.iter().map(|(_, meta)| meta.bytes).sum::<u64>());
+    let dir = writer.dir().to_owned();
+    let size = wanted.iter().map(|(_, meta)| meta.bytes).sum::<u64>();
     let bar = Progress::new(global, size, BYTES);
-    let (shown, mut has_all) = (Cell::new(0), true);
-    let copies = wanted.iter().map(|(name, meta)| body(client, node, &dir, name, meta, &shown));
+    let shown = Cell::new(0);
+    let mut has_all = true;
+
+    let copies = wanted.iter().map(|(name, meta)| copy_snapshot(client, node, &dir, name, meta, &shown));
     let mut copies = stream::iter(copies).buffer_unordered(BODIES_AT_ONCE);
     loop {
         match with_progress(&bar, &shown, copies.next()).await {
@@ -359,20 +381,22 @@ async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global
 
 /// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs this
 /// snapshot because the records that the snapshot covers may be trimmed from the log.
-async fn newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
-    let least = writer.begins_at();
-    let found = match client.own_state(node, least).await? {
+async fn copy_newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
+    let min_offset = writer.begins_at();
+    let found = match client.own_state(node, min_offset).await? {
         // The chosen node may have just installed a checkpoint and not have the state machine
         // snapshot yet. Asks any node instead.
-        None if node.is_some() && least > 0 => client.own_state(None, least).await?,
+        None if node.is_some() && min_offset > 0 => client.own_state(None, min_offset).await?,
         found => found,
     };
     let Some((info, reader)) = found.filter(|(info, _)| !writer.has_state(info.offset)) else { return Ok(()) };
-    let (shown, bar) = (Cell::new(0), Progress::new(global, info.bytes, BYTES));
+
+    let shown = Cell::new(0);
+    let bar = Progress::new(global, info.bytes, BYTES);
     let SnapshotInfo { name, id, offset, bytes, digest, timestamp: timestamp_ms } = info;
     let meta = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
     let file = BodyFile::create(writer.dir(), &name, &meta).map_err(failure)?;
-    let copied = with_progress(&bar, &shown, take(file, reader, &shown)).await?;
+    let copied = with_progress(&bar, &shown, download(file, reader, &shown)).await?;
     writer.keep(copied).map_err(failure)
 }
 
@@ -390,7 +414,7 @@ async fn with_progress<T>(bar: &Progress, shown: &Cell<u64>, work: impl Future<O
 
 const SHOW_EVERY: Duration = Duration::from_millis(100);
 
-async fn body(
+async fn copy_snapshot(
     client: &Client,
     node: Option<&str>,
     dir: &Path,
@@ -400,13 +424,13 @@ async fn body(
 ) -> CliResult<BodyFile> {
     let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = *meta;
     // The log stores a snapshot's digest in a 128-bit field, of which only 64 bits are used.
-    let (name, digest) = (name.to_owned(), digest as u64);
-    let info = SnapshotInfo { name, id, offset, bytes, digest, timestamp: timestamp_ms };
+    let digest = digest as u64;
+    let info = SnapshotInfo { name: name.to_owned(), id, offset, bytes, digest, timestamp: timestamp_ms };
     let file = BodyFile::create(dir, &info.name, meta).map_err(failure)?;
-    take(file, client.read_snapshot(info, node), shown).await
+    download(file, client.read_snapshot(info, node), shown).await
 }
 
-async fn take(mut file: BodyFile, mut reader: SnapshotReader, shown: &Cell<u64>) -> CliResult<BodyFile> {
+async fn download(mut file: BodyFile, mut reader: SnapshotReader, shown: &Cell<u64>) -> CliResult<BodyFile> {
     let mut piece = vec![0; PIECE_BYTES];
     loop {
         let count = reader.read(&mut piece).await.map_err(|cause| match read_failed(cause) {

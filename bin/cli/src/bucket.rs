@@ -88,7 +88,8 @@ impl Uploads {
     /// `None` if no node reports uploads.
     pub(crate) fn of(status: &ClusterStatus) -> Option<Uploads> {
         let of_node = |node: &NodeStatus| {
-            let number = |field| if let Some(NodeValue::Number(it)) = node.more.get(field)? { Some(*it) } else { None };
+            let number =
+                |field| if let Some(NodeValue::Number(value)) = node.more.get(field)? { Some(*value) } else { None };
             let [recovery_point_ms, earliest_ms, waiting_bytes, lag_ms, every_ms, inherited] =
                 BUCKET_NUMBERS.map(number);
             Some(Uploads {
@@ -104,8 +105,10 @@ impl Uploads {
                 failing: list(node, BUCKET_LISTS[1], |task, problem| FailingTask { task, problem }),
             })
         };
+
         let rank = |node: &NodeStatus| (node.term, status.leader.as_ref() == Some(&node.name));
-        status.nodes.iter().filter_map(|node| Some((rank(node), of_node(node)?))).max_by_key(|it| it.0).map(|it| it.1)
+        let reports = status.nodes.iter().filter_map(|node| Some((rank(node), of_node(node)?)));
+        reports.max_by_key(|(rank, _)| *rank).map(|(_, uploads)| uploads)
     }
 
     /// A clause about the recovery point.
@@ -176,6 +179,7 @@ async fn verify(client: &Client, global: &Global) -> CliResult {
             (number, None) => run = Some(number),
         }
     };
+
     if let Some(failure) = verdict.failure {
         return Err(Failure::new(ErrorCode::Unavailable, failure));
     }
@@ -183,6 +187,8 @@ async fn verify(client: &Client, global: &Global) -> CliResult {
         let message = format!("objects are lost ({}): {}", verdict.lost, verdict.losses.join("; "));
         return Err(Failure::new(ErrorCode::Damaged, message));
     }
-    let (value, size) = (json!({"objects": verdict.objects, "bytes": verdict.bytes}), human_size(verdict.bytes));
+
+    let value = json!({"objects": verdict.objects, "bytes": verdict.bytes});
+    let size = human_size(verdict.bytes);
     out::print_done(global, &value, format_args!("the bucket is intact: {} objects, {size}", verdict.objects))
 }

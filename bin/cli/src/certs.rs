@@ -142,10 +142,10 @@ impl Certs {
             }
             Action::Token { name, role, restriction, .. } => {
                 // clap already requires the name and the role when there is no subcommand.
-                let (Some(name), Some(role)) = (name, role) else {
+                let Some((name, role)) = name.as_ref().zip(*role) else {
                     return Err(Failure::usage("name the token and its role"));
                 };
-                context::block_on(global, add_token(name, *role, restriction.scope()?, global))
+                context::block_on(global, add_token(name, role, restriction.scope()?, global))
             }
         }
     }
@@ -173,10 +173,12 @@ impl Cluster {
         let node = NewNode::at(name, &with_port(address)).map_err(Failure::usage)?;
         let authority = self.authority()?;
         let home = self.dir.join(name);
-        let (certificate, key) = (home.join("node.crt"), home.join("node.key"));
+        let certificate = home.join("node.crt");
+        let key = home.join("node.key");
         if !home.is_dir() {
             return Err(self.unknown_node(name));
         }
+
         let current = tls::check([&certificate]).map_err(|error| {
             let next = "the node's id is read from its present certificate; copy it here from the node's host";
             Failure::usage(format!("{error}; {next}"))
@@ -187,6 +189,7 @@ impl Cluster {
         if current.iter().any(|report| report.cluster() != Some(authority.cluster()) || report.name() != Some(name)) {
             return Err(Failure::usage(format!("{shown} belongs to another cluster or node")));
         }
+
         let issued = authority.issue_node(name, id, [&node.host]).map_err(Failure::usage)?;
         replace(&issued, &certificate, &key)?;
         print_files(&certificate, &key, None, global)
@@ -208,8 +211,7 @@ impl Cluster {
             None => authority.issue_client(name, role),
         };
         let issued = issued.map_err(Failure::usage)?;
-        let home = self.dir.join(format!("client-{name}"));
-        let shown = home.display();
+
         let endpoints = match self.members(global) {
             Some(endpoints) => endpoints,
             None => {
@@ -221,12 +223,16 @@ impl Cluster {
                 endpoints
             }
         };
+
+        let home = self.dir.join(format!("client-{name}"));
+        let shown = home.display();
         fs::DirBuilder::new().mode(0o700).create(&home).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::usage(format!(
                 "{shown} exists already; use the client.toml in it, or move it away to make a new certificate for {name}"
             )),
             _ => Failure::usage(format!("cannot make {shown}: {error}")),
         })?;
+
         let [certificate, key, file] = ["client.crt", "client.key", "client.toml"].map(|name| home.join(name));
         issued.save(&certificate, &key).map_err(Failure::usage)?;
         let text = format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n");
@@ -272,7 +278,7 @@ impl Cluster {
     }
 }
 
-/// Two dials and a request at a round trip of 600 ms.
+/// Long enough for two dials and a request, at round trips of 600 ms.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
@@ -326,14 +332,19 @@ async fn revoke_token(name: &str, global: &Global) -> CliResult {
 
 async fn list_tokens(global: &Global) -> CliResult {
     let client = context::connect(global).await?;
-    let (tokens, scopes) = (client.tokens().await?, client.token_scopes().await?);
-    let (mut rows, mut lines) = (Vec::new(), String::new());
+    let tokens = client.tokens().await?;
+    let scopes = client.token_scopes().await?;
+
+    let mut rows = Vec::new();
+    let mut lines = String::new();
     for token in tokens {
         let created = UnixTime(i64::try_from(token.created_ms / 1000).unwrap_or(i64::MAX)).to_string();
         let mut row = json!({"name": token.name, "role": token.role.as_str(), "created": created});
         lines += &format!("{} {} {created}", token.name, token.role);
         if let Some((_, scope)) = scopes.iter().find(|(name, _)| *name == token.name) {
-            (row["only"], row["read"], row["cursors"]) = (json!(scope.only), json!(scope.read), json!(scope.cursors));
+            row["only"] = json!(scope.only);
+            row["read"] = json!(scope.read);
+            row["cursors"] = json!(scope.cursors);
             lines += &format!(" {scope}");
         }
         lines.push('\n');
@@ -348,9 +359,11 @@ fn check(files: &[PathBuf], global: &Global) -> CliResult {
     for report in &reports {
         out::print_result(global, &to_json(report, now), || to_text(report, now))?;
     }
+
     let mut unusable = reports.iter().filter(|report| !report.usable(now));
     let Some(first) = unusable.next() else { return Ok(()) };
-    let (file, why) = (first.file.display(), verdict(first, now));
+    let file = first.file.display();
+    let why = verdict(first, now);
     let message = format!("{file} cannot be used: {why}; make a new one with `graven certs`");
     Err(Failure::new(ErrorCode::Unauthenticated, message).with("unusable", 1 + unusable.count()))
 }

@@ -17,12 +17,14 @@ use super::{Global, context};
 /// `after`. A member whose address has not changed keeps its address from the file, which may be a
 /// NAT address.
 pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], global: &Global) -> CliResult {
-    let (file, known) = (context::client_file(global.client.as_deref())?, context::client_config(global)?.endpoints);
+    let file = context::client_file(global.client.as_deref())?;
+    let known = context::client_config(global)?.endpoints;
     let endpoint = |member: &MemberEntry| {
         let has_moved = !before.iter().any(|old| old.name == member.name && old.address == member.address);
         (member.name.clone(), known.get(&member.name).filter(|_| !has_moved).unwrap_or(&member.address).clone())
     };
     let endpoints: BTreeMap<String, String> = after.iter().map(endpoint).collect();
+
     // Detects two members that have swapped addresses. The client file is not rewritten in that
     // case: if the swap was a mistake, the leader corrects the membership, but nothing would
     // correct the file.
@@ -53,6 +55,7 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let text = text_file::decode(fs::read(file)?).map_err(|(_, why)| io::Error::other(why))?;
     let mut wanted: toml::Table = text.parse().map_err(io::Error::other)?;
     wanted.extend(line.parse::<toml::Table>().map_err(io::Error::other)?);
+
     let replaced = |old: &str| format!("{}\n", if old.trim_start().starts_with("endpoints") { line } else { old });
     let edited: String = text.lines().map(replaced).collect();
     let text =
@@ -65,16 +68,18 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
 pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let path = fs::canonicalize(path)
         .or_else(|cause| if cause.kind() == ErrorKind::NotFound { Ok(path.to_owned()) } else { Err(cause) })?;
-    let (fresh, before) = (path.with_extension("new"), fs::metadata(&path).ok());
+    let fresh = path.with_extension("new");
+    let before = fs::metadata(&path).ok();
     let _ = fs::remove_file(&fresh);
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
-        .mode(before.as_ref().map_or(mode, |it| it.mode()))
+        .mode(before.as_ref().map_or(mode, |metadata| metadata.mode()))
         .open(&fresh)?;
     if let Some(before) = before {
         let _ = fchown(&file, Some(before.uid()), Some(before.gid()));
     }
+
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&fresh, &path)?;

@@ -28,12 +28,14 @@ pub(crate) fn client_file(given: Option<&Path>) -> CliResult<PathBuf> {
     if let Some(file) = std::env::var_os("GRAVEN_CLIENT").filter(|value| !value.is_empty()) {
         return existing(Path::new(&file), "$GRAVEN_CLIENT");
     }
+
     let user = user_config_dir().map(|dir| dir.join("graven/client.toml"));
     for file in [Some(PathBuf::from(DEV_CLIENT_FILE)), user.clone()].into_iter().flatten() {
         if file.is_file() {
             return Ok(file);
         }
     }
+
     let missing = match user {
         Some(user) => format!("neither ./{DEV_CLIENT_FILE} nor {} exists", user.display()),
         None => format!("./{DEV_CLIENT_FILE} does not exist, and neither $XDG_CONFIG_HOME nor $HOME names a directory"),
@@ -124,8 +126,8 @@ pub(crate) fn block_on_load<T>(
 /// result is at least two: for 100 subscribers on two cores, a single thread doubles the p99
 /// latency.
 fn load_threads(cores: usize, connections: u32) -> usize {
-    let least = if connections >= MANY_CONNECTIONS { 2 } else { 1 };
-    (cores / 2).min(connections as usize).max(least)
+    let min_threads = if connections >= MANY_CONNECTIONS { 2 } else { 1 };
+    (cores / 2).min(connections as usize).max(min_threads)
 }
 
 /// A benchmark with at least this many connections gets at least two threads. In measurements, a

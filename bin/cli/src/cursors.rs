@@ -112,6 +112,7 @@ impl Cursor {
         if self.topic.is_none() && self.partition.is_some() {
             return Err(Failure::usage("--partition needs --topic"));
         }
+
         context::with_client(global, async |client| {
             let stream = match (&self.topic, self.partition) {
                 (Some(topic), None) => return topic_cursors::run(&client, topic, &self.action, global).await,
@@ -119,7 +120,8 @@ impl Cursor {
                 (None, _) => self.stream.clone(),
             };
             let stream = stream.as_deref();
-            let at = |name: &str, offset| {
+
+            let print_offset = |name: &str, offset| {
                 out::print_done(global, &to_json(name, offset), format_args!("cursor {name} is at {offset}"))
             };
             let of_stream = |name: &str| {
@@ -127,6 +129,7 @@ impl Cursor {
                 stream.map(|stream| client.stream(stream).cursor(name)).ok_or_else(missing)
             };
             let any = |name| AnyCursor::new(&client, stream, name);
+
             match &self.action {
                 Action::List { all } => list(&client, stream, *all, global).await,
                 Action::Info { name } => {
@@ -145,15 +148,17 @@ impl Cursor {
                     (None, None) => Err(unknown(name)),
                 },
                 Action::Advance { name, offset } => match any(name) {
-                    AnyCursor::Log(_, cursor) => at(name, cursor.advance(*offset).await?),
-                    AnyCursor::Stream(cursor) => at(name, cursor.advance(*offset).await?),
+                    AnyCursor::Log(_, cursor) => print_offset(name, cursor.advance(*offset).await?),
+                    AnyCursor::Stream(cursor) => print_offset(name, cursor.advance(*offset).await?),
                 },
                 Action::Set { name, offset } => match any(name) {
-                    AnyCursor::Log(_, cursor) => at(name, cursor.set(log_offset(&client, *offset).await?).await?),
-                    AnyCursor::Stream(cursor) => at(name, cursor.set(start_of(*offset)).await?),
+                    AnyCursor::Log(_, cursor) => {
+                        print_offset(name, cursor.set(log_offset(&client, *offset).await?).await?)
+                    }
+                    AnyCursor::Stream(cursor) => print_offset(name, cursor.set(start_of(*offset)).await?),
                 },
-                Action::Skip { name, offsets } => at(name, of_stream(name)?.skip(offsets).await?),
-                Action::Retry { name, offsets } => at(name, of_stream(name)?.retry(offsets).await?),
+                Action::Skip { name, offsets } => print_offset(name, of_stream(name)?.skip(offsets).await?),
+                Action::Retry { name, offsets } => print_offset(name, of_stream(name)?.retry(offsets).await?),
                 Action::Drop { name } => {
                     let offset = match any(name) {
                         AnyCursor::Log(_, cursor) => cursor.remove().await?.ok_or_else(|| unknown(name))?,
@@ -163,6 +168,7 @@ impl Cursor {
                     out::print_done(global, &to_json(name, offset), done)
                 }
             }?;
+
             if let Some(stream) = &self.stream {
                 topic_cursors::note_other_partitions(&client, stream, global).await;
             }
@@ -198,10 +204,12 @@ impl AnyCursor {
             AnyCursor::Log(client, cursor) => (client, cursor),
             AnyCursor::Stream(cursor) => return Ok(cursor.info().await?),
         };
+
         let Some(offset) = cursor.get().await? else { return Ok(None) };
         let bounds = client.bounds(Consistency::Linearizable, None).await?;
         let lag = bounds.next_offset.saturating_sub(offset);
         let mut info = CursorInfo { name: cursor.name().to_owned(), offset, lag, ..CursorInfo::default() };
+
         let oldest = offset.max(bounds.first_offset);
         if oldest < bounds.next_offset {
             let mut records = client.subscribe(Start::Offset(oldest)).await?;
@@ -270,6 +278,7 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
         },
     };
     let of_streams = if all || stream.is_some() { client.stream_cursors(stream).await? } else { Vec::new() };
+
     let values = of_log.iter().map(|(name, offset)| to_json(name, *offset));
     let values: Vec<Value> = values.chain(of_streams.iter().map(graven_node::render::json_listed_cursor)).collect();
     out::print_result(global, &json!({"cursors": values}), || {
@@ -284,9 +293,10 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
 }
 
 pub(crate) fn table(cursors: &[CursorInfo]) -> String {
-    let row = |it: &CursorInfo| {
-        let numbers = [it.offset, it.lag, it.lag_ms / 1000, it.workers, it.failed].map(|number| number.to_string());
-        [&[out::column(&it.name), out::column(&it.stream)][..], &numbers].concat()
+    let row = |cursor: &CursorInfo| {
+        let numbers = [cursor.offset, cursor.lag, cursor.lag_ms / 1000, cursor.workers, cursor.failed]
+            .map(|number| number.to_string());
+        [&[out::column(&cursor.name), out::column(&cursor.stream)][..], &numbers].concat()
     };
     out::table(&["cursor", "stream", "offset", "lag", "lag_seconds", "workers", "failed"], 2.., cursors.iter().map(row))
 }
@@ -314,6 +324,7 @@ pub(crate) fn describe_unfinished(records: &[(Option<u32>, &Unfinished)], is_ful
         ];
         partition.iter().map(u32::to_string).chain(cells).collect::<Vec<_>>()
     };
+
     let mut text = String::new();
     if let Some((partition, _)) = records.first() {
         let headings = ["partition", "offset", "state", "attempt", "holder", "since", "until", "error"];

@@ -207,9 +207,11 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
     let begins = log.as_ref().map(|log| log.base.index);
     let due = origin.map(|origin| origin.index);
     let cause = cause.or_else(|| lost_beginning(log.as_ref()?, due?));
+
     let mut checked = Checked { log, snapshots: 0, flaws: Vec::new() };
-    let beside = checked.files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
+    let files_checked = checked.check_files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
     drop(disk);
+
     if let Some(cause) = cause {
         // `inspect::verify` stopped at the first damage. A second pass finds all damaged ranges.
         let holes = match find_holes(&open(), origin) {
@@ -221,7 +223,8 @@ pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
         let unplaced = holes.is_empty().then_some(Flaw::Log(cause));
         checked.flaws.splice(..0, holes.into_iter().map(Flaw::Hole).chain(unplaced));
     }
-    match beside {
+
+    match files_checked {
         Err(cause) if checked.flaws.is_empty() => Err(cause),
         _ => Ok(checked),
     }
@@ -238,7 +241,8 @@ fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
 /// are compared only if the checkpoint ends just before the log's first entry, or at the log's last
 /// entry.
 fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
-    let (index, last) = (found.base.index, log.tail.index);
+    let index = found.base.index;
+    let last = log.tail.index;
     let is_other = |end: &LogBase| end.index == index && end.chain != found.base.chain;
     if found.cluster != log.identity.cluster {
         Some(Misplaced::Foreign)
@@ -253,8 +257,25 @@ impl Checked {
     /// Checks the checkpoints, snapshots and other files beside the log. `first` is the index just
     /// before the log's first entry. The files are compared with the log only if `is_whole` says
     /// that the log is undamaged.
-    fn files<D: Disk>(&mut self, disk: &D, first: u64, is_whole: bool) -> Result<(), CheckError> {
-        let (mut newest, mut damaged, mut failed) = (None, Vec::new(), None);
+    fn check_files<D: Disk>(&mut self, disk: &D, first: u64, is_whole: bool) -> Result<(), CheckError> {
+        self.check_checkpoints(disk, first, is_whole)?;
+
+        let blocks = graven_snapshot::released(disk)?.damaged;
+        if blocks > 0 {
+            self.flaws.push(Flaw::Released { blocks });
+        }
+        if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
+            self.flaws.push(Flaw::Marker);
+        }
+
+        self.check_archive(disk, is_whole);
+        self.check_snapshots(disk)
+    }
+
+    fn check_checkpoints<D: Disk>(&mut self, disk: &D, first: u64, is_whole: bool) -> Result<(), CheckError> {
+        let mut newest = None;
+        let mut damaged = Vec::new();
+        let mut failed = None;
         for index in graven_snapshot::stored(disk)?.into_iter().filter(|index| *index >= first) {
             match graven_snapshot::load(disk, index) {
                 Err(CheckpointError::Flawed { name, flaw }) if !matches!(flaw, CheckpointFlaw::Newer { .. }) => {
@@ -267,6 +288,7 @@ impl Checked {
                 }
             }
         }
+
         let spare = newest.is_some() || first == 0;
         if is_whole && !spare && failed.is_none() && damaged.is_empty() && !graven_snapshot::is_staged(disk, first)? {
             self.flaws.push(Flaw::Headless { first: first + 1 });
@@ -275,38 +297,37 @@ impl Checked {
         if let Some(cause) = failed {
             return Err(cause.into());
         }
+
         if is_whole
             && let Some((log, newest)) = self.log.as_ref().zip(newest)
             && let Some(why) = misplaced(log, &newest)
         {
             self.flaws.push(Flaw::Misplaced { file: graven_snapshot::name_of(newest.base.index), why });
         }
-        let blocks = graven_snapshot::released(disk)?.damaged;
-        if blocks > 0 {
-            self.flaws.push(Flaw::Released { blocks });
-        }
-        if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
-            self.flaws.push(Flaw::Marker);
-        }
+        Ok(())
+    }
+
+    fn check_archive<D: Disk>(&mut self, disk: &D, is_whole: bool) {
         let names = disk.list().unwrap_or_default();
         let mut stored: BTreeSet<FileId> = names.iter().filter_map(|name| FileId::of_name(name)).collect();
         let damaged = stored.iter().filter(|id| !is_intact(disk, **id));
         self.flaws.extend(damaged.map(|id| Flaw::Archive { file: id.name() }));
+
         for id in names.iter().filter_map(|name| FileId::of_index_name(name)) {
             stored.insert(id);
             if !has_intact_index(disk, id) {
                 self.flaws.push(Flaw::Archive { file: id.index_name() });
             }
         }
+
         if let Some(log) = self.log.as_ref().filter(|log| is_whole && log.base.next_offset > 0) {
             let missing = missing_archive(disk, log, &stored).into_iter().flatten();
             self.flaws.extend(missing.map(|id| Flaw::MissingArchive { file: id.name() }));
         }
-        self.snapshots(disk)
     }
 
     /// Verifies every byte of the snapshots, except for incomplete and quarantined snapshot files.
-    fn snapshots<D: Disk>(&mut self, disk: &D) -> Result<(), CheckError> {
+    fn check_snapshots<D: Disk>(&mut self, disk: &D) -> Result<(), CheckError> {
         let cluster = self.log.as_ref().map(|log| log.identity.cluster);
         for stored in body::stored(disk)? {
             let verified = match stored.info {
@@ -339,6 +360,7 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
     let mut usable = graven_snapshot::stored(disk).ok()?.into_iter().filter(|index| *index >= log.base.index);
     let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok())?;
     let mut state = ReplayedState::new(Some(&oldest)).ok()?;
+
     let missing = |state: &ReplayedState| -> Vec<FileId> {
         state.archive().files.iter().map(|file| file.id).filter(|id| !stored.contains(id)).collect()
     };
@@ -348,6 +370,7 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
     if suffices(&state) {
         return Some(Vec::new());
     }
+
     let mut entries: Vec<EntryInfo> = Vec::new();
     // Ignore read errors, because leftover data in recycled segment files causes them. Replaying
     // the entries still detects a missing entry.
@@ -356,6 +379,7 @@ fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId
         entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));
         entries.push(entry);
     }
+
     for entry in entries.iter().filter(|entry| (oldest.base.index + 1..=log.tail.index).contains(&entry.header.index)) {
         state.push(&inspect::frame(disk, entry).ok()?).ok()?;
         if entry.header.kind == Kind::Trim && suffices(&state) {

@@ -33,8 +33,8 @@ impl Failure {
     /// An error with this code and the outcome *refused*: the request did not and will not take
     /// effect.
     pub(crate) fn new(code: ErrorCode, message: impl fmt::Display) -> Failure {
-        let (message, details) = (message.to_string(), Map::new());
-        Failure::Error(Box::new(CliError { code, message, outcome: Outcome::Refused, details }))
+        let error = CliError { code, message: message.to_string(), outcome: Outcome::Refused, details: Map::new() };
+        Failure::Error(Box::new(error))
     }
 
     /// Invalid arguments, or an unsuitable file or directory.

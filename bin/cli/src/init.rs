@@ -60,13 +60,16 @@ impl Init {
 
     fn join(&self, node: &str, global: &Global) -> CliResult {
         let node = NewNode::parse(node).map_err(|why| Failure::usage(format!("--join: {why}")))?;
-        let (name, address, is_local) = (node.name.clone(), node.peer_address(), node.is_local());
+        let name = node.name.clone();
+        let address = node.peer_address();
+        let is_local = node.is_local();
         let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings() };
         let made = joining.create().map_err(failure)?;
         if global.json {
             let value = json!({"id": made.id, "name": name, "node": made.node_file.display().to_string()});
             return out::print_json(&value);
         }
+
         let first = if is_local { "run it:" } else { COPY };
         note(global, format_args!("created node {name}, id {}; {first}", made.id));
         out::print(&format!("graven start --config {}\n", quoted(&made.node_file)))?;

@@ -7,7 +7,7 @@ use std::process::{ExitCode, Termination};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{If, KeyChange};
+use graven_net::client::{Client, If, KeyChange};
 use graven_node::config::parse_ttl;
 use graven_node::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 use serde_json::json;
@@ -142,6 +142,7 @@ impl Key {
                 if global.json {
                     return out::print_json(&JsonKey::of(&found));
                 }
+
                 let mut out = out::Out::stdout()?;
                 out.buffer().extend_from_slice(&found.value.unwrap_or_default());
                 if !no_newline {
@@ -168,29 +169,36 @@ impl Key {
                     out::table(&["key", "revision", "value"], 1..2, rows)
                 })
             }),
-            Action::Watch { prefix, from } => context::with_client(global, async |client| {
-                let from = match from {
-                    Some(revision) => *revision,
-                    None => client.keys_revision().await?,
-                };
-                let mut out = out::Out::stdout()?;
-                let gone = out.watch();
-                let mut changes = client.watch(prefix, from).await?;
-                loop {
-                    let change = tokio::select! {
-                        change = changes.next() => change,
-                        () = out::closed(gone.as_ref()) => return Err(Failure::StdoutClosed),
-                    };
-                    let Some(change) = change.transpose()? else { return Ok(()) };
-                    if global.json {
-                        out.json(&JsonKey::of(&change))?;
-                    } else {
-                        let KeyChange { key, revision, .. } = &change;
-                        let what = if change.value.is_some() { "put" } else { "delete" };
-                        out.line(format!("{revision} {what} {} {}", out::column(key), value(&change)).trim_end())?;
-                    }
-                }
-            }),
+            Action::Watch { prefix, from } => {
+                context::with_client(global, async |client| watch(&client, prefix, *from, global).await)
+            }
+        }
+    }
+}
+
+/// Prints each change of the keys with `prefix`, after the revision `from` or from now on.
+async fn watch(client: &Client, prefix: &str, from: Option<u64>, global: &Global) -> CliResult {
+    let from = match from {
+        Some(revision) => revision,
+        None => client.keys_revision().await?,
+    };
+    let mut out = out::Out::stdout()?;
+    let gone = out.watch();
+    let mut changes = client.watch(prefix, from).await?;
+
+    loop {
+        let change = tokio::select! {
+            change = changes.next() => change,
+            () = out::closed(gone.as_ref()) => return Err(Failure::StdoutClosed),
+        };
+        let Some(change) = change.transpose()? else { return Ok(()) };
+
+        if global.json {
+            out.json(&JsonKey::of(&change))?;
+        } else {
+            let KeyChange { key, revision, .. } = &change;
+            let what = if change.value.is_some() { "put" } else { "delete" };
+            out.line(format!("{revision} {what} {} {}", out::column(key), value(&change)).trim_end())?;
         }
     }
 }
@@ -206,6 +214,7 @@ pub(crate) fn read_changes(file: &Path, limit: usize) -> CliResult<Vec<u8>> {
     } else {
         Box::new(std::fs::File::open(file).map_err(unreadable)?)
     };
+
     let mut lines = Vec::new();
     input.take(limit as u64 + 1).read_to_end(&mut lines).map_err(unreadable)?;
     if lines.len() > limit {

@@ -96,6 +96,7 @@ impl HoldOptions {
             return Err(Failure::usage("the command is missing; write it after `--`"));
         }
         guard::check_program(command)?;
+
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
             let begun = Instant::now();
@@ -104,7 +105,7 @@ impl HoldOptions {
                 async { Ok(within(until, client.session(self.ttl)).await.ok_or_else(|| self.late(name, ""))??) };
             let session = signals.interrupt(begin).await?;
 
-            let held = signals.interrupt(self.hold(&client, &session, (kind, name, value), begun)).await;
+            let held = signals.interrupt(self.hold(&client, &session, kind, name, value, begun)).await;
             let ended = match held {
                 Ok(held) => guard::run(global, &session, self.ttl, Some(held.fence()), command, &mut signals).await,
                 Err(failure) => Err(failure),
@@ -118,7 +119,9 @@ impl HoldOptions {
         &self,
         client: &Client,
         session: &Session,
-        (kind, name, value): (LockKind, &str, &str),
+        kind: LockKind,
+        name: &str,
+        value: &str,
         begun: Instant,
     ) -> CliResult<graven_net::client::Held> {
         // A claim takes about as long as opening the session did. It gets that time even with a
@@ -142,7 +145,8 @@ impl HoldOptions {
             holders = tokio::time::timeout(HOLDER_TIMEOUT + 2 * request_time, client.locks(kind)) => holders,
         };
         let holder = holders.ok().and_then(Result::ok).into_iter().flatten().find(|holder| holder.name == name);
-        Err(self.late(name, &holder.map(|it| format!("; {} holds it ({})", it.owner, it.value)).unwrap_or_default()))
+        let held_by = holder.map(|holder| format!("; {} holds it ({})", holder.owner, holder.value));
+        Err(self.late(name, &held_by.unwrap_or_default()))
     }
 
     fn late(&self, name: &str, by: &str) -> Failure {
@@ -202,6 +206,7 @@ async fn observe(global: &Global, client: &Client, election: &str) -> CliResult 
     let is_terminal = std::io::stdout().is_terminal();
     let gone = out.watch();
     let mut leaders = client.observe(election).await?;
+
     loop {
         let leader = tokio::select! {
             leader = leaders.next() => leader,

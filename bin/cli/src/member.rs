@@ -151,9 +151,11 @@ impl Member {
             }
             Action::Update { name, address } => {
                 let node = NewNode::at(name, address).map_err(Failure::usage)?;
-                let (peer_address, client_address) = (node.peer_address(), node.client_address());
+                let peer_address = node.peer_address();
+                let client_address = node.client_address();
                 let text = format!("nodes now reach {name} at {peer_address}, and clients at {client_address}");
                 let value = json!({"name": name, "peer_address": peer_address, "address": client_address});
+
                 let members = client.members().await?.members;
                 client.change_members(&MemberChange::Move { name: name.clone(), peer_address, client_address }).await?;
                 note_swapped(&members, &node, global);
@@ -184,7 +186,8 @@ fn find<'a>(members: &'a [MemberEntry], name: &str) -> Option<&'a MemberEntry> {
 
 fn table(members: &MemberList) -> String {
     let rows = members.members.iter().map(|member| {
-        let (id, role) = (member.id.to_string(), role_name(member.role));
+        let id = member.id.to_string();
+        let role = role_name(member.role);
         [&member.name, &id, role, &member.peer_address, &member.address].map(str::to_owned)
     });
     out::table(&["NAME", "ID", "ROLE", "PEERS", "CLIENTS"], 5.., rows)
@@ -208,6 +211,7 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
         client_address: node.client_address(),
         incarnation: incarnation.ok_or_else(unclear)?.to_le_bytes(),
     };
+
     let change = match old {
         Some(old) => MemberChange::AddInPlace { old: old.to_owned(), new },
         None => MemberChange::Add(new),
@@ -220,8 +224,11 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
 /// addresses. `members` is the membership before the change.
 fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
     let other = members.iter().find(|other| other.name != moved.name && other.peer_address == moved.peer_address());
-    if let (Some(other), Some(moved)) = (other, find(members, &moved.name)) {
-        let (name, address) = (&other.name, &moved.peer_address);
+    if let Some(other) = other
+        && let Some(moved) = find(members, &moved.name)
+    {
+        let name = &other.name;
+        let address = &moved.peer_address;
         note(
             global,
             format_args!(
@@ -252,13 +259,16 @@ async fn ask_new_node<T>(
     config.endpoints = BTreeMap::from([(node.name.clone(), node.client_address())]).into_iter().collect();
     context::resolve_endpoints(&config).await;
     config.timeout = config.timeout.min(REPORT_TIMEOUT);
+
     let answer = match Client::connect(config).await {
         Ok(client) => ask(&client).await.map_err(Failure::from),
         Err(error) => Err(error.into()),
     };
     answer.map_err(|failure| match failure {
         Failure::Error(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
-            let (name, peer, at) = (&node.name, node.peer_address(), node.client_address());
+            let name = &node.name;
+            let peer = node.peer_address();
+            let at = node.client_address();
             let next = format!(
                 "create its directory with `graven init --join {name}={peer} --dir DIR` and run `graven start` on its host first"
             );
@@ -268,12 +278,18 @@ async fn ask_new_node<T>(
     })
 }
 
+/// How much a learner lacks. Lags are compared by their log entries first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Lag {
+    entries: u64,
+    archive_files: u64,
+}
+
 /// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
 /// does not shrink for `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
-    // The learner's smallest lag so far, as (log entries, archive files).
-    let mut least = (u64::MAX, 0);
-    let mut since = Instant::now();
+    let mut min_lag = Lag { entries: u64::MAX, archive_files: 0 };
+    let mut last_progress = Instant::now();
     loop {
         let Err(error) = client.change_members(change).await else { return Ok(()) };
         let failure = Failure::from(error);
@@ -281,16 +297,19 @@ async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global)
             Failure::Error(error) => error.details.get(name).and_then(Value::as_u64),
             Failure::StdoutClosed => None,
         };
+
         let Some(entries) = number("behind_entries") else { return Err(failure) };
         let files = number("missing_files").unwrap_or(0);
-        if (entries, files) < least {
-            if files > 0 && least.1 == 0 {
+        let lag = Lag { entries, archive_files: files };
+        if lag < min_lag {
+            if files > 0 && min_lag.archive_files == 0 {
                 note(global, format_args!("waiting for the archive; at most {files} files are missing"));
-            } else if least.0 == u64::MAX {
+            } else if min_lag.entries == u64::MAX {
                 note(global, format_args!("waiting until it has caught up; it lacks at most {entries} entries"));
             }
-            (least, since) = ((entries, files), Instant::now());
-        } else if since.elapsed() >= global.timeout {
+            min_lag = lag;
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() >= global.timeout {
             return Err(failure);
         }
         tokio::time::sleep(RETRY_EVERY).await;
@@ -322,6 +341,7 @@ async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &
         let next = format!("if its address changed: `graven member update {old} --address {address}`");
         return Err(Failure::usage(format!("{old} cannot replace itself; {next}")));
     }
+
     let members = client.members().await?.members;
     match (find(&members, old), find(&members, new)) {
         // The new node is already a member at this address: an earlier replacement was interrupted
@@ -349,6 +369,7 @@ async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &
             note(global, format_args!("{new} is a learner, id {id}"));
         }
     }
+
     let change = MemberChange::Replace { old: old.to_owned(), new: new.to_owned() };
     when_caught_up(client, &change, global).await?;
     Ok(if find(&members, old).is_some() { Replaced::Now } else { Replaced::Before })

@@ -145,6 +145,7 @@ impl Writer {
                 // Sending the reply fails if the waiting thread has timed out, which is harmless.
                 Entry::Flush(written) => drop(written.send(())),
             }
+
             let dropped = self.dropped.now();
             if dropped > self.told {
                 let lines = dropped - self.told;

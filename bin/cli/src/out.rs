@@ -78,15 +78,20 @@ impl Out {
     }
 
     pub(crate) fn flush(&mut self) -> CliResult {
-        let mut rest = self.buffer.as_slice();
         let delivered = self.delivered.as_deref();
-        delivered.inspect(|delivered| delivered.expect(self.ends.drain(..)));
-        let most = delivered.map_or(usize::MAX, Delivered::write_bytes_max);
+        if let Some(delivered) = delivered {
+            delivered.expect(self.ends.drain(..));
+        }
+
+        let mut rest = self.buffer.as_slice();
+        let max_bytes = delivered.map_or(usize::MAX, Delivered::write_bytes_max);
         while !rest.is_empty() {
-            match self.file.write(&rest[..rest.len().min(most)]) {
+            match self.file.write(&rest[..rest.len().min(max_bytes)]) {
                 Ok(0) => return Err(Failure::StdoutClosed),
                 Ok(written) => {
-                    delivered.inspect(|delivered| delivered.wrote(written));
+                    if let Some(delivered) = delivered {
+                        delivered.wrote(written);
+                    }
                     rest = &rest[written..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -96,6 +101,7 @@ impl Out {
                 Err(error) => return Err(stdout_failed(&error)),
             }
         }
+
         self.buffer.clear();
         Ok(())
     }
@@ -237,6 +243,7 @@ pub(crate) fn table<Row: Into<comfy_table::Row>>(
             |text: String| escaped(&text, is_control, |out, c| write!(out, "{}", c.escape_debug())).into_owned();
         row.into().cell_iter().map(|cell| escape(cell.content())).collect::<Vec<_>>()
     });
+
     table.load_preset(presets::NOTHING).set_header(head).add_rows(rows);
     for (at, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));

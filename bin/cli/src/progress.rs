@@ -18,7 +18,7 @@ pub(crate) struct Progress {
 /// Template for work that is counted in bytes.
 pub(crate) const BYTES: &str = "{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {msg}";
 /// The bar appears only after the work has taken this long.
-const LONG: Duration = Duration::from_secs(1);
+const SHOW_AFTER: Duration = Duration::from_secs(1);
 
 impl Progress {
     /// A bar for `total` steps, styled by an indicatif template. No bar is shown if `total` is
@@ -34,7 +34,7 @@ impl Progress {
     }
 
     pub(crate) fn show(&self, position: u64, message: impl Display) {
-        if self.is_due() {
+        if self.maybe_reveal() {
             self.bar.set_position(position);
             self.bar.set_message(message.to_string());
         }
@@ -43,14 +43,13 @@ impl Progress {
     pub(crate) fn add(&self, steps: u64) {
         if self.is_wanted {
             self.bar.inc(steps);
-            self.is_due();
+            self.maybe_reveal();
         }
     }
 
-    /// Whether the progress bar should be visible by now. Shows the bar the first time that the
-    /// result is true.
-    fn is_due(&self) -> bool {
-        let is_due = self.is_wanted && self.started.elapsed() >= LONG;
+    /// Makes the progress bar visible once it is due. Returns whether the bar is due.
+    fn maybe_reveal(&self) -> bool {
+        let is_due = self.is_wanted && self.started.elapsed() >= SHOW_AFTER;
         if is_due && self.bar.is_hidden() {
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
         }

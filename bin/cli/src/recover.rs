@@ -40,6 +40,7 @@ impl Recover {
         let options = graven_wal::Options { segment_bytes: config.wal.segment_bytes, ..Default::default() };
         let lacks = (!survivor.interrupted).then(|| archive_lacks(&RealDisk::open(&config.data_dir), &options));
         let lacks = lacks.transpose().map_err(|error| failure(&error, &config))?.flatten();
+
         if !self.accept_data_loss {
             if !global.json {
                 out::print(&plan(&survivor, lacks, &config, false))?;
@@ -52,6 +53,7 @@ impl Recover {
             };
             return Err(Failure::usage(message).with("plan", plan_json(&survivor, lacks)));
         }
+
         let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
         let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
         if global.json {
@@ -66,6 +68,7 @@ impl Recover {
             });
             return out::print_json(&value);
         }
+
         if !survivor.interrupted {
             out::print(&plan(&survivor, lacks, &config, true))?;
         }
@@ -82,7 +85,8 @@ impl Recover {
             made.dir.display(),
             made.kept_files.display()
         ))?;
-        let (dir, client) = (quoted(&made.dir), quoted(&made.client_file));
+        let dir = quoted(&made.dir);
+        let client = quoted(&made.client_file);
         note(global, "start it, then create and add two new nodes, each with:");
         out::print(&format!(
             "graven start --config {}\ngraven init --join NAME=HOST:PORT --dir {dir}\ngraven member add NAME --address HOST:PORT --client {client}\ngraven member promote NAME --client {client}\n",
@@ -102,11 +106,13 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
     if survivor.interrupted {
         return String::new();
     }
+
     let Survivor { identity, first_index, last_index, last_term, next_offset, known_commit, .. } = survivor;
     let mut text = format!(
         "survivor\n  node {} ({}) of cluster {:032x}\n  last entry: index {last_index}, term {last_term}; next offset {next_offset}\n",
         identity.node, config.name, identity.cluster
     );
+
     text.push_str(&format!(
         "keeps\n  entries {first_index}..{last_index}, every record below offset {next_offset} that was not trimmed\n"
     ));
@@ -116,6 +122,7 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
             "  entries up to {known_commit} are known to be committed; the {behind} entries after them become committed too, acknowledged or not\n"
         ));
     }
+
     text.push_str("may lose\n");
     text.push_str("  acknowledged records that this node never received; their number cannot be known here\n");
     text.push_str(
@@ -132,6 +139,7 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
             "  archived records before offset {offset}: this node lacks some; prefer another survivor, copy missing `archive-*` files here from a backup first,\n  or give those records up afterwards with `graven trim --before {offset}`\n"
         ));
     }
+
     if !done {
         let data = quoted(&config.data_dir);
         text.push_str(&format!(

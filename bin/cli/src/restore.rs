@@ -45,6 +45,13 @@ pub(crate) struct Restore {
     files: ClusterFiles,
 }
 
+/// The part of a backup to restore.
+struct RestorePoint {
+    prefix: Prefix,
+    /// The changes that the old cluster made after the end of `prefix`.
+    undone: Undone,
+}
+
 impl Restore {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         let mut cluster = self.files.cluster(None)?;
@@ -63,16 +70,17 @@ impl Restore {
         if let Some(source) = source {
             return self.restore_bucket(&source, &restoration, &cluster, global);
         }
+
         let (backup, replayed) = backup::verified(&self.backup, global)?;
         let point = match self.until {
-            None => (Prefix::whole(&backup, replayed), Undone::default()),
+            None => RestorePoint { prefix: Prefix::whole(&backup, replayed), undone: Undone::default() },
             Some(until) => {
                 let mut prefix = Prefix::until(&backup, until).map_err(backup::failure)?;
                 let undone = prefix.keep_prohibitions(&replayed);
-                (prefix, undone)
+                RestorePoint { prefix, undone }
             }
         };
-        self.create((&restoration, &cluster), &backup, point, &[], global)
+        self.create(&restoration, &cluster, &backup, point, &[], global)
     }
 
     fn restore_bucket(
@@ -88,7 +96,8 @@ impl Restore {
                 return Err(losses::refusal(&fetched.losses));
             }
             source.note_fetched(&fetched, global);
-            self.create((restoration, cluster), &fetched.backup, (fetched.prefix, undone), &fetched.losses, global)
+            let point = RestorePoint { prefix: fetched.prefix, undone };
+            self.create(restoration, cluster, &fetched.backup, point, &fetched.losses, global)
         });
 
         let is_fault_of_bucket = |code| matches!(code, ErrorCode::Unavailable | ErrorCode::Damaged);
@@ -103,19 +112,24 @@ impl Restore {
 
     fn create(
         &self,
-        (restoration, cluster): (&Restoration, &NewCluster),
+        restoration: &Restoration,
+        cluster: &NewCluster,
         backup: &Backup,
-        (mut prefix, undone): (Prefix, Undone),
+        point: RestorePoint,
         losses: &[Loss],
         global: &Global,
     ) -> CliResult {
+        let RestorePoint { mut prefix, undone } = point;
         let manifest = backup.manifest();
-        let (mut tokens, mut voided) = (prefix.tokens(&undone), Vec::new());
+        let mut tokens = prefix.tokens(&undone);
+        let mut voided = Vec::new();
         if !self.keep_tokens {
             prefix.state.void_tokens();
             voided = std::mem::take(&mut tokens);
         }
-        let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(backup));
+
+        let offsets = prefix.offsets();
+        let missing = prefix.missing_snapshots(backup);
         if let Some(offset) = prefix.lacks_before {
             let lacks = format!("records before offset {offset} existed then, but were deleted before this backup");
             out::note(global, format_args!("{lacks}; the log and the streams are restored without them"));
@@ -129,11 +143,13 @@ impl Restore {
                 format_args!("offset {offset} is inside a transaction; the log ends before it, at {end}"),
             );
         }
+
         let has_consumers = prefix.state.has_consumer_groups();
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
         drop(bar);
         let created = created?;
+
         if global.json {
             let mut value = init::to_json(&created);
             value["backup"] = backup::to_json(&self.backup, manifest);
@@ -148,6 +164,7 @@ impl Restore {
             value["losses"] = losses::to_json(losses);
             return out::print_json(&value);
         }
+
         let done = format!(
             "created cluster {:032x} with {} records; the next record gets offset {}",
             created.cluster,

@@ -40,6 +40,7 @@ impl Schedule {
         let mut count = 0;
         let result = self.send(client, queue, signals, &mut count).await;
         queue.stop();
+
         let printed = result.and_then(|()| {
             let mut out = Out::stdout()?;
             let printed =

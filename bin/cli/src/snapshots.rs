@@ -73,7 +73,7 @@ impl Snapshot {
                 let file = file.as_deref().filter(|file| *file != Path::new("-"));
                 // Checks the file before connecting, so that a mistyped file name is reported at
                 // once.
-                let size = file.map(regular).transpose()?.flatten();
+                let size = file.map(regular_file_size).transpose()?.flatten();
                 context::block_on(global, put(name, *offset, file, size, global))
             }
             Action::Get { name, output } => context::block_on(global, get(name, output.as_deref(), global)),
@@ -91,7 +91,7 @@ impl Snapshot {
 
 /// The size of `file` if it is a regular file, which can be read again after a failed upload.
 /// `None` for a pipe or a device.
-fn regular(file: &Path) -> CliResult<Option<u64>> {
+fn regular_file_size(file: &Path) -> CliResult<Option<u64>> {
     let found = std::fs::metadata(file).map_err(|cause| unreadable(file, &cause))?;
     if found.is_dir() {
         return Err(Failure::usage(format!("{} is a directory; name a file", file.display())));
@@ -106,6 +106,7 @@ fn unreadable(file: &Path, cause: &io::Error) -> Failure {
 async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, global: &Global) -> CliResult {
     let mut signals = Signals::install()?;
     let client = context::connect(global).await?;
+
     let mut tries = 0;
     let info = loop {
         tries += 1;
@@ -128,6 +129,7 @@ async fn put(name: &str, offset: u64, file: Option<&Path>, size: Option<u64>, gl
             Err(failure) => return Err(failure),
         }
     };
+
     let SnapshotInfo { name, offset, bytes, .. } = &info;
     let text = format_args!("stored {name}, {bytes} bytes: the state below offset {offset}").to_string();
     print_done(global, &to_json(&info), text)
@@ -157,6 +159,7 @@ async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
     let client = context::connect(global).await?;
     let (info, reader) = client.get_snapshot(name).await?;
     let mut body = Counted { inner: reader, bar: Progress::new(global, info.bytes, BYTES) };
+
     match output {
         None => {
             let mut out = Out::stdout()?;
@@ -176,6 +179,7 @@ async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
             }
         }
     }
+
     drop(body);
     let offset = info.offset;
     note(global, format_args!("the state below offset {offset}; continue with `graven read --from {offset}`"));
@@ -260,6 +264,7 @@ fn list(entries: &[SnapshotEntry], global: &Global) -> CliResult {
         note(global, "there are no snapshots; `graven snapshot put NAME --offset O FILE` stores one");
         return Ok(());
     }
+
     let to_json = |entry: &SnapshotEntry| {
         let mut value = to_json(&entry.info);
         value["state"] = json!(entry.state);

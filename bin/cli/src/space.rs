@@ -1,4 +1,4 @@
-//! `graven space`: each node's account of disk space, and what holds the space.
+//! `graven space`: shows each node's disk space, and the holds that keep space from being freed.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Space {
     }
 }
 
-/// A node's account. The sizes are unknown if the node does not answer, or is older.
+/// A node's disk space. The sizes are unknown if the node does not answer or runs an older version.
 #[derive(Debug, Serialize)]
 pub(crate) struct NodeSpace {
     name: String,
@@ -72,7 +72,7 @@ pub(crate) fn describe(hold: &Hold) -> String {
     format!("the largest hold ({} {:?}, {}): {}", hold.kind, hold.name, human_size(hold.bytes), hold.remedy)
 }
 
-/// Adds the name of the largest hold to a node's refusal, if the caller may know it.
+/// Adds the name of the largest hold to a `DiskFull` error, if the client may list the holds.
 pub(crate) async fn name_hold(client: &Client, failure: Failure) -> Failure {
     let Failure::Error(mut error) = failure else { return failure };
     if error.code == ErrorCode::DiskFull

@@ -12,6 +12,7 @@ use graven_node::init::recover::newest_place;
 use graven_node::{Fatal, StartError};
 use graven_replica::Alarm;
 use graven_wal::{OpenError, RealDisk, change_identity};
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 
 use super::Global;
@@ -51,6 +52,7 @@ impl Start {
     fn run_node(&self, global: &Global, log: &NodeLog) -> CliResult {
         let config = node_config(&self.config)?;
         write_log(&config.log, global, log)?;
+
         // Checks for an interrupted `graven recover` before loading the certificates, because the
         // recovery may have replaced only some of the certificates.
         if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
@@ -58,7 +60,9 @@ impl Start {
             let dir = config.data_dir.display();
             return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again")));
         }
-        let (data_dir, replacement) = (config.data_dir.clone(), Replacement::of(&config));
+
+        let data_dir = config.data_dir.clone();
+        let replacement = Replacement::of(&config);
         // Each TCP connection needs a file descriptor, and the default limit is low.
         raise_open_files_limit();
         let mut options = Options::default();
@@ -78,6 +82,7 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
             let dir = data_dir.display();
             replacement.of_missing(format!("{error}; if {dir} is the foreign one of the two"))
         }
+
         // A restart cannot fix outdated software or a copied data directory. These errors get exit
         // status 2, after which supervisors do not restart the node.
         DaemonError::Start(StartError::FeatureLevel { .. }) => Failure::config(error),
@@ -87,6 +92,7 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
         DaemonError::Start(StartError::Peers(_) | StartError::Clients(_)) => {
             Failure::new(ErrorCode::Unavailable, error)
         }
+
         DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => replacement.of_damaged(error, ""),
         DaemonError::Start(StartError::Unmendable { dir, alone: true, .. }) => {
             let dir = dir.display();
@@ -103,6 +109,7 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
         DaemonError::Start(StartError::Unmendable { .. } | StartError::InDoubt { .. }) => {
             replacement.of_damaged(error, "")
         }
+
         _ => Failure::internal(format!("{error} (data directory {})", data_dir.display())),
     }
 }
@@ -134,13 +141,16 @@ impl Replacement {
         let beside = || config.file.parent().and_then(Path::parent).map(Path::to_owned);
         let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());
         let cluster = cluster.as_deref();
-        let (old, address) = (&config.name, &config.advertise.peer);
+
+        let old = &config.name;
+        let address = &config.advertise.peer;
         let new = fresh_name(old, |name| cluster.is_some_and(|dir| dir.join(name).exists()));
         let dir = cluster.map_or_else(|| "DIR".to_owned(), quoted);
         let client = match cluster.map(|dir| dir.join("client.toml")).filter(|file| file.is_file()) {
             Some(file) => format!(" --client {}", quoted(&file)),
             None => String::new(),
         };
+
         let file =
             cluster.map_or_else(|| format!("DIR/{new}/graven.toml"), |dir| quoted(&dir.join(&new).join("graven.toml")));
         let is_of_service = has_systemd && config.file == Path::new(SERVICE_DIR).join(old).join("graven.toml");
@@ -150,6 +160,7 @@ impl Replacement {
             format!("graven start --config {file}")
         };
         let service_dir = is_of_service.then(|| Path::new(SERVICE_DIR).join(&new));
+
         let commands = [
             format!("graven init --join {new}={address} --dir {dir}"),
             start,
@@ -191,6 +202,7 @@ impl Replacement {
             }
             None => {}
         }
+
         let dir = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) };
         let lines: String = self.commands.iter().map(|line| format!("\n  {line}")).collect();
         format!("put a new node in its place with these commands, the second one on this host{dir}:{lines}")
@@ -268,10 +280,13 @@ fn write_log(section: &LogSection, global: &Global, log: &NodeLog) -> CliResult 
     if let Some(file) = &section.file {
         log.use_file(file).map_err(|cause| log_file_failure(file, &cause))?;
     }
-    let level = match (global.verbose, global.quiet) {
-        (true, _) => tracing::level_filters::LevelFilter::DEBUG,
-        (_, true) => tracing::level_filters::LevelFilter::ERROR,
-        _ => section.level.parse().unwrap_or(tracing::level_filters::LevelFilter::INFO),
+
+    let level = if global.verbose {
+        LevelFilter::DEBUG
+    } else if global.quiet {
+        LevelFilter::ERROR
+    } else {
+        section.level.parse().unwrap_or(LevelFilter::INFO)
     };
     let writer = log.clone();
     let builder = tracing_subscriber::fmt()
@@ -284,6 +299,7 @@ fn write_log(section: &LogSection, global: &Global, log: &NodeLog) -> CliResult 
         LogFormat::Text => builder.finish().with(filter).try_init(),
         LogFormat::Json => builder.json().finish().with(filter).try_init(),
     };
+
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let backtrace = std::backtrace::Backtrace::capture();

@@ -63,6 +63,7 @@ async fn watch(global: &Global) -> CliResult {
     let closed = out.watch();
     let clear = std::io::stdout().is_terminal() && !global.json;
     let mut client = None;
+
     loop {
         tokio::select! {
             status = cluster_status(global, &mut client) => {
@@ -122,6 +123,7 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     if let Some(client) = client {
         return Ok(client.status().await);
     }
+
     let mut config = context::client_config(global)?;
     context::resolve_endpoints(&config).await;
     config.timeout = config.timeout.min(NODE_TIMEOUT);
@@ -158,10 +160,19 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     if global.json {
         return out.json(&JsonStatus { status, cursors });
     }
-    let (nodes, now) = (&status.nodes, OffsetDateTime::now_utc());
+
     let id = status.cluster_id.as_deref().unwrap_or("unknown");
     let leader = status.leader.as_deref().unwrap_or("none");
-    let warnings = [
+    let warnings = warnings(status, leader);
+    let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", crate::cursors::table(cursors)) };
+    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(&status.nodes, STATUS_FIELDS)))
+}
+
+/// The warnings and notes below the table of nodes, one per line.
+fn warnings(status: &ClusterStatus, leader: &str) -> String {
+    let nodes = &status.nodes;
+    let now = OffsetDateTime::now_utc();
+    let node_checks = [
         commit_problem,
         no_member,
         unreachable,
@@ -173,18 +184,17 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
         lacks_archive,
         crate::bucket::needs_bucket,
     ];
-    let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
+    let warnings = node_checks.into_iter().flat_map(|check| nodes.iter().filter_map(check));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
     let warnings = warnings.chain(zones(nodes));
+
     let leader_status = nodes.iter().find(|node| node.name == leader);
     let warnings = warnings.chain(leader_status.and_then(crate::space::problem));
     let warnings = warnings.chain(leader_status.and_then(crate::archive::describe));
     let warnings = warnings.chain(leader_status.and_then(crate::space::describe_reach));
     let warnings = warnings.chain(crate::bucket::Uploads::of(status).map(|uploads| uploads.line()));
-    let warnings: String = warnings.map(|warning| warning + "\n").collect();
-    let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", crate::cursors::table(cursors)) };
-    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(nodes, STATUS_FIELDS)))
+    warnings.map(|warning| warning + "\n").collect()
 }
 
 /// Warns of a node that is not a member of the cluster, but is running or is listed in the client
@@ -240,7 +250,9 @@ pub(crate) fn open_transactions(status: &ClusterStatus) -> Option<(String, u64)>
         Some(Some(NodeValue::Number(number))) => Some(*number),
         _ => None,
     });
-    let (count, oldest_ms) = (count.filter(|count| *count > 0)?, oldest_ms?);
+    let count = count.filter(|count| *count > 0)?;
+    let oldest_ms = oldest_ms?;
+
     let mut what = format!("open Kafka transactions: {count}, the oldest for {} s", oldest_ms / 1000);
     if let Some((bytes, offset)) = bytes.zip(offset) {
         what += &format!("; they have staged {}, and keep the log on disk from offset {offset} on", human_size(bytes));
@@ -300,6 +312,7 @@ fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
     let number = |value: Option<u64>| or_dash(value.map(|value| value.to_string()));
     let size = |value: Option<u64>| or_dash(value.map(human_size));
     let shown = || fields.iter().filter_map(|field| Some((field.name, field.heading?)));
+
     let rows = nodes.iter().map(|node| {
         let more = shown().map(|(name, _)| or_dash(node.more.get(name).and_then(Option::as_ref).map(plain)));
         let row = [
@@ -323,6 +336,7 @@ fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
         ];
         row.into_iter().chain(more).collect::<Vec<_>>()
     });
+
     let head = ["NAME", "ROLE", "STATE", "TERM", "COMMIT", "DURABLE", "OFFSETS", "SIZE", "FREE", "UP", "CLIENTS"];
     let head: Vec<&str> = head.into_iter().chain(shown().map(|(_, heading)| heading)).collect();
     out::table(&head, 3..=9, rows)

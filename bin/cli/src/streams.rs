@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::error::{CliResult, ErrorCode, Failure};
-use super::topic_info::{Whole, if_known, print_topics, topics};
+use super::topic_info::{TopicDetails, if_known, print_topics, topics};
 use super::{Global, context, out};
 
 /// List, create, change and drop streams: parts of the log with offsets of their own
@@ -157,19 +157,22 @@ struct JsonDetails<'a> {
     /// The partitions and consumer groups of the stream's topic; `None` if the node's version is
     /// too old to describe topics.
     #[serde(flatten)]
-    whole: Option<JsonWhole<'a>>,
+    topic: Option<JsonWhole<'a>>,
 }
 
 impl JsonDetails<'_> {
-    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo], whole: Option<&'a Whole>) -> JsonDetails<'a> {
-        let (stream, retention) = (JsonStream::of(&details.info), JsonRetention::of(details.retention));
+    fn of<'a>(
+        details: &'a StreamDetails,
+        cursors: &'a [CursorInfo],
+        topic: Option<&'a TopicDetails>,
+    ) -> JsonDetails<'a> {
         JsonDetails {
-            stream,
+            stream: JsonStream::of(&details.info),
             first_offset: details.first_offset,
-            retention,
+            retention: JsonRetention::of(details.retention),
             compact: false,
             cursors,
-            whole: whole.map(Whole::json),
+            topic: topic.map(TopicDetails::json),
         }
     }
 
@@ -179,12 +182,12 @@ impl JsonDetails<'_> {
         let keep = keep_read_ms.map_or_else(|| keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
         let keep = if self.compact { keep + ", compacted" } else { keep };
         let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
-        out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
-            + &if self.cursors.is_empty() {
-                String::new()
-            } else {
-                format!("\n{}", crate::cursors::table(self.cursors))
-            }
+        let mut text = out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row]);
+
+        if !self.cursors.is_empty() {
+            text += &format!("\n{}", crate::cursors::table(self.cursors));
+        }
+        text
     }
 }
 
@@ -212,8 +215,11 @@ impl Action {
                 let attributes =
                     StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
                 let usual = if *compact { Keep::Forever } else { Keep::AsLog };
-                let (keep, keep_bytes) = (retention.keep()?.unwrap_or(usual), retention.keep_bytes.and_then(|it| it.0));
-                let (stream, retention) = (client.stream(name), StreamRetention { keep, keep_bytes });
+                let keep = retention.keep()?.unwrap_or(usual);
+                let keep_bytes = retention.keep_bytes.and_then(|KeepBytes(bytes)| bytes);
+                let stream = client.stream(name);
+                let retention = StreamRetention { keep, keep_bytes };
+
                 let is_new = match partitions {
                     _ if *compact => stream.create_compacted(attributes, retention, *partitions).await?,
                     1 => stream.create_with(attributes, retention).await?,
@@ -225,7 +231,8 @@ impl Action {
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
             Action::Set { name, retention, ttl, compact, no_compact } => {
-                let (keep_bytes, ttl_seconds) = (retention.keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
+                let keep_bytes = retention.keep_bytes.map(|KeepBytes(bytes)| bytes);
+                let ttl_seconds = ttl.map(|Ttl(seconds)| seconds);
                 let changes = StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds };
                 if *compact || *no_compact {
                     client.stream(name).set_compacted(*compact).await?;
@@ -247,11 +254,11 @@ impl Action {
             Action::Info { name } => {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
                 let cursors = client.stream_cursors(Some(name)).await?;
-                let whole = Whole::of(client, name).await?;
+                let topic = TopicDetails::of(client, name).await?;
                 let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
-                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, whole.as_ref()) };
+                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, topic.as_ref()) };
                 out::print_result(global, &details, || {
-                    details.table() + &whole.as_ref().map(Whole::tables).unwrap_or_default()
+                    details.table() + &topic.as_ref().map(TopicDetails::tables).unwrap_or_default()
                 })
             }
             Action::Close { name } => {
@@ -287,6 +294,7 @@ async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliRes
     let streams = client.streams(prefix).await?;
     let has_numbers = streams.iter().any(|stream| split_partition(&stream.name).1 > 0);
     let topics = if has_numbers { if_known(topics(client, prefix).await)?.unwrap_or_default() } else { Vec::new() };
+
     let place = |name: &str| {
         let count = |name: &str| {
             let at = topics.binary_search_by(|topic| topic.first.name.as_str().cmp(name)).ok()?;
@@ -296,15 +304,17 @@ async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliRes
         let (topic, partitions) = count(topic).filter(|(_, partitions)| *partitions > 1)?;
         Some(Place { topic, partition, partitions })
     };
+
     let listed: Vec<_> =
-        streams.iter().map(|it| JsonListed { stream: JsonStream::of(it), place: place(&it.name) }).collect();
+        streams.iter().map(|info| JsonListed { stream: JsonStream::of(info), place: place(&info.name) }).collect();
     out::print_result(global, &json!({"streams": listed}), || {
-        if listed.iter().all(|it| it.place.is_none()) {
-            return out::table(&HEADINGS, 1..3, listed.iter().map(|it| row(&it.stream)));
+        if listed.iter().all(|entry| entry.place.is_none()) {
+            return out::table(&HEADINGS, 1..3, listed.iter().map(|entry| row(&entry.stream)));
         }
         let row = |JsonListed { stream, place }: &JsonListed<'_>| {
-            let place =
-                place.as_ref().map_or_else(|| "-".to_owned(), |it| format!("{} of {}", it.partition, it.partitions));
+            let place = place
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), |place| format!("{} of {}", place.partition, place.partitions));
             [&row(stream)[..], &[place]].concat()
         };
         out::table(&[&HEADINGS[..], &["partition"]].concat(), 1..3, listed.iter().map(row))

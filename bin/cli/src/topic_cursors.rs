@@ -68,18 +68,25 @@ pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &
 }
 
 fn table(cursors: &[TopicCursorInfo]) -> String {
-    let row = |it: &TopicCursorInfo| {
-        let numbers = [it.partitions.len() as u64, it.lag, it.lag_ms / 1000, it.workers, it.failed];
-        [&[out::column(&it.name), out::column(&it.topic)][..], &numbers.map(|number| number.to_string())].concat()
+    let row = |cursor: &TopicCursorInfo| {
+        let numbers = [cursor.partitions.len() as u64, cursor.lag, cursor.lag_ms / 1000, cursor.workers, cursor.failed];
+        [&[out::column(&cursor.name), out::column(&cursor.topic)][..], &numbers.map(|number| number.to_string())]
+            .concat()
     };
     let headings = ["cursor", "topic", "partitions", "lag", "lag_seconds", "workers", "failed"];
     out::table(&headings, 2.., cursors.iter().map(row))
 }
 
 fn describe(info: &TopicCursorInfo) -> String {
-    let rows = info.partitions.iter().map(|it| {
-        let offset = it.offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
-        [it.partition.to_string(), offset, it.lag.to_string(), (it.lag_ms / 1000).to_string(), it.failed.to_string()]
+    let rows = info.partitions.iter().map(|cursor| {
+        let offset = cursor.offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
+        [
+            cursor.partition.to_string(),
+            offset,
+            cursor.lag.to_string(),
+            (cursor.lag_ms / 1000).to_string(),
+            cursor.failed.to_string(),
+        ]
     });
     let partitions = out::table(&["partition", "offset", "lag", "lag_seconds", "failed"], .., rows);
     let unfinished: Vec<_> = info.unfinished.iter().map(|(partition, record)| (Some(*partition), record)).collect();

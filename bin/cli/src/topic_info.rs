@@ -15,27 +15,28 @@ use super::error::CliResult;
 use super::{Global, out};
 
 /// The partitions and consumer groups of a topic.
-pub(crate) struct Whole {
+pub(crate) struct TopicDetails {
     partitions: Vec<PartitionInfo>,
     groups: Vec<GroupInfo>,
     scheduled: Scheduled,
 }
 
-impl Whole {
+impl TopicDetails {
     /// Queries the partitions and consumer groups of `topic`; `None` if the node's version is too
     /// old to describe topics.
-    pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<Option<Whole>> {
+    pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<Option<TopicDetails>> {
         let Some(partitions) = if_known(client.run(&DescribePartitions(topic.to_owned())).await)? else {
             return Ok(None);
         };
         let scheduled = if_known(client.run(&DescribeScheduled(topic.to_owned())).await)?.unwrap_or_default();
+
         let mut groups: Vec<GroupInfo> = Vec::new();
         loop {
             let after = groups.last().map(|last| last.name.clone()).unwrap_or_default();
             let (page, more) = client.run(&DescribeGroups::List { topic: topic.to_owned(), after }).await?;
             groups.extend(page);
             if !more {
-                return Ok(Some(Whole { partitions, groups, scheduled }));
+                return Ok(Some(TopicDetails { partitions, groups, scheduled }));
             }
         }
     }
@@ -47,10 +48,12 @@ impl Whole {
     /// Formats a table of the partitions and a table of the consumer groups, each preceded by an
     /// empty line.
     pub(crate) fn tables(&self) -> String {
-        let row = |it: &PartitionInfo| {
-            [it.partition.into(), it.first_offset, it.next_offset, it.records(), it.bytes].map(|it| it.to_string())
+        let row = |info: &PartitionInfo| {
+            [info.partition.into(), info.first_offset, info.next_offset, info.records(), info.bytes]
+                .map(|number| number.to_string())
         };
-        let (records, bytes) = (self.json().records, self.partitions.iter().map(|it| it.bytes).sum::<u64>());
+        let records = self.json().records;
+        let bytes = self.partitions.iter().map(|info| info.bytes).sum::<u64>();
         let all = ["all".to_owned(), "-".to_owned(), "-".to_owned(), records.to_string(), bytes.to_string()];
         let rows = self.partitions.iter().map(row).chain((self.partitions.len() > 1).then_some(all));
         let mut partitions = out::table(&["partition", "first_offset", "next_offset", "records", "bytes"], 0.., rows);
@@ -61,9 +64,11 @@ impl Whole {
         if self.groups.is_empty() {
             return format!("\n{partitions}");
         }
-        let row = |it: &GroupInfo| {
-            let numbers = [it.members, it.lag, it.lag_ms / 1000, it.uncommitted.into()].map(|it| it.to_string());
-            [&[out::column(&it.name), it.kind.clone(), it.state.clone()][..], &numbers].concat()
+
+        let row = |group: &GroupInfo| {
+            let numbers = [group.members, group.lag, group.lag_ms / 1000, group.uncommitted.into()]
+                .map(|number| number.to_string());
+            [&[out::column(&group.name), group.kind.clone(), group.state.clone()][..], &numbers].concat()
         };
         let headings = ["group", "kind", "state", "members", "lag", "lag_seconds", "uncommitted"];
         format!("\n{partitions}\n{}", out::table(&headings, 3.., self.groups.iter().map(row)))
@@ -94,9 +99,10 @@ pub(crate) async fn topics(client: &Client, prefix: &str) -> Result<Vec<TopicInf
 /// Implements `graven stream list --topics`.
 pub(crate) async fn print_topics(client: &Client, prefix: &str, global: &Global) -> CliResult {
     let topics = topics(client, prefix).await?;
-    let row = |it: &TopicInfo| {
-        let numbers = [it.partitions.into(), it.appended, it.kept_records, it.kept_bytes].map(|it| it.to_string());
-        [&[out::column(&it.first.name)][..], &numbers].concat()
+    let row = |topic: &TopicInfo| {
+        let numbers = [topic.partitions.into(), topic.appended, topic.kept_records, topic.kept_bytes]
+            .map(|number| number.to_string());
+        [&[out::column(&topic.first.name)][..], &numbers].concat()
     };
     out::print_result(global, &json!({"topics": topics.iter().map(json_topic).collect::<Vec<_>>()}), || {
         out::table(&["name", "partitions", "appended", "kept_records", "kept_bytes"], 1.., topics.iter().map(row))

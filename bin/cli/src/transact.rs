@@ -48,7 +48,8 @@ impl Transact {
                 out::note(global, format_args!("{warning}"));
             }
             // The transaction is committed even if printing fails.
-            out::print(&format!("{}\n", out::printable_json(&answer))).map_err(|it| it.with_outcome(Outcome::Unknown))
+            out::print(&format!("{}\n", out::printable_json(&answer)))
+                .map_err(|failure| failure.with_outcome(Outcome::Unknown))
         })
     }
 }

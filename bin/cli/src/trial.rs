@@ -20,13 +20,16 @@ pub(crate) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> 
     let parent = std::env::temp_dir();
     let needed = backup.manifest().bytes + ROOM_BYTES;
     if let Some(free) = free_bytes(&parent).filter(|free| *free < needed) {
-        let (dir, needed, free) = (parent.display(), human_size(needed), human_size(free));
+        let dir = parent.display();
+        let needed = human_size(needed);
+        let free = human_size(free);
         note(
             global,
             format_args!("no node was started from it: {dir} has {free} free, {needed} are needed; see TMPDIR"),
         );
         return Ok(());
     }
+
     let scratch = Scratch::create(&parent)?;
     let base_port = free_base_port(1)?;
     let node = NewNode::at("n1", &format!("127.0.0.1:{base_port}")).map_err(Failure::internal)?;
@@ -35,6 +38,7 @@ pub(crate) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> 
     Restoration::prepare(cluster)
         .and_then(|restoration| restoration.restore_prefix(backup, Prefix::whole(backup, replayed), |_| {}))
         .map_err(restore::failure)?;
+
     let home = Home::of_one_node(&scratch.path, base_port)?;
     context::block_on(global, async {
         let mut signals = Signals::install()?;
@@ -52,7 +56,8 @@ async fn ask_node(home: Home, backup: &Backup, global: &Global) -> CliResult {
         let client = Client::connect(config).await?;
         Ok(client.bounds(Consistency::Linearizable, None).await?)
     };
-    let (found, manifest) = (Cluster::run(home, global, ask).await?, backup.manifest());
+    let found = Cluster::run(home, global, ask).await?;
+    let manifest = backup.manifest();
     if (found.first_offset, found.next_offset) == (manifest.first_offset, manifest.next_offset) {
         return Ok(());
     }

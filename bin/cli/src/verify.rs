@@ -44,13 +44,15 @@ impl Verify {
             Some(dir) => ask_backup(dir, &receipts, global)?,
             None => context::block_on(global, self.ask_cluster(&receipts, global))?,
         };
+
         let mut worst = None::<Failure>;
         for ((receipt, certificate), Evidence { finding, authorities }) in
             receipts.iter().zip(certificates).zip(evidence)
         {
             let vouched = check_authority(&certificate, trusted.as_ref().unwrap_or(&authorities));
             let vouched = vouched.map_err(|cause| {
-                let (records, cluster) = (describe(receipt), &receipt.cluster_id);
+                let records = describe(receipt);
+                let cluster = &receipt.cluster_id;
                 let message = format!("the receipt for {records} cannot be verified: {cause}; name cluster {cluster} with --client or --backup, or its authority with --ca");
                 Failure::new(ErrorCode::Unauthenticated, message)
             });
@@ -59,7 +61,11 @@ impl Verify {
                     let value = json!({"confirmed": true, "stream": receipt.stream, "offset": receipt.offset, "records": receipt.records.len()});
                     out::print_result(global, &value, || format!("confirmed: {}\n", describe(receipt)))?;
                 }
-                Err(failure) => worst = worst.into_iter().chain([failure]).rev().max_by_key(Failure::status),
+                Err(failure) => {
+                    if worst.as_ref().is_none_or(|worst| failure.status() > worst.status()) {
+                        worst = Some(failure);
+                    }
+                }
             }
         }
         worst.map_or(Ok(()), Err)
@@ -75,7 +81,9 @@ impl Verify {
         let unreadable = |cause: String| Failure::usage(format!("cannot read {}: {cause}", self.receipt));
         read.map_err(|cause| unreadable(cause.to_string()))?;
         let text = text_file::decode(bytes).map_err(|(_, cause)| unreadable(cause))?;
-        let lines: Vec<&[u8]> = text.split_inclusive('\n').map(|it| text_file::without_mark(it.as_bytes())).collect();
+
+        let lines: Vec<&[u8]> =
+            text.split_inclusive('\n').map(|line| text_file::without_mark(line.as_bytes())).collect();
         let receipts =
             serde_json::Deserializer::from_slice(&lines.concat()).into_iter().collect::<Result<Vec<Receipt>, _>>();
         match receipts {
@@ -86,7 +94,8 @@ impl Verify {
     }
 
     async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
-        let (client, mut evidence) = (context::connect(global).await?, Vec::new());
+        let client = context::connect(global).await?;
+        let mut evidence = Vec::new();
         if let Some(node) = self.node.as_ref().filter(|node| !client.nodes().contains(node)) {
             // The requested node may have joined the cluster after the client file was written, so
             // look for it in the current status.
@@ -94,6 +103,7 @@ impl Verify {
                 return Err(context::unknown_node(node, &client.nodes()));
             }
         }
+
         for find in receipts.iter().cloned().map(FindEvidence) {
             evidence.push(match &self.node {
                 Some(node) => client.run_at(node, &find).await?,
@@ -109,7 +119,9 @@ impl Verify {
             (_, Some(_)) => "the backup".to_owned(),
             _ => "the cluster".to_owned(),
         };
-        let (records, index) = (describe(receipt), receipt.index);
+        let records = describe(receipt);
+        let index = receipt.index;
+
         Err(match finding {
             Finding::Confirmed => return Ok(()),
             Finding::EndsBefore(last) => {
@@ -124,7 +136,8 @@ impl Verify {
                 Failure::new(ErrorCode::Trimmed, message)
             }
             Finding::Removed(Some(event)) => {
-                let (time, target) = (exact_time(event.time_ms), out::column(&event.target));
+                let time = exact_time(event.time_ms);
+                let target = out::column(&event.target);
                 let message = format!("{records}: deleted at {time} by {} ({} {target})", event.by, event.what);
                 Failure::new(ErrorCode::Trimmed, message).with("time", time).with("by", event.by)
             }
@@ -145,7 +158,9 @@ fn signer_of(receipt: &Receipt) -> CliResult<Vec<u8>> {
             .collect::<Option<Vec<u8>>>()
             .ok_or_else(|| forged(receipt, "it is not hexadecimal"))
     };
-    let (certificate, signature) = (unhex(&receipt.certificate)?, unhex(&receipt.signature)?);
+
+    let certificate = unhex(&receipt.certificate)?;
+    let signature = unhex(&receipt.signature)?;
     let node = check_signature(&certificate, receipt.signed_text().as_bytes(), &signature);
     let node = node.map_err(|cause| forged(receipt, &cause.to_string()))?;
     let is_signer = node.name == receipt.signer && format!("{:032x}", node.cluster) == receipt.cluster_id;
@@ -170,14 +185,15 @@ fn describe(Receipt { stream, offset, records, .. }: &Receipt) -> String {
 
 fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
     let (backup, state) = backup::verified(dir, global)?;
-    let (wanted, mut entries) =
-        (receipts.iter().map(|receipt| receipt.index).collect::<BTreeSet<_>>(), BTreeMap::new());
+    let wanted = receipts.iter().map(|receipt| receipt.index).collect::<BTreeSet<_>>();
+    let mut entries = BTreeMap::new();
     for frame in backup.frames() {
         let frame = frame.map_err(backup::failure)?;
         if wanted.contains(&frame.header().index) {
             entries.insert(frame.header().index, frame);
         }
     }
+
     let archive = backup.manifest().archive.clone().unwrap_or_default();
     let offsets: BTreeSet<u64> = receipts.iter().map(|receipt| receipt.log_offset).collect();
     let mut archived = BTreeMap::new();
@@ -187,19 +203,22 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
             archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
     }
+
     // A backup from an earlier version has no CA certificates, so the client's own `ca` file is
     // always tried too.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
-    let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());
-    let last = (at.index, at.term, at.timestamp_ms);
+    let authorities: Vec<_> = state.audit().authorities().cloned().chain(own).collect();
+
+    let last = state.at();
     let copy = LogCopy {
-        last,
+        last: (last.index, last.term, last.timestamp_ms),
         first_offset: state.first_offset(),
         archived: archive.front,
         streams: state.streams(),
         audit: state.audit(),
     };
+
     let evidence = |receipt: &Receipt| {
         let entry = entries
             .get(&receipt.index)

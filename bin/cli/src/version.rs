@@ -30,6 +30,7 @@ impl Commit {
         while at < reflog.len() && reflog[at] != b' ' {
             at += 1;
         }
+
         let mut digits = [0; DIGITS];
         let mut count = 0;
         while count < DIGITS && at + 1 + count < reflog.len() {

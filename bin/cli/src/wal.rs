@@ -3,6 +3,7 @@
 //! `inspect` and `verify` read through [`ReadOnlyDisk`], which cannot modify any file. `repair`
 //! uses it too, unless `--accept-data-loss` is given.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -101,6 +102,7 @@ fn verify(dir: &Path, global: &Global) -> CliResult {
     if let Some(found) = &checked.log {
         show(found, global)?;
     }
+
     if !checked.flaws.is_empty() {
         if !global.json {
             for flaw in &checked.flaws {
@@ -110,6 +112,7 @@ fn verify(dir: &Path, global: &Global) -> CliResult {
         }
         return Err(with_flaws(&checked.flaws, dir));
     }
+
     if let Some(found) = checked.log.filter(|_| !global.json) {
         let entries = found.tail.index - found.base.index;
         let snapshots = match checked.snapshots {
@@ -139,9 +142,10 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     let is_costly = holes().any(Hole::needs_frames);
     let is_named = |flaw: &&Flaw| !matches!(flaw, Flaw::Hole(hole) if is_costly && !hole.needs_frames());
     let (files, log): (Vec<&Flaw>, Vec<&Flaw>) = flaws.iter().filter(is_named).partition(|flaw| flaw.file().is_some());
-    let shown: Vec<&Flaw> = log.iter().take(MOST_NAMED).chain(files.iter().take(MOST_NAMED)).copied().collect();
+    let shown: Vec<&Flaw> = log.iter().take(NAMED_MAX).chain(files.iter().take(NAMED_MAX)).copied().collect();
     let more = log.len() + files.len() - shown.len();
     let more = if more > 0 { format!("; and {more} more places") } else { String::new() };
+
     let mut next: Vec<String> = Vec::new();
     for step in log.iter().chain(&files).map(|flaw| flaw.next(dir)) {
         if !next.contains(&step) {
@@ -150,6 +154,7 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     }
     let shown: Vec<String> = shown.iter().map(ToString::to_string).collect();
     let message = format!("{} is damaged: {}{more}; next: {}", dir.display(), shown.join("; "), next.join("; "));
+
     let mut failure = Failure::new(ErrorCode::Damaged, message);
     if let Some(hole) = holes().find(|hole| hole.needs_frames() || !is_costly) {
         failure = failure.with("damage", hole_json(hole)).with("holes", holes().map(hole_json).collect::<Vec<_>>());
@@ -166,7 +171,7 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
 
 /// How many damaged log ranges the error message names, and how many other damaged files. The
 /// command's regular output lists all of them.
-const MOST_NAMED: usize = 3;
+const NAMED_MAX: usize = 3;
 
 fn file_json(flaw: &Flaw) -> Value {
     let chunk = if let Flaw::Snapshot { chunk, .. } = flaw { *chunk } else { None };
@@ -203,6 +208,7 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
         salvage(&ReadOnlyDisk::open(dir, global), Consent::DryRun)
     };
     let plan = plan.map_err(|error| failure(&error, dir))?;
+
     if accept_data_loss && let Some((_, last)) = plan.keeps {
         // Move aside the checkpoints that cover truncated entries, because the node would trust
         // those checkpoints at its next start. If this process crashes before the move, running the
@@ -211,6 +217,7 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
         graven_snapshot::move_above(&RealDisk::open(dir), last, &aside)
             .map_err(|error| Failure::internal(format!("{}: {error}", dir.display())))?;
     }
+
     out::print_result(global, &plan_json(&plan), || plan_text(&plan))?;
     match &plan.reason {
         Some(reason) if !plan.done => {
@@ -245,12 +252,15 @@ fn plan_text(plan: &SalvagePlan) -> String {
     if plan.reason.is_none() {
         return format!("nothing to repair: {} are undamaged\n", range(plan.keeps));
     }
+
     let mut text = format!("{}:\n", if plan.done { "repaired" } else { "a repair has these steps" });
     text.push_str(&format!("  keep {}\n  lose {}\n", range(plan.keeps), range(plan.loses)));
     if let Some((segment, from)) = plan.cut {
         text.push_str(&format!("  cut segment {segment} at byte {from}\n"));
     }
-    plan.moved.iter().for_each(|segment| text.push_str(&format!("  move segment {segment} away\n")));
+    for segment in &plan.moved {
+        text.push_str(&format!("  move segment {segment} away\n"));
+    }
     if let Some(quarantine) = &plan.quarantine {
         text.push_str(&format!("  keep what is cut and moved in {quarantine}\n"));
     }
@@ -267,16 +277,21 @@ fn vote(vote: Option<u64>) -> String {
 fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
     let mut before: Vec<Damage> = Vec::new();
     let mut gone = String::new();
-    let (mut scans, mut trims) = (1, 0);
+    let mut scans = 1;
+    let mut trims = 0;
     loop {
         match inspect::scan(disk) {
             Ok(found) if found.damage.is_empty() || found.damage == before || scans == MAX_SCANS => return Ok(found),
-            Ok(found) => (before, scans) = (found.damage, scans + 1),
+            Ok(found) => {
+                before = found.damage;
+                scans += 1;
+            }
             Err(error @ (OpenError::Missing | OpenError::Empty | OpenError::NotALog { .. })) => return Err(error),
             // A running node is trimming its log, and deleted a segment during the scan. Retries as
             // long as a different segment is missing each time.
             Err(error) if is_gone(&error) && trims < MAX_SCANS_DURING_TRIM && error.to_string() != gone => {
-                (gone, trims) = (error.to_string(), trims + 1);
+                gone = error.to_string();
+                trims += 1;
             }
             Err(error) if scans == MAX_SCANS => return Err(error),
             Err(_) => scans += 1,
@@ -408,15 +423,17 @@ fn state(segment: &SegmentInfo) -> &'static str {
 
 /// The range of record offsets in each segment, with an exclusive end. `None` for a preallocated
 /// segment that is not in use yet.
-fn offsets(found: &Inspection) -> Vec<Option<(u64, u64)>> {
+fn offsets(found: &Inspection) -> Vec<Option<Range<u64>>> {
     let begun = |segment: &&SegmentInfo| segment.state != SegmentState::Prepared;
     let nexts = found.segments.iter().filter(begun).skip(1).map(|segment| segment.opened_at.next_offset);
     let mut nexts = nexts.chain([found.tail.next_offset]);
-    let range = |segment: &SegmentInfo| match segment.state {
-        SegmentState::Prepared => None,
-        _ => nexts.next().map(|next| (segment.opened_at.next_offset, next)),
-    };
-    found.segments.iter().map(range).collect()
+
+    let mut ranges = Vec::new();
+    for segment in &found.segments {
+        let next = if segment.state == SegmentState::Prepared { None } else { nexts.next() };
+        ranges.push(next.map(|next| segment.opened_at.next_offset..next));
+    }
+    ranges
 }
 
 fn as_json(found: &Inspection) -> Value {
@@ -429,14 +446,15 @@ fn as_json(found: &Inspection) -> Value {
             "proven": segment.proven,
             "first_index": segment.entries.map(|(first, _)| first),
             "last_index": segment.entries.map(|(_, last)| last),
-            "first_offset": offsets.map(|(first, _)| first),
-            "next_offset": offsets.map(|(_, next)| next),
+            "first_offset": offsets.as_ref().map(|range| range.start),
+            "next_offset": offsets.as_ref().map(|range| range.end),
             "opened_at_index": segment.opened_at.index,
             "opened_at_term": segment.hard_state.term,
             "salt": format!("{:016x}", segment.salt),
         })
     });
     let runs = found.term_runs.iter().map(|run| json!({"term": run.term, "first_index": run.first_index}));
+
     json!({
         "cluster_id": format!("{:032x}", found.identity.cluster),
         "node": found.identity.node,
@@ -459,7 +477,8 @@ fn as_json(found: &Inspection) -> Value {
 }
 
 fn as_text(found: &Inspection) -> String {
-    let (identity, tail) = (&found.identity, &found.tail);
+    let identity = &found.identity;
+    let tail = &found.tail;
     let mut text = format!(
         "cluster {:032x}, node {}, incarnation {:032x}\nterm {}, {}\nentries {}..{} (last of term {}), offsets {}..{}, committed at least to {}\n",
         identity.cluster,
@@ -474,6 +493,7 @@ fn as_text(found: &Inspection) -> String {
         tail.next_offset,
         found.known_commit,
     );
+
     for (segment, offsets) in found.segments.iter().zip(offsets(found)) {
         text.push_str(&segment_text(segment, offsets));
     }
@@ -483,14 +503,18 @@ fn as_text(found: &Inspection) -> String {
     if found.stale_bytes > 0 {
         text.push_str(&format!("after the end: {} old bytes of a reused segment, ignored\n", found.stale_bytes));
     }
-    found.healed.iter().for_each(|damage| text.push_str(&format!("damaged without loss: {damage}\n")));
-    found.damage.iter().for_each(|damage| text.push_str(&format!("damaged: {damage}\n")));
+    for damage in &found.healed {
+        text.push_str(&format!("damaged without loss: {damage}\n"));
+    }
+    for damage in &found.damage {
+        text.push_str(&format!("damaged: {damage}\n"));
+    }
     text
 }
 
-fn segment_text(segment: &SegmentInfo, offsets: Option<(u64, u64)>) -> String {
+fn segment_text(segment: &SegmentInfo, offsets: Option<Range<u64>>) -> String {
     let size = human_size(segment.file_bytes);
-    let (Some((first_offset, next_offset)), false) = (offsets, segment.state == SegmentState::Prepared) else {
+    let Some(Range { start: first_offset, end: next_offset }) = offsets else {
         return format!("segment {} prepared: {size}\n", segment.id);
     };
     let entries =

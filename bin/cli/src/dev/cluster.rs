@@ -26,7 +26,7 @@ pub(crate) struct Cluster {
 }
 
 struct NodeProcess {
-    at: u16,
+    index: u16,
     /// The node's process id; `None` if the node has exited or was not started by this process.
     pid: Option<Pid>,
     ready: bool,
@@ -60,11 +60,15 @@ impl Cluster {
         let (events_in, events) = mpsc::channel(EVENTS);
         let mut cluster = Cluster { home, nodes: Vec::new(), events, events_in };
         cluster.wait_for_earlier().await;
-        let running: Vec<bool> = (0..cluster.home.record.nodes).map(|at| cluster.home.running(at).is_some()).collect();
-        let tcp = |at| [cluster.home.http_port(at), cluster.home.kafka_port(at)].into_iter().flatten().collect();
-        cluster.home.record.check_ports(|at| !running[usize::from(at)], tcp)?;
-        for at in 0..cluster.home.record.nodes {
-            let node = if running[usize::from(at)] { NodeProcess::foreign(at) } else { cluster.spawn(at)? };
+
+        let running: Vec<bool> =
+            (0..cluster.home.record.nodes).map(|index| cluster.home.running(index).is_some()).collect();
+        let tcp =
+            |index| [cluster.home.http_port(index), cluster.home.kafka_port(index)].into_iter().flatten().collect();
+        cluster.home.record.check_ports(|index| !running[usize::from(index)], tcp)?;
+
+        for index in 0..cluster.home.record.nodes {
+            let node = if running[usize::from(index)] { NodeProcess::foreign(index) } else { cluster.spawn(index)? };
             cluster.nodes.push(node);
         }
         cluster.note_started()?;
@@ -93,17 +97,18 @@ impl Cluster {
 
     /// Waits until a node has ended, starts it again and waits until it is ready.
     pub(crate) async fn restart(&mut self, name: &str) -> CliResult {
-        let Some(place) = self.nodes.iter().position(|node| node_name(node.at) == name) else {
+        let Some(place) = self.nodes.iter().position(|node| node_name(node.index) == name) else {
             return Err(Failure::internal(format!("there is no node {name}")));
         };
         while self.nodes[place].pid.is_some() {
             self.event().await;
         }
-        let at = self.nodes[place].at;
-        self.nodes[place] = self.spawn(at)?;
+
+        let index = self.nodes[place].index;
+        self.nodes[place] = self.spawn(index)?;
         self.note_started()?;
-        match self.settled().await?.into_iter().find(|(ended, _)| *ended == at) {
-            Some((_, status)) => Err(self.ended_early(at, status)),
+        match self.settled().await?.into_iter().find(|(ended, _)| *ended == index) {
+            Some((_, status)) => Err(self.ended_early(index, status)),
             None => Ok(()),
         }
     }
@@ -112,14 +117,14 @@ impl Cluster {
     pub(crate) fn restart_ended(&mut self) -> CliResult {
         for place in 0..self.nodes.len() {
             if self.nodes[place].pid.is_none() {
-                self.nodes[place] = self.spawn(self.nodes[place].at)?;
+                self.nodes[place] = self.spawn(self.nodes[place].index)?;
             }
         }
         self.note_started()
     }
 
     fn note_started(&mut self) -> CliResult {
-        let started = |node: &NodeProcess| Some((node_name(node.at), node.pid?.as_raw_nonzero().get()));
+        let started = |node: &NodeProcess| Some((node_name(node.index), node.pid?.as_raw_nonzero().get()));
         let started: BTreeMap<_, _> = self.nodes.iter().filter_map(started).collect();
         self.home.note_started(&started)
     }
@@ -128,38 +133,40 @@ impl Cluster {
     /// themselves, because their stdin has closed.
     async fn wait_for_earlier(&self) {
         let deadline = Instant::now() + STOPPED_WITHIN;
-        let draining = |at: u16| {
-            let pid = self.home.running(at);
-            pid.is_some() && pid == self.home.earlier.get(&node_name(at)).copied()
+        let draining = |index: u16| {
+            let pid = self.home.running(index);
+            pid.is_some() && pid == self.home.earlier.get(&node_name(index)).copied()
         };
         while Instant::now() < deadline && (0..self.home.record.nodes).any(draining) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    fn spawn(&self, at: u16) -> CliResult<NodeProcess> {
-        let name = node_name(at);
+    fn spawn(&self, index: u16) -> CliResult<NodeProcess> {
+        let name = node_name(index);
         let failed = |error: std::io::Error| Failure::internal(format!("cannot start node {name}: {error}"));
         let program = std::env::current_exe().map_err(failed)?;
         let mut command = Command::new(program);
-        command.arg("start").arg("--config").arg(self.home.config_file(at)).arg("--exit-with-stdin");
+        command.arg("start").arg("--config").arg(self.home.config_file(index)).arg("--exit-with-stdin");
         // Gives the node its own process group, so that Ctrl-C reaches only this process, which
         // then stops the nodes.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-        command.env(STDERR_FILE, self.log_file(at));
+        command.env(STDERR_FILE, self.log_file(index));
+
         let mut child = command.spawn().map_err(failed)?;
-        let log = RotatingLog::open(&self.log_file(at)).map_err(failed)?;
+        let log = RotatingLog::open(&self.log_file(index)).map_err(failed)?;
         if let Some(stderr) = child.stderr.take() {
             task::spawn(log::pump(stderr, log));
         }
+
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         let stdin = child.stdin.take();
-        task::spawn(watch(at, child, self.events_in.clone()));
-        Ok(NodeProcess { at, pid, ready: false, stdin })
+        task::spawn(watch(index, child, self.events_in.clone()));
+        Ok(NodeProcess { index, pid, ready: false, stdin })
     }
 
-    fn log_file(&self, at: u16) -> PathBuf {
-        self.home.dir.join(node_name(at)).join("graven.log")
+    fn log_file(&self, index: u16) -> PathBuf {
+        self.home.dir.join(node_name(index)).join("graven.log")
     }
 
     /// Waits until every node is ready or has ended. Fails if fewer than a majority run.
@@ -167,7 +174,7 @@ impl Cluster {
         let ended = self.settled().await?;
         let majority = usize::from(self.home.record.nodes) / 2 + 1;
         match ended.first() {
-            Some((at, status)) if self.alive() < majority => Err(self.ended_early(*at, *status)),
+            Some((index, status)) if self.alive() < majority => Err(self.ended_early(*index, *status)),
             _ => Ok(()),
         }
     }
@@ -178,8 +185,9 @@ impl Cluster {
         let mut ended = Vec::new();
         while self.nodes.iter().any(|node| node.pid.is_some() && !node.ready) {
             let event = tokio::time::timeout_at(deadline.into(), self.events.recv()).await;
-            let Ok(Some((at, event))) = event else {
-                let late = self.nodes.iter().find(|node| node.pid.is_some() && !node.ready).map_or(0, |node| node.at);
+            let Ok(Some((index, event))) = event else {
+                let late =
+                    self.nodes.iter().find(|node| node.pid.is_some() && !node.ready).map_or(0, |node| node.index);
                 let message = format!(
                     "{} is not ready after {READY_WITHIN:?}; see {}",
                     node_name(late),
@@ -187,9 +195,9 @@ impl Cluster {
                 );
                 return Err(Failure::new(ErrorCode::Timeout, message));
             };
-            self.note(at, event);
+            self.note(index, event);
             if let Event::Exited(status) = event {
-                ended.push((at, status));
+                ended.push((index, status));
             }
         }
         Ok(ended)
@@ -198,32 +206,32 @@ impl Cluster {
     /// The number of running nodes, including nodes that the user started manually.
     pub(crate) fn alive(&self) -> usize {
         let ours = self.nodes.iter().filter(|node| node.pid.is_some()).count();
-        ours + self.nodes.iter().filter(|node| node.pid.is_none() && self.home.running(node.at).is_some()).count()
+        ours + self.nodes.iter().filter(|node| node.pid.is_none() && self.home.running(node.index).is_some()).count()
     }
 
-    fn ended_early(&self, at: u16, status: ExitStatus) -> Failure {
+    fn ended_early(&self, index: u16, status: ExitStatus) -> Failure {
         let code = match status.code() {
             Some(2) => ErrorCode::Config,
             Some(6) => ErrorCode::Damaged,
             _ => ErrorCode::Internal,
         };
-        let log = self.log_file(at);
+        let log = self.log_file(index);
         let cause = log::last_line(&log).map(|line| format!(": {line}")).unwrap_or_default();
         Failure::new(
             code,
-            format!("node {} ended before it was ready ({status}){cause}; see {}", node_name(at), log.display()),
+            format!("node {} ended before it was ready ({status}){cause}; see {}", node_name(index), log.display()),
         )
     }
 
     pub(crate) async fn event(&mut self) -> (u16, Event) {
         // This struct holds a sender, so the channel never closes.
-        let Some((at, event)) = self.events.recv().await else { return std::future::pending().await };
-        self.note(at, event);
-        (at, event)
+        let Some((index, event)) = self.events.recv().await else { return std::future::pending().await };
+        self.note(index, event);
+        (index, event)
     }
 
-    fn note(&mut self, at: u16, event: Event) {
-        if let Some(node) = self.nodes.get_mut(usize::from(at)) {
+    fn note(&mut self, index: u16, event: Event) {
+        if let Some(node) = self.nodes.get_mut(usize::from(index)) {
             match event {
                 Event::Ready => node.ready = true,
                 Event::Exited(_) => node.pid = None,
@@ -287,14 +295,14 @@ impl Cluster {
 
     /// Kills a node that this process started, which simulates a crash.
     pub(crate) fn kill(&self, name: &str) {
-        for pid in self.nodes.iter().filter(|node| node_name(node.at) == name).filter_map(|node| node.pid) {
+        for pid in self.nodes.iter().filter(|node| node_name(node.index) == name).filter_map(|node| node.pid) {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 
     fn signal(&mut self, signal: Signal) {
-        while let Ok((at, event)) = self.events.try_recv() {
-            self.note(at, event);
+        while let Ok((index, event)) = self.events.try_recv() {
+            self.note(index, event);
         }
         for pid in self.nodes.iter().filter_map(|node| node.pid) {
             // The process id cannot be reused before the child is waited for, so the signal cannot
@@ -306,25 +314,25 @@ impl Cluster {
 
 impl NodeProcess {
     /// Represents a node that the user started manually. This process never stops such a node.
-    fn foreign(at: u16) -> NodeProcess {
-        NodeProcess { at, pid: None, ready: true, stdin: None }
+    fn foreign(index: u16) -> NodeProcess {
+        NodeProcess { index, pid: None, ready: true, stdin: None }
     }
 }
 
 /// Sends `Ready` when the node prints `ready` on its stdout, and `Exited` when its process ends.
-async fn watch(at: u16, mut child: Child, events: mpsc::Sender<(u16, Event)>) {
+async fn watch(index: u16, mut child: Child, events: mpsc::Sender<(u16, Event)>) {
     if let Some(stdout) = child.stdout.take() {
         let events = events.clone();
         task::spawn(async move {
             let mut lines = BufReader::new(stdout).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.trim_end() == "ready" {
-                    let _ = events.send((at, Event::Ready)).await;
+                    let _ = events.send((index, Event::Ready)).await;
                 }
             }
         });
     }
     if let Ok(status) = child.wait().await {
-        let _ = events.send((at, Event::Exited(status))).await;
+        let _ = events.send((index, Event::Exited(status))).await;
     }
 }

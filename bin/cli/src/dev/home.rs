@@ -77,6 +77,7 @@ impl Home {
                 format!("{} is not empty and was not made by `graven dev`; choose another with --dir", dir.display());
             return Err(Failure::usage(message));
         }
+
         if !exists {
             // Checks ports first, so that a port in use leaves no files behind.
             let record = Record::wanted(request)?;
@@ -84,6 +85,7 @@ impl Home {
             let home = Home::lock(dir, record)?;
             return home.make(request);
         }
+
         let record = Record::read(&dir)?;
         let mut home = Home::lock(dir, record)?;
         if home.record.complete {
@@ -91,6 +93,7 @@ impl Home {
             home.restored = restore_client_files(&home.dir, &home.record.new_nodes()?).map_err(init::failure)?;
             return Ok(home);
         }
+
         // An earlier `graven dev` was interrupted while it created the cluster. No node has run, so
         // there is no data to lose.
         home.clear()?;
@@ -120,6 +123,7 @@ impl Home {
             );
             return Err(Failure::usage(message).with("pid", holder.pid));
         }
+
         let dir = fs::canonicalize(&dir).map_err(|error| cannot("use", &dir, &error))?;
         let mut home = Home { dir, record, lock, earlier: holder.nodes, restored: false };
         home.note_started(&BTreeMap::new())?;
@@ -158,6 +162,7 @@ impl Home {
         let ignore = self.dir.join(".gitignore");
         fs::write(&ignore, "*\n").map_err(|error| cannot("write", &ignore, &error))?;
         self.record.write(&self.dir)?;
+
         let nodes = self.record.new_nodes()?;
         // Turns off TLS on the HTTP port, so that a newcomer's requests need no certificate. The
         // user's --set values are added after this default and override the default.
@@ -165,6 +170,7 @@ impl Home {
         settings.extend(request.settings.iter().cloned());
         let cluster = NewCluster { dir: self.dir.clone(), nodes, settings };
         cluster.create().map_err(init::failure)?;
+
         self.record.complete = true;
         self.record.write(&self.dir)
     }
@@ -195,9 +201,10 @@ impl Home {
             }
             _ => {}
         }
+
         Setting::check_zones(&request.settings, &self.record.new_nodes()?).map_err(init::failure)?;
-        for at in 0..self.record.nodes {
-            self.check_settings(&node_name(at), &self.config_file(at), &request.settings)?;
+        for index in 0..self.record.nodes {
+            self.check_settings(&node_name(index), &self.config_file(index), &request.settings)?;
         }
         Ok(())
     }
@@ -209,6 +216,7 @@ impl Home {
         let text = fs::read_to_string(file).map_err(|error| cannot("read", file, &error))?;
         let table: toml::Table =
             toml::from_str(&text).map_err(|error| Failure::config(format!("{}: {error}", file.display())))?;
+
         for setting in settings {
             let Some(key) = setting.key_for(node) else { continue };
             let mut parts = key.split('.');
@@ -228,18 +236,18 @@ impl Home {
         Ok(())
     }
 
-    pub(crate) fn config_file(&self, at: u16) -> PathBuf {
-        self.dir.join(node_name(at)).join("graven.toml")
+    pub(crate) fn config_file(&self, index: u16) -> PathBuf {
+        self.dir.join(node_name(index)).join("graven.toml")
     }
 
-    /// The Kafka port of node `at`. `None` if its configuration has no such port or cannot be read.
-    pub(crate) fn kafka_port(&self, at: u16) -> Option<u16> {
-        Some(NodeConfig::load(self.config_file(at)).ok()?.kafka.listen?.port())
+    /// A node's Kafka port. `None` if its configuration has no such port or cannot be read.
+    pub(crate) fn kafka_port(&self, index: u16) -> Option<u16> {
+        Some(NodeConfig::load(self.config_file(index)).ok()?.kafka.listen?.port())
     }
 
-    /// The HTTP port of node `at`. `None` if its configuration has no such port or cannot be read.
-    pub(crate) fn http_port(&self, at: u16) -> Option<u16> {
-        Some(NodeConfig::load(self.config_file(at)).ok()?.http.listen?.port())
+    /// A node's HTTP port. `None` if its configuration has no such port or cannot be read.
+    pub(crate) fn http_port(&self, index: u16) -> Option<u16> {
+        Some(NodeConfig::load(self.config_file(index)).ok()?.http.listen?.port())
     }
 
     pub(crate) fn client_file(&self) -> PathBuf {
@@ -247,8 +255,8 @@ impl Home {
     }
 
     /// The process id of the node, if it runs.
-    pub(crate) fn running(&self, at: u16) -> Option<i32> {
-        let config = NodeConfig::load(self.config_file(at)).ok()?;
+    pub(crate) fn running(&self, index: u16) -> Option<i32> {
+        let config = NodeConfig::load(self.config_file(index)).ok()?;
         running_pid(&config.pid_file())
     }
 }
@@ -280,8 +288,9 @@ impl Record {
             let message = format!("--base-port {base_port} leaves no room for the ports of {nodes} nodes");
             return Err(Failure::usage(message));
         }
+
         let record = Record { version: 1, nodes, base_port, complete: false };
-        record.check_ports(|_| true, |at| vec![record.port(at) + 2, record.port(at) + 3])?;
+        record.check_ports(|_| true, |index| vec![record.port(index) + 2, record.port(index) + 3])?;
         Ok(record)
     }
 
@@ -293,6 +302,7 @@ impl Record {
         if text.trim().is_empty() {
             return Ok(Record { version: 1, nodes: DEFAULT_NODES, base_port: DEFAULT_BASE_PORT, complete: false });
         }
+
         let wrong = |why: String| Failure::config(format!("{}: {why}; choose another --dir", path.display()));
         let record: Record = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
         if record.version != 1 {
@@ -315,31 +325,31 @@ impl Record {
     }
 
     fn new_nodes(&self) -> CliResult<Vec<NewNode>> {
-        let node = |at| NewNode::at(&node_name(at), &format!("127.0.0.1:{}", self.port(at)));
+        let node = |index| NewNode::at(&node_name(index), &format!("127.0.0.1:{}", self.port(index)));
         (0..self.nodes).map(node).collect::<Result<_, _>>().map_err(Failure::usage)
     }
 
-    /// The port on which node `at` listens for other nodes. The next three ports are for clients,
+    /// The port on which a node listens for other nodes. The next three ports are for clients,
     /// HTTP and Kafka.
-    pub(crate) fn port(&self, at: u16) -> u16 {
-        self.base_port + PORT_STEP * at
+    pub(crate) fn port(&self, index: u16) -> u16 {
+        self.base_port + PORT_STEP * index
     }
 
     /// Fails if a node that is about to start needs a port that is in use. `starts` selects those
     /// nodes by index, and `tcp` returns a node's ports for HTTP and Kafka.
     pub(crate) fn check_ports(&self, starts: impl Fn(u16) -> bool, tcp: impl Fn(u16) -> Vec<u16>) -> CliResult {
-        let taken = |at, port: u16, protocol: &str, error: io::Error| {
-            let node = node_name(at);
+        let taken = |index, port: u16, protocol: &str, error: io::Error| {
+            let node = node_name(index);
             let message =
                 format!("port {port} ({protocol}, for {node}) is not free: {error}; choose others with --base-port");
             Failure::usage(message).with("port", port)
         };
-        for at in (0..self.nodes).filter(|at| starts(*at)) {
-            for port in [self.port(at), self.port(at) + 1] {
-                UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(at, port, "UDP", error))?;
+        for index in (0..self.nodes).filter(|index| starts(*index)) {
+            for port in [self.port(index), self.port(index) + 1] {
+                UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(index, port, "UDP", error))?;
             }
-            for port in tcp(at) {
-                TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(at, port, "TCP", error))?;
+            for port in tcp(index) {
+                TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(index, port, "TCP", error))?;
             }
         }
         Ok(())
@@ -363,9 +373,9 @@ pub(crate) fn free_base_port(nodes: u16) -> CliResult<u16> {
 /// How many random base ports are tried. The first attempt nearly always works.
 const PORT_ATTEMPTS: u32 = 20;
 
-/// The name of the node with the zero-based index `at`: `n1` for 0.
-pub(crate) fn node_name(at: u16) -> String {
-    format!("n{}", at + 1)
+/// The name of the node with this zero-based index: `n1` for 0.
+pub(crate) fn node_name(index: u16) -> String {
+    format!("n{}", index + 1)
 }
 
 fn entries(dir: &Path) -> CliResult<Vec<String>> {

@@ -63,11 +63,13 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
     if home.restored {
         note(global, format_args!("created the missing client files again: {}", home.client_file().display()));
     }
+
     let mut cluster = Cluster::start(home).await?;
     let ended = tokio::select! {
         ended = serve(&mut cluster, request, global) => Some(ended),
         () = signals.recv() => None,
     };
+
     cluster.terminate();
     loop {
         tokio::select! {
@@ -75,6 +77,7 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
             () = signals.recv() => cluster.terminate_at_once(),
         }
     }
+
     match ended {
         // A signal is the normal way to end `graven dev`. It is also not an error if stdout was
         // closed before `ready` could be printed.
@@ -87,18 +90,21 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
 async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> CliResult {
     cluster.wait_ready().await?;
     let leader = cluster.leader().await?;
+
     let client = cluster.home().client_file();
-    let (nodes, client) = (cluster.alive(), client.display());
+    let nodes = cluster.alive();
+    let client = client.display();
     out::print_result(global, &json!({"nodes": nodes, "leader": leader, "client": client.to_string()}), || {
         format!("ready: {nodes} nodes, leader {leader}, client {client}\n")
     })?;
     if !global.quiet {
         let _ = std::io::stderr().write_all(first_commands(request, cluster.home()).as_bytes());
     }
+
     loop {
-        if let (at, Event::Exited(status)) = cluster.event().await {
-            let name = home::node_name(at);
-            let config = cluster.home().config_file(at);
+        if let (index, Event::Exited(status)) = cluster.event().await {
+            let name = home::node_name(index);
+            let config = cluster.home().config_file(index);
             let text = format!(
                 "graven: {name} ended ({status}); start it again with\n  graven start --config {}\n",
                 quoted(&config)

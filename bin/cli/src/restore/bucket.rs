@@ -24,9 +24,9 @@ pub(super) struct BucketSource {
     history: History,
     /// Whether the new nodes have `archive.local_bytes`.
     has_limit: bool,
-    /// Whether they take their credentials from the environment.
+    /// Whether the new nodes take their credentials from the environment.
     uses_env: bool,
-    /// Whether they get another bucket, but this bucket's endpoint.
+    /// Whether the new nodes get another bucket, but this bucket's endpoint.
     inherits_endpoint: bool,
 }
 
@@ -36,19 +36,22 @@ impl BucketSource {
     pub(super) fn new(url: &str, cluster: &mut NewCluster) -> CliResult<BucketSource> {
         let mut section = BucketSection::of_url(url).map_err(|why| Failure::usage(format!("the bucket {why}")))?;
         let env = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let set = |key: &str| cluster.settings.iter().rfind(|it| it.key == key)?.value.as_str().map(str::to_owned);
+        let setting_of =
+            |key: &str| cluster.settings.iter().rfind(|setting| setting.key == key)?.value.as_str().map(str::to_owned);
+
         // An empty endpoint stands for AWS.
-        let new_endpoint = set("bucket.endpoint");
+        let new_endpoint = setting_of("bucket.endpoint");
         section.endpoint =
             ENDPOINT_VARIABLES.into_iter().find_map(env).or(new_endpoint.clone().filter(|url| !url.is_empty()));
-        section.region = REGION_VARIABLES.into_iter().find_map(env).or_else(|| set("bucket.region"));
-        if let Some(source) = set("bucket.credentials").filter(|_| env("AWS_ACCESS_KEY_ID").is_none()) {
+        section.region = REGION_VARIABLES.into_iter().find_map(env).or_else(|| setting_of("bucket.region"));
+        if let Some(source) = setting_of("bucket.credentials").filter(|_| env("AWS_ACCESS_KEY_ID").is_none()) {
             let source = CredentialSource::parse(&source, Path::new("."));
             section.credentials = source.map_err(|why| Failure::usage(format!("bucket.credentials {why}")))?;
         }
+
         let has_limit = cluster.settings.iter().any(|setting| setting.key == "archive.local_bytes");
-        let uses_env = set("bucket.credentials").is_none_or(|source| source == "env");
-        let is_same = set("bucket.url").is_none_or(|other| other.trim_end_matches('/') == section.url());
+        let uses_env = setting_of("bucket.credentials").is_none_or(|source| source == "env");
+        let is_same = setting_of("bucket.url").is_none_or(|other| other.trim_end_matches('/') == section.url());
         let endpoint = section.endpoint.as_deref().unwrap_or("").trim_end_matches('/');
         let is_in_place = is_same && new_endpoint.as_ref().is_none_or(|other| other.trim_end_matches('/') == endpoint);
         let inherits_endpoint = !is_same && new_endpoint.is_none();
@@ -58,7 +61,7 @@ impl BucketSource {
         let own = own
             .into_iter()
             .filter_map(|(key, value)| Some(Setting { key: format!("bucket.{key}"), value: value?.into() }));
-        let unset: Vec<Setting> = own.filter(|setting| set(&setting.key).is_none()).collect();
+        let unset: Vec<Setting> = own.filter(|setting| setting_of(&setting.key).is_none()).collect();
         cluster.settings.extend(unset);
         cluster.settings.retain(|setting| setting.key != "bucket.endpoint" || new_endpoint.as_deref() != Some(""));
 
@@ -107,14 +110,17 @@ impl BucketSource {
             global,
             format_args!("the last entry that is restored is from {}", time(prefix.state.at().timestamp_ms)),
         );
+
         let missing = prefix.missing_snapshots(backup);
         for (name, meta) in prefix.state.snapshots().iter().filter(|(name, _)| missing.contains(name)) {
             let next = format!("`--until @{}` restores the state before it", time(meta.timestamp_ms));
             out::note(global, format_args!("the snapshot {name} is not in the bucket; {next}"));
         }
+
         let bytes = backup.manifest().archive.as_ref().map_or(0, |list| list.bytes());
         if bytes > 0 && self.history == History::InPlace && !self.has_limit {
-            let (size, next) = (out::human_size(bytes), "if that is too much for its disk, set archive.local_bytes");
+            let size = out::human_size(bytes);
+            let next = "if that is too much for its disk, set archive.local_bytes";
             out::note(global, format_args!("each node will fetch {size} of archive files from the bucket; {next}"));
         }
         if let Some(endpoint) = self.section.endpoint.as_ref().filter(|_| self.inherits_endpoint) {
