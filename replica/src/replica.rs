@@ -2,25 +2,25 @@
 //!
 //! This file only wires the components together; they make the decisions. Client requests are
 //! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
-//! accessors are in [`crate::status`].
+//! accessors are in [`crate::status`], and the constructor is in [`startup`].
+
+mod startup;
 
 use std::collections::VecDeque;
 
-use graven_frame::{Body, Frame, FrameError, HeaderSpec, Kind};
-use graven_raft::{AppendHead, Core, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Write};
+use graven_frame::{Body, Frame, HeaderSpec, Kind};
+use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Write};
 use graven_snapshot::Checkpoint;
 
-use crate::append::pending_replies::PendingReplies;
 use crate::append::proposals::ProposalQueue;
 use crate::append::sessions::Sessions;
 use crate::append::stage_times::StageTimer;
 use crate::archive::holders::{Holders, next_completion};
-use crate::config::ReplicaConfig;
 use crate::context::{Context, ControlEntry};
-use crate::disk::checkpoint::{Checkpoints, State, StateError};
-use crate::disk::found::{Restored, StatesKept};
+use crate::disk::checkpoint::{Checkpoints, State};
+use crate::disk::found::StatesKept;
 use crate::disk::jobs::{DiskReport, Saved};
-use crate::disk::queue::{After, DiskQueue};
+use crate::disk::queue::After;
 use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
@@ -31,7 +31,6 @@ use crate::locks::leases::LeaseTimers;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
-use crate::membership::history::MemberHistory;
 use crate::membership::leader_transfer::LeaderTransfers;
 use crate::replicate::divergence::{DivergenceCheck, Said};
 use crate::replicate::follower_lag::FollowerLags;
@@ -41,8 +40,6 @@ use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{Refused, check_append};
 use crate::snapshots::files::{SnapshotFiles, trim_behind_states};
-use crate::space::account::Account;
-use crate::space::reserve::ReserveBudget;
 use crate::staged::deadlines::Deadlines;
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
@@ -86,113 +83,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Restores a replica from `restored` and `frames`. `frames` are all entries after the
-    /// checkpoint in order, or the whole log if there is no checkpoint.
-    ///
-    /// # Errors
-    /// The error of the frame iterator, or a frame or checkpoint that cannot be decoded.
-    pub fn new<E: From<FrameError> + From<StateError>>(
-        config: ReplicaConfig,
-        restored: &Restored,
-        frames: impl IntoIterator<Item = Result<Frame, E>>,
-        now: Now,
-    ) -> Result<Replica, E> {
-        let state = restored.checkpoint.as_ref().map(|checkpoint| State::decode(&checkpoint.state)).transpose()?;
-        let start = restored.checkpoint.as_ref().map_or(restored.base, |checkpoint| checkpoint.base.into());
-        let mut log = LogView::new(start, config.ring_bytes);
-        let (members, mut sessions, mut tables) = match state {
-            Some(state) => (vec![(state.members_index, state.members)], state.sessions, state.tables),
-            None => Default::default(),
-        };
-        let mut members = MemberHistory::new(members);
-        let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
-
-        let mut grown = 0;
-        for frame in frames {
-            let frame = frame?;
-            let index = frame.header().index;
-            apply_to_sessions(&mut sessions, &frame)?;
-            if let Some(found) = members_of(&frame)? {
-                members.push(index, found);
-            }
-            tables.note(&frame)?;
-
-            grown += frame.encoded_len() as u64;
-            log.push(frame);
-            if index <= restored.known_commit {
-                RetentionMarks::passes(retention.as_mut(), &log, index);
-                log.advance_readable(index);
-                log.shrink(index);
-            }
-        }
-
-        let commit = log.readable().index;
-        tables.pass(commit);
-        let log_begins = restored.base.next_offset;
-        let archive_end = tables.archive.latest().list().front;
-        let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { 0 });
-        // Discard the list of dropped streams that the replay of the log has produced. The node
-        // already reported those streams to the operator before it restarted.
-        drop(tables.streams.take_dropped());
-        sessions.commit(commit);
-        members.commit(commit);
-
-        // An embedded state machine replays the log from its first entry, so none of the log's
-        // entries counts as applied yet.
-        let applied = if config.state_machine { restored.base.index } else { commit };
-        let core = core_of(&config, restored, &log, &members, applied, now);
-        let mut replica = Replica {
-            sessions,
-            tables,
-            proposals: ProposalQueue::default(),
-            leases: LeaseTimers::default(),
-            idle_time: IdleTime::default(),
-            deadlines: Deadlines::default(),
-            journal: Journal::default(),
-            stage_timer: StageTimer::default(),
-            stash: VecDeque::new(),
-            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
-            recovery: Recovery::new(config.recovering),
-            retention,
-            snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
-            reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
-            lags: FollowerLags::default(),
-            sender: EntrySender::default(),
-            installs: Installs::default(),
-            pins: LogPins::default(),
-            divergence: DivergenceCheck::default(),
-            membership_change: MembershipChange::default(),
-            feature_levels: FeatureLevels::default(),
-            transfers: LeaderTransfers::default(),
-            slow_leader: SlowLeader::default(),
-            ctx: Context {
-                core,
-                members,
-                disk: DiskQueue::new(log.last().index),
-                space: Account::default(),
-                reserve: ReserveBudget::default(),
-                replies: PendingReplies::default(),
-                committed: commit,
-                applied,
-                diverged: false,
-                effects: VecDeque::new(),
-                last_token: 0,
-                last_round: 0,
-                schedule_fence: None,
-                log,
-                config,
-            },
-        };
-
-        if let Some(checkpoint) = &restored.checkpoint {
-            replica.checkpoints.note_size(checkpoint.state.len(), &replica.tables);
-        }
-        if replica.abstains() {
-            replica.ctx.core.abstain(now.tick, true);
-        }
-        Ok(replica)
-    }
-
     /// Advances the clock, which runs timeouts and periodic work.
     pub fn tick(&mut self, now: Now) {
         self.ctx.core.tick(now.tick);
@@ -822,26 +712,4 @@ impl Replica {
         let abstains = self.abstains();
         self.ctx.core.abstain(now.tick, abstains);
     }
-}
-
-fn core_of(
-    config: &ReplicaConfig,
-    restored: &Restored,
-    log: &LogView,
-    members: &MemberHistory,
-    applied: u64,
-    now: Now,
-) -> Core {
-    let members = members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
-    let restored = graven_raft::Restored {
-        hard_state: restored.hard_state,
-        first: Index(restored.base.index + 1),
-        base: LogId { term: Term(restored.base.term), index: Index(restored.base.index) },
-        term_runs: restored.term_runs.clone(),
-        last: Index(log.last().index),
-        memberships: members.collect(),
-        commit: Index(log.readable().index),
-        applied: Index(applied),
-    };
-    Core::new(config.raft.clone(), restored, now.tick)
 }

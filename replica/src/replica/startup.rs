@@ -1,0 +1,170 @@
+//! Builds a replica at startup: loads the checkpoint, and replays the log entries after it.
+
+use std::collections::VecDeque;
+
+use graven_frame::{Frame, FrameError};
+use graven_raft::{Core, Index, LogId, Term};
+
+use super::Replica;
+use crate::append::pending_replies::PendingReplies;
+use crate::append::proposals::ProposalQueue;
+use crate::append::stage_times::StageTimer;
+use crate::config::ReplicaConfig;
+use crate::context::Context;
+use crate::disk::checkpoint::{Checkpoints, State, StateError};
+use crate::disk::found::Restored;
+use crate::disk::queue::DiskQueue;
+use crate::disk::recovery_mode::Recovery;
+use crate::disk::slow_leader::SlowLeader;
+use crate::effect::Now;
+use crate::entry::{apply_to_sessions, members_of};
+use crate::idle_time::IdleTime;
+use crate::journal::Journal;
+use crate::locks::leases::LeaseTimers;
+use crate::log_view::LogView;
+use crate::membership::change_members::MembershipChange;
+use crate::membership::feature_level::FeatureLevels;
+use crate::membership::history::MemberHistory;
+use crate::membership::leader_transfer::LeaderTransfers;
+use crate::replicate::divergence::DivergenceCheck;
+use crate::replicate::follower_lag::FollowerLags;
+use crate::replicate::follower_report::FollowerReports;
+use crate::replicate::install_checkpoint::Installs;
+use crate::replicate::log_pins::LogPins;
+use crate::replicate::send_entries::EntrySender;
+use crate::snapshots::files::SnapshotFiles;
+use crate::space::account::Account;
+use crate::space::reserve::ReserveBudget;
+use crate::staged::deadlines::Deadlines;
+use crate::trims::retention::RetentionMarks;
+
+impl Replica {
+    /// Restores a replica from `restored` and `frames`. `frames` are all entries after the
+    /// checkpoint in order, or the whole log if there is no checkpoint.
+    ///
+    /// # Errors
+    /// The error of the frame iterator, or a frame or checkpoint that cannot be decoded.
+    pub fn new<E: From<FrameError> + From<StateError>>(
+        config: ReplicaConfig,
+        restored: &Restored,
+        frames: impl IntoIterator<Item = Result<Frame, E>>,
+        now: Now,
+    ) -> Result<Replica, E> {
+        let state = restored.checkpoint.as_ref().map(|checkpoint| State::decode(&checkpoint.state)).transpose()?;
+        let start = restored.checkpoint.as_ref().map_or(restored.base, |checkpoint| checkpoint.base.into());
+        let mut log = LogView::new(start, config.ring_bytes);
+        let (members, mut sessions, mut tables) = match state {
+            Some(state) => (vec![(state.members_index, state.members)], state.sessions, state.tables),
+            None => Default::default(),
+        };
+        let mut members = MemberHistory::new(members);
+        let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
+
+        let mut grown = 0;
+        for frame in frames {
+            let frame = frame?;
+            let index = frame.header().index;
+            apply_to_sessions(&mut sessions, &frame)?;
+            if let Some(found) = members_of(&frame)? {
+                members.push(index, found);
+            }
+            tables.note(&frame)?;
+
+            grown += frame.encoded_len() as u64;
+            log.push(frame);
+            if index <= restored.known_commit {
+                RetentionMarks::passes(retention.as_mut(), &log, index);
+                log.advance_readable(index);
+                log.shrink(index);
+            }
+        }
+
+        let commit = log.readable().index;
+        tables.pass(commit);
+        let log_begins = restored.base.next_offset;
+        let archive_end = tables.archive.latest().list().front;
+        let first_offset = tables.first_offset(if archive_end < log_begins { log_begins } else { 0 });
+        // Discard the list of dropped streams that the replay of the log has produced. The node
+        // already reported those streams to the operator before it restarted.
+        drop(tables.streams.take_dropped());
+        sessions.commit(commit);
+        members.commit(commit);
+
+        // An embedded state machine replays the log from its first entry, so none of the log's
+        // entries counts as applied yet.
+        let applied = if config.state_machine { restored.base.index } else { commit };
+        let core = core_of(&config, restored, &log, &members, applied, now);
+        let mut replica = Replica {
+            sessions,
+            tables,
+            proposals: ProposalQueue::default(),
+            leases: LeaseTimers::default(),
+            idle_time: IdleTime::default(),
+            deadlines: Deadlines::default(),
+            journal: Journal::default(),
+            stage_timer: StageTimer::default(),
+            stash: VecDeque::new(),
+            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
+            recovery: Recovery::new(config.recovering),
+            retention,
+            snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
+            reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
+            lags: FollowerLags::default(),
+            sender: EntrySender::default(),
+            installs: Installs::default(),
+            pins: LogPins::default(),
+            divergence: DivergenceCheck::default(),
+            membership_change: MembershipChange::default(),
+            feature_levels: FeatureLevels::default(),
+            transfers: LeaderTransfers::default(),
+            slow_leader: SlowLeader::default(),
+            ctx: Context {
+                core,
+                members,
+                disk: DiskQueue::new(log.last().index),
+                space: Account::default(),
+                reserve: ReserveBudget::default(),
+                replies: PendingReplies::default(),
+                committed: commit,
+                applied,
+                diverged: false,
+                effects: VecDeque::new(),
+                last_token: 0,
+                last_round: 0,
+                schedule_fence: None,
+                log,
+                config,
+            },
+        };
+
+        if let Some(checkpoint) = &restored.checkpoint {
+            replica.checkpoints.note_size(checkpoint.state.len(), &replica.tables);
+        }
+        if replica.abstains() {
+            replica.ctx.core.abstain(now.tick, true);
+        }
+        Ok(replica)
+    }
+}
+
+fn core_of(
+    config: &ReplicaConfig,
+    restored: &Restored,
+    log: &LogView,
+    members: &MemberHistory,
+    applied: u64,
+    now: Now,
+) -> Core {
+    let members = members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
+    let restored = graven_raft::Restored {
+        hard_state: restored.hard_state,
+        first: Index(restored.base.index + 1),
+        base: LogId { term: Term(restored.base.term), index: Index(restored.base.index) },
+        term_runs: restored.term_runs.clone(),
+        last: Index(log.last().index),
+        memberships: members.collect(),
+        commit: Index(log.readable().index),
+        applied: Index(applied),
+    };
+    Core::new(config.raft.clone(), restored, now.tick)
+}
