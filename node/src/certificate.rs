@@ -4,15 +4,15 @@
 //! graven's nodes and clients verify a node's name, never its address. HTTP clients verify the
 //! address, so after a move a node needs a new certificate only for HTTP clients.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use graven_net::task;
 use graven_net::tls::{Reload, TlsIdentity, UnixTime};
 use tracing::{info, warn};
 
-use super::context::NodeContext;
 use crate::config::{NodeConfig, split_address};
+use crate::context::{LocalNode, NodeContext};
 
 /// One sentence about a problem with the node's certificate; `None` if there is no problem.
 ///
@@ -44,12 +44,20 @@ pub fn is_refusal(cause: &std::io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(_) | rustls::Error::DecryptError))
 }
 
+/// Starts the task that reloads the certificate, if the node is embedded. The daemon reloads
+/// certificates itself, also on SIGHUP.
+pub(crate) fn maybe_start(context: &NodeContext) {
+    if context.local.is_embedded {
+        task::spawn(keep_current(Arc::downgrade(&context.local)));
+    }
+}
+
 /// Checks the certificate every [`RELOAD_EVERY`], until the node stops.
-pub(crate) async fn keep_current(context: Weak<NodeContext>) {
+async fn keep_current(local: Weak<LocalNode>) {
     let mut check = CertificateCheck::default();
-    while let Some(context) = context.upgrade() {
-        check.run(&context.local.config, &context.local.tls).await;
-        drop(context);
+    while let Some(local) = local.upgrade() {
+        check.run(&local.config, &local.tls).await;
+        drop(local);
         tokio::time::sleep(RELOAD_EVERY).await;
     }
 }

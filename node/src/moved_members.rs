@@ -5,10 +5,11 @@
 //! the new address. When all nodes move at once, they find each other through `peers.toml`, and the
 //! leader that they elect updates the log.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_net::server::{MemberChange, Request, Response, ask_leader};
+use graven_net::task;
 use graven_raft::Role;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -25,19 +26,24 @@ pub(crate) const REACHED_MAX: usize = 16;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 const ASKED_MAX: usize = 60;
 
-/// Records members' new addresses in the log, until the node stops. The channel `reached` delivers
-/// member ids, each with the peer address at which that member answered.
-pub(crate) async fn write_addresses(
-    context: Weak<NodeContext>,
-    mut reached: mpsc::Receiver<(u64, String)>,
-    moved: MovedPeers,
-) {
-    while let Some((id, peer_address)) = reached.recv().await {
+/// A member that has answered at an address other than the one in the log.
+pub(crate) struct Reached {
+    pub(crate) id: u64,
+    pub(crate) peer_address: String,
+}
+
+/// Starts the task that records members' new addresses in the log. It ends with the node.
+pub(crate) fn start(context: &NodeContext, reached: mpsc::Receiver<Reached>, moved: MovedPeers) {
+    task::spawn(write_addresses(Arc::downgrade(&context.log), reached, moved));
+}
+
+async fn write_addresses(log: Weak<ReplicatedLog>, mut reached: mpsc::Receiver<Reached>, moved: MovedPeers) {
+    while let Some(Reached { id, peer_address }) = reached.recv().await {
         let mut told = None;
         for _ in 0..ASKED_MAX {
-            let Some(context) = context.upgrade() else { return };
-            let Some(change) = change_of(&context.log, id, &peer_address, &moved) else { break };
-            match ask(&context.log, change.clone()).await {
+            let Some(log) = log.upgrade() else { return };
+            let Some(change) = change_of(&log, id, &peer_address, &moved) else { break };
+            match ask(&log, change.clone()).await {
                 Ok(()) => {
                     info!(node = id, "the member answers at {peer_address}: its new addresses are in the log");
                     break;
@@ -51,7 +57,8 @@ pub(crate) async fn write_addresses(
                     told = Some(cause);
                 }
             }
-            drop(context);
+
+            drop(log);
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }

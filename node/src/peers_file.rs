@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::config::NodeConfig;
+use crate::context::NodeContext;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peer {
@@ -127,8 +128,13 @@ pub(crate) fn read(config: &NodeConfig) -> Vec<Peer> {
     file.node.into_iter().take(PEERS_MAX).collect()
 }
 
+/// Starts the task that keeps `peers.toml` up to date.
+pub(crate) fn start(context: &NodeContext, moved: MovedPeers) {
+    task::spawn(keep(context.log.members.clone(), context.local.config.clone(), context.local.identity.node, moved));
+}
+
 /// Writes `peers.toml` now and after each membership change, until the node stops.
-pub(crate) async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64, moved: MovedPeers) {
+async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64, moved: MovedPeers) {
     loop {
         let peers = {
             let members = members.borrow_and_update();

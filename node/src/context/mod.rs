@@ -166,14 +166,12 @@ pub(crate) struct StreamsState {
 }
 
 impl StreamsState {
-    pub(crate) fn new(set_budget: Budget) -> StreamsState {
-        StreamsState {
-            followers: Arc::default(),
-            changes: Arc::default(),
-            set_budget,
-            known: KnownStreams::default(),
-            log_front: Mutex::default(),
-        }
+    pub(crate) fn new(
+        followers: Arc<StreamFollowers>,
+        changes: Arc<StreamChanges>,
+        set_budget: Budget,
+    ) -> StreamsState {
+        StreamsState { followers, changes, set_budget, known: KnownStreams::default(), log_front: Mutex::default() }
     }
 }
 

@@ -20,11 +20,11 @@ use graven_wal::RealDisk;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
+use super::machine_context::MachineContext;
 use super::machine_snapshots;
 use super::machine_snapshots::Saver;
 use super::state_machine::{Command, NodeError, Offset, Query, StateMachine};
 use crate::config::SnapshotSection;
-use crate::context::NodeContext;
 use crate::errors::Fatal;
 use crate::input::Input;
 use crate::machine_files;
@@ -38,7 +38,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 struct MachineThread<'a, M: StateMachine> {
     machine: M,
-    context: &'a Arc<NodeContext>,
+    context: &'a Arc<MachineContext>,
     feed: NodeFeed,
     next: Offset,
     expected: BTreeMap<Offset, oneshot::Sender<Result<M::Response, NodeError>>>,
@@ -77,7 +77,7 @@ enum Stop {
 
 pub(crate) fn run<M: StateMachine>(
     machine: M,
-    context: &Arc<NodeContext>,
+    context: &Arc<MachineContext>,
     commands: mpsc::Receiver<Command<M>>,
     fatal: &mpsc::Sender<Fatal>,
 ) {

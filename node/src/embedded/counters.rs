@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use graven_replica::Stages;
 
-use crate::context::NodeContext;
+use crate::context::Telemetry;
 use crate::metrics::Counter;
 use crate::threads::{log, protocol};
 
@@ -35,8 +35,8 @@ pub struct Counters {
 }
 
 impl Counters {
-    pub(super) fn new(context: &NodeContext) -> Counters {
-        let metrics = &context.telemetry.metrics;
+    pub(super) fn new(telemetry: &Telemetry) -> Counters {
+        let metrics = &telemetry.metrics;
         Counters {
             syncs: metrics.counter(log::SYNCS),
             frames: metrics.counter(log::ENTRIES),
@@ -46,7 +46,7 @@ impl Counters {
             records_acked: metrics.counter(protocol::metrics::RECORDS_ACKED),
             cold_loads: metrics.counter(protocol::metrics::COLD_LOADS),
             appends_dropped: metrics.counter(protocol::metrics::APPENDS_DROPPED),
-            stages: Arc::clone(&context.telemetry.stages),
+            stages: Arc::clone(&telemetry.stages),
         }
     }
 }

@@ -12,10 +12,11 @@ use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
 
+use super::machine_context::MachineContext;
 use super::state_machine::{Offset, WriteSnapshot};
 use crate::background_io::{BackgroundPace, LogActivity};
+use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
-use crate::context::{NodeContext, Storage};
 use crate::input::Input;
 use crate::machine_files::{KEPT, PREFIX, kept, stored};
 use crate::peers_file;
@@ -44,7 +45,7 @@ struct Save<S> {
 }
 
 impl<S: WriteSnapshot> Saver<S> {
-    pub(crate) fn start(context: &Arc<NodeContext>) -> std::io::Result<Saver<S>> {
+    pub(crate) fn start(context: &Arc<MachineContext>) -> std::io::Result<Saver<S>> {
         // This channel is never full, because a snapshot is sent only while no other snapshot is
         // being written.
         let (tasks, queue) = sync_channel(1);
@@ -82,7 +83,12 @@ impl<S> Drop for Saver<S> {
     }
 }
 
-fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>, busy: &AtomicBool, stop: &AtomicBool) {
+fn write_all<S: WriteSnapshot>(
+    context: &MachineContext,
+    queue: &Receiver<Save<S>>,
+    busy: &AtomicBool,
+    stop: &AtomicBool,
+) {
     let disk = RealDisk::open(&context.local.config.data_dir);
     // Starts as true, because an earlier run of the node may have left outdated snapshots to
     // remove.
@@ -112,7 +118,7 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
 /// Waits for the next snapshot to write; `None` when the `Saver` is dropped. While waiting, removes
 /// outdated snapshots once no other node is downloading them.
 fn next<S>(
-    context: &NodeContext,
+    context: &MachineContext,
     disk: &RealDisk,
     queue: &Receiver<Save<S>>,
     kept_for_readers: &mut bool,
@@ -126,15 +132,15 @@ fn next<S>(
     queue.recv().ok()
 }
 
-fn tidy(context: &NodeContext, disk: &RealDisk) -> bool {
-    remove_older(&context.storage.log_activity, &context.snapshots.readers, disk).unwrap_or_else(|cause| {
+fn tidy(context: &MachineContext, disk: &RealDisk) -> bool {
+    remove_older(&context.storage.log_activity, &context.snapshot_readers, disk).unwrap_or_else(|cause| {
         warn!("cannot remove an older snapshot of the state machine: {cause}");
         false
     })
 }
 
 fn write<S: WriteSnapshot>(
-    context: &NodeContext,
+    context: &MachineContext,
     disk: &RealDisk,
     save: Save<S>,
     stop: &AtomicBool,
@@ -207,7 +213,7 @@ pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
 /// Downloads a state machine snapshot whose offset is at least `least` from another node. Resumes a
 /// partial download if there is one, and otherwise fetches the newest snapshot. Returns the
 /// snapshot's offset and its local file.
-pub(crate) async fn fetch(context: &NodeContext, least: Offset) -> Result<(Offset, String), FetchError> {
+pub(crate) async fn fetch(context: &MachineContext, least: Offset) -> Result<(Offset, String), FetchError> {
     let peers = || peers_file::others(&context.log.members.borrow(), context.local.identity.node);
     let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;
     let wanted = SnapshotWanted::Own { offset: least };

@@ -3,6 +3,7 @@
 
 mod apply;
 mod counters;
+mod machine_context;
 pub(crate) mod machine_snapshots;
 mod state_machine;
 
@@ -22,6 +23,7 @@ use graven_replica::append::sessions::Placed;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::counters::Counters;
+use self::machine_context::MachineContext;
 use self::state_machine::Command;
 pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
 use crate::ask;
@@ -32,6 +34,7 @@ use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
 use crate::refused::client_error;
 use crate::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
 use crate::start::NodeThreads;
+use crate::threads::spawn;
 
 /// Capacity of the state machine thread's queue of proposals and queries. When it is full, queries
 /// wait.
@@ -51,11 +54,9 @@ impl<M: StateMachine> Machine<M> {
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
         let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
-        let (for_thread, fatal) = (Arc::clone(&context), threads.fatal_sender.clone());
-        let thread = std::thread::Builder::new()
-            .name("graven-apply".to_owned())
-            .spawn(move || apply::run(machine, &for_thread, commands_end, &fatal))
-            .map_err(StartError::Thread)?;
+        let for_thread = Arc::new(MachineContext::new(&context));
+        let fatal = threads.fatal_sender.clone();
+        let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, commands_end, &fatal))?;
         Ok((Machine { context, commands }, thread))
     }
 
@@ -112,7 +113,7 @@ impl<M: StateMachine> Machine<M> {
 
     /// Selected counters of the node.
     pub fn counters(&self) -> Counters {
-        Counters::new(&self.context)
+        Counters::new(&self.context.telemetry)
     }
 
     /// Whether the node's protocol thread has ended.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::BulkClient;
@@ -18,12 +19,15 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
+use super::spawn;
 use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
+use crate::bucket::objects::ObjectReader;
 use crate::config::ArchiveSection;
-use crate::context::NodeContext;
-use crate::context::archive_state::ArchiveSummary;
+use crate::context::archive_state::{ArchiveState, ArchiveSummary};
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{WAITER, Waiter};
+use crate::errors::StartError;
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
@@ -61,8 +65,29 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 /// up may briefly request files that were already replaced.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
 
+/// The parts of the node that the archive thread uses.
+struct ArchiveContext {
+    local: Arc<LocalNode>,
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
+    archive: Arc<ArchiveState>,
+    objects: Option<Arc<ObjectReader>>,
+}
+
+/// Starts the archive thread.
+pub(crate) fn start(node: &NodeContext, stopped: watch::Receiver<bool>) -> Result<JoinHandle<()>, StartError> {
+    let context = ArchiveContext {
+        local: Arc::clone(&node.local),
+        log: Arc::clone(&node.log),
+        storage: Arc::clone(&node.storage),
+        archive: Arc::clone(&node.archive),
+        objects: node.bucket.objects.clone(),
+    };
+    spawn("graven-archive", move || run(&context, stopped))
+}
+
 /// The archive thread's main loop; runs until `stopped` becomes true.
-pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
+fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(cause) => return error!("cannot keep the archive while this node runs: {cause}"),
@@ -93,7 +118,7 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
         thread.keeper.reserve_permanently();
     }
-    if let Some(objects) = &context.bucket.objects {
+    if let Some(objects) = &context.objects {
         let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
         thread
             .keeper
@@ -203,7 +228,7 @@ impl ArchiveThread<'_> {
         }
         self.nodes.wait(context.log.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
-        if let Some(objects) = &context.bucket.objects {
+        if let Some(objects) = &context.objects {
             objects.evict_unused();
         }
 
@@ -307,7 +332,7 @@ impl ArchiveThread<'_> {
 
 /// The archive keeper's connections to the other nodes, and its I/O pacing.
 struct Nodes<'a> {
-    context: &'a NodeContext,
+    context: &'a ArchiveContext,
     runtime: &'a Runtime,
     stopped: watch::Receiver<bool>,
     pace: BackgroundPace,
@@ -332,7 +357,7 @@ impl Nodes<'_> {
 
     fn fetch_from(&mut self, peer: &Peer, wanted: ArchiveRange) -> Option<Vec<u8>> {
         if !self.clients.contains_key(&peer.id) {
-            let fetcher = Fetcher { local: self.context.local.bulk_identity(), tls: self.context.local.tls.clone() };
+            let fetcher = Fetcher::of(&self.context.local);
             let connected = self.wait(BulkClient::connect(fetcher.config_for(peer), &fetcher.tls))?;
             self.clients.insert(peer.id, connected.ok());
         }

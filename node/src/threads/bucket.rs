@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
@@ -21,12 +22,14 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::spawn;
 use crate::ask::look;
 use crate::bucket::Bucket;
 use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
 use crate::config::{BucketSection, NodeConfig};
-use crate::context::NodeContext;
-use crate::context::uploads::{Extent, Verification};
+use crate::context::uploads::{Extent, Uploads, Verification};
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+use crate::errors::StartError;
 use crate::input::Input;
 use crate::range::now_ms;
 use crate::service::cluster_status::ask_other_member;
@@ -60,15 +63,38 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of losses that a verification names.
 const LOSSES_MAX: usize = 32;
 
+/// The parts of the node that the bucket thread uses.
+struct BucketContext {
+    local: Arc<LocalNode>,
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
+    uploads: Arc<Uploads>,
+}
+
+/// Starts the bucket thread, if this node has a bucket.
+pub(crate) fn maybe_start(
+    node: &NodeContext,
+    stopped: watch::Receiver<bool>,
+) -> Result<Option<JoinHandle<()>>, StartError> {
+    let Some(section) = node.local.config.bucket.clone().filter(|_| !node.local.is_embedded) else { return Ok(None) };
+    let context = BucketContext {
+        local: Arc::clone(&node.local),
+        log: Arc::clone(&node.log),
+        storage: Arc::clone(&node.storage),
+        uploads: Arc::clone(&node.bucket.uploads),
+    };
+    spawn("graven-bucket", move || run(&context, &section, stopped)).map(Some)
+}
+
 /// The thread's main loop; runs until `stopped` becomes true.
-pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
+fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(|it| it.to_string());
     let (runtime, bucket) = match runtime.and_then(|it| Ok((it, Bucket::open(section).map_err(|it| it.to_string())?))) {
         Ok(both) => both,
         Err(cause) => {
             error!("nothing is uploaded while this node runs: {cause}");
             let progress = Progress { log_problem: Some(BucketError::Unavailable(cause)), ..Progress::default() };
-            context.bucket.uploads.report(Some(progress), Some(Instant::now()));
+            context.uploads.report(Some(progress), Some(Instant::now()));
             return;
         }
     };
@@ -95,7 +121,7 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
         extent_file,
     };
 
-    let mut ages = Ages::open(context);
+    let mut ages = Ages::open(&context.local);
     let mut lane = ages.resume(thread.time());
     runtime.block_on(async {
         tokio::select! {
@@ -127,8 +153,8 @@ struct Ages {
 }
 
 impl Ages {
-    fn open(context: &NodeContext) -> Ages {
-        let open = |name| AgesFile::open(context.local.config.data_dir.join(name), context.local.identity.cluster);
+    fn open(local: &LocalNode) -> Ages {
+        let open = |name| AgesFile::open(local.config.data_dir.join(name), local.identity.cluster);
         Ages { unneeded: open("bucket-unneeded"), ahead: open("bucket-ahead") }
     }
 
@@ -146,7 +172,7 @@ impl Ages {
 
 /// Each loop ends with `None` when the node stops.
 struct BucketThread<'a> {
-    context: &'a Arc<NodeContext>,
+    context: &'a BucketContext,
     bucket: Bucket,
     keeper: BucketKeeper<RealDisk>,
     /// Whether another node leads, and has no bucket.
@@ -187,7 +213,7 @@ impl BucketThread<'_> {
     /// Uploads the committed entries that are not known to be in the bucket. Every node does so
     /// when it stops, because the last node of a cluster has no majority, and so no leader.
     async fn upload_rest(&self) -> Result<(), String> {
-        let extent = self.context.bucket.uploads.extent();
+        let extent = self.context.uploads.extent();
         let uploaded = extent.map_or(0, |extent| extent.uploaded);
         let committed = self.context.log.view.borrow().readable_index;
         if uploaded >= committed {
@@ -242,7 +268,7 @@ impl BucketThread<'_> {
 
     /// Publishes the progress, and tells the replica which entries may not be uploaded.
     async fn watch(&self) -> Option<()> {
-        let (uploads, held_max) = (&self.context.bucket.uploads, held_checkpoints_max(&self.context.local.config));
+        let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.local.config));
         let (mut since, mut told, mut held) = (None, None::<Instant>, None);
         loop {
             self.findings.replace(look(&self.context.log, Replica::mend_task).await.ok()?.findings());
@@ -272,7 +298,7 @@ impl BucketThread<'_> {
 
     /// Saves the extent if the file promises too much, or lags by more than `slack`.
     fn maybe_save_extent(&self, slack: Duration) {
-        let Some(extent) = self.context.bucket.uploads.extent() else { return };
+        let Some(extent) = self.context.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
         let moments = both.map(|(recovery_point_ms, earliest_ms)| Moments { recovery_point_ms, earliest_ms });
 
@@ -288,17 +314,12 @@ impl BucketThread<'_> {
 
     /// The entry after which this node's log is not known to be in the bucket.
     fn known_uploaded(&self) -> u64 {
-        self.context
-            .bucket
-            .uploads
-            .extent()
-            .map_or(0, |extent| extent.uploaded)
-            .max(self.context.storage.reader.base().index)
+        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.storage.reader.base().index)
     }
 
     /// The progress to report; `None` on a follower, unless its leader has no bucket.
     fn progress(&self) -> Option<Progress> {
-        let (uploads, term) = (&self.context.bucket.uploads, self.own_term());
+        let (uploads, term) = (&self.context.uploads, self.own_term());
         if term.is_none() && !self.has_idle_leader.get() {
             return None;
         }
@@ -372,13 +393,13 @@ impl BucketThread<'_> {
             // The leader's recovery point may fall, when it finds an object missing.
             let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == node);
             let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
-            self.context.bucket.uploads.extent.send_modify(adopt);
+            self.context.uploads.extent.send_modify(adopt);
         }
         Some(field(BUCKET_URL).is_some())
     }
 
     async fn verify(&self) -> Option<()> {
-        let (uploads, mut wanted) = (&self.context.bucket.uploads, self.context.bucket.uploads.wanted.subscribe());
+        let (uploads, mut wanted) = (&self.context.uploads, self.context.uploads.wanted.subscribe());
         loop {
             let done = uploads.verified.borrow().run;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;

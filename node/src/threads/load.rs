@@ -2,18 +2,30 @@
 //! block the protocol thread.
 
 use std::sync::mpsc::Receiver;
+use std::thread::JoinHandle;
 
 use graven_replica::Load;
 use graven_wal::{LogReader, ReadError};
 use tokio::sync::mpsc::Sender;
 use tracing::error;
 
+use super::spawn;
+use crate::context::NodeContext;
 use crate::damage::{DamageReports, intact};
+use crate::errors::StartError;
 use crate::input::Input;
+
+/// Starts the load thread.
+pub(crate) fn start(context: &NodeContext, loads: Receiver<Load>) -> Result<JoinHandle<()>, StartError> {
+    let reader = context.storage.reader.clone();
+    let inputs = context.log.inputs.clone();
+    let damage_reports = context.storage.damage_reports.clone();
+    spawn("graven-load", move || run(&reader, &loads, &inputs, &damage_reports))
+}
 
 /// The load thread's main loop: reads the requested entries from disk for lagging followers. Ends
 /// when `loads` is closed.
-pub(crate) fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damage_reports: &DamageReports) {
+fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damage_reports: &DamageReports) {
     while let Ok(load) = loads.recv() {
         let frames = match reader.frames(load.first, load.last, load.max_bytes) {
             Ok(frames) => frames,

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_protocol::Stage;
@@ -19,9 +20,11 @@ use tokio::sync::mpsc::Sender;
 use tracing::warn;
 
 use super::freeing::Freeing;
+use super::spawn;
 use crate::background_io::LogActivity;
-use crate::context::NodeContext;
 use crate::context::write_times::WriteTimes;
+use crate::context::{NodeContext, Storage, Telemetry};
+use crate::errors::StartError;
 use crate::metrics::{Counter, Histogram, Metric};
 
 /// A message to the log thread.
@@ -120,17 +123,28 @@ pub struct LogMeasures {
 }
 
 impl LogMeasures {
-    pub(crate) fn new(context: &NodeContext) -> LogMeasures {
+    pub(crate) fn new(storage: &Storage, telemetry: &Telemetry) -> LogMeasures {
         LogMeasures {
-            syncs: context.telemetry.metrics.counter(SYNCS),
-            sync_duration: context.telemetry.metrics.histogram(SYNC_DURATION),
-            entries: context.telemetry.metrics.counter(ENTRIES),
-            written_bytes: context.telemetry.metrics.counter(WRITTEN_BYTES),
-            write_times: Arc::clone(&context.storage.write_times),
-            stages: Arc::clone(&context.telemetry.stages),
-            activity: Arc::clone(&context.storage.log_activity),
+            syncs: telemetry.metrics.counter(SYNCS),
+            sync_duration: telemetry.metrics.histogram(SYNC_DURATION),
+            entries: telemetry.metrics.counter(ENTRIES),
+            written_bytes: telemetry.metrics.counter(WRITTEN_BYTES),
+            write_times: Arc::clone(&storage.write_times),
+            stages: Arc::clone(&telemetry.stages),
+            activity: Arc::clone(&storage.log_activity),
         }
     }
+}
+
+/// Starts the log thread.
+pub(crate) fn start(
+    context: &NodeContext,
+    wal: Wal<RealDisk>,
+    jobs: Receiver<LogInput>,
+    reports: Sender<LogReport>,
+) -> Result<JoinHandle<()>, StartError> {
+    let measures = LogMeasures::new(&context.storage, &context.telemetry);
+    spawn("graven-log", move || run(wal, &jobs, &reports, &measures))
 }
 
 /// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes

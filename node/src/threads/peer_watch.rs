@@ -14,9 +14,8 @@ use graven_raft::{Core, Follower, Index, NodeId, ProgressState, Tick};
 use graven_replica::Replica;
 use graven_replica::replicate::follower_lag::Lag;
 
-use crate::context::NodeContext;
 use crate::context::peer_status::{CommitStall, PeerStatus};
-use crate::metrics::{Histogram, Metric};
+use crate::metrics::{Histogram, Metric, Metrics};
 
 pub(super) struct PeerWatch {
     status: Arc<PeerStatus>,
@@ -29,10 +28,10 @@ pub(super) struct PeerWatch {
 }
 
 impl PeerWatch {
-    pub(super) fn new(context: &NodeContext) -> PeerWatch {
+    pub(super) fn new(status: Arc<PeerStatus>, metrics: &Metrics) -> PeerWatch {
         PeerWatch {
-            status: Arc::clone(&context.log.peer_status),
-            round_trips: context.telemetry.metrics.histogram(PEER_ROUND_TRIP),
+            status,
+            round_trips: metrics.histogram(PEER_ROUND_TRIP),
             commits: VecDeque::new(),
             progressed_at: Instant::now(),
         }

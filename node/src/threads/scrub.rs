@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::mpsc::SyncSender;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_frame::Frame;
@@ -28,8 +29,11 @@ use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, Segment
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use super::log::{Errand, LogInput};
+use super::log::{Errand, LogInput, WRITTEN_BYTES};
+use super::spawn;
+use crate::context::NodeContext;
 use crate::damage::LogHealth;
+use crate::errors::StartError;
 use crate::input::Input;
 use crate::metrics::Counter;
 use crate::peers_file;
@@ -63,20 +67,20 @@ const RETRY: Duration = Duration::from_secs(5);
 const REPAIR_PAUSE: Duration = Duration::from_millis(2);
 
 /// Settings and channels of the thread that verifies the log in the background and repairs damage.
-pub(crate) struct Scrubber {
-    pub(crate) reader: LogReader,
-    pub(crate) fetcher: Fetcher,
-    pub(crate) members: watch::Receiver<Members>,
-    pub(crate) jobs: SyncSender<LogInput>,
+struct Scrubber {
+    reader: LogReader,
+    fetcher: Fetcher,
+    members: watch::Receiver<Members>,
+    jobs: SyncSender<LogInput>,
     /// Indexes of entries that readers found damaged.
-    pub(crate) reported: mpsc::Receiver<u64>,
-    pub(crate) log_health: watch::Sender<LogHealth>,
-    pub(crate) inputs: mpsc::Sender<Input>,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) written_bytes: Counter,
+    reported: mpsc::Receiver<u64>,
+    log_health: watch::Sender<LogHealth>,
+    inputs: mpsc::Sender<Input>,
+    data_dir: PathBuf,
+    written_bytes: Counter,
     /// Rate limit for scrubbing. 0 disables scrubbing, but damage that readers report is still
     /// repaired.
-    pub(crate) bytes_per_second: u64,
+    bytes_per_second: u64,
 }
 
 /// Why a damaged segment could not be repaired yet.
@@ -103,8 +107,31 @@ impl NotRepaired {
     }
 }
 
+/// Starts the scrubber's thread.
+pub(crate) fn start(
+    context: &NodeContext,
+    jobs: SyncSender<LogInput>,
+    reported: mpsc::Receiver<u64>,
+    log_health: watch::Sender<LogHealth>,
+    stopped: watch::Receiver<bool>,
+) -> Result<JoinHandle<()>, StartError> {
+    let scrubber = Scrubber {
+        reader: context.storage.reader.clone(),
+        fetcher: Fetcher::of(&context.local),
+        members: context.log.members.clone(),
+        jobs,
+        reported,
+        log_health,
+        inputs: context.log.inputs.clone(),
+        data_dir: context.local.config.data_dir.clone(),
+        written_bytes: context.telemetry.metrics.counter(WRITTEN_BYTES),
+        bytes_per_second: context.local.config.wal.scrub_bytes_per_second,
+    };
+    spawn("graven-scrub", move || run(scrubber, stopped))
+}
+
 /// The scrubber thread's main loop; runs until `stopped` becomes true.
-pub(crate) fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
+fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
     // The scrubber has its own runtime, so that its downloads do not depend on a runtime that may
     // be shutting down.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

@@ -24,8 +24,10 @@ pub(super) struct Turn<R> {
 /// overloaded leader therefore still sends heartbeats.
 pub(super) async fn next<R, P, I>(
     reports: &mut Receiver<R>,
-    (peers, events): (&mut Receiver<P>, &mut Vec<P>),
-    (clients, inputs): (&mut Receiver<I>, &mut Vec<I>),
+    peers: &mut Receiver<P>,
+    events: &mut Vec<P>,
+    clients: &mut Receiver<I>,
+    inputs: &mut Vec<I>,
     deadline: Instant,
 ) -> Option<Turn<R>> {
     let mut report = None;
@@ -69,14 +71,14 @@ mod tests {
         }
         let past = Instant::now();
         let (mut events, mut inputs) = (Vec::new(), Vec::new());
-        let turn = next(&mut reports, (&mut peers, &mut events), (&mut clients, &mut inputs), past).await;
+        let turn = next(&mut reports, &mut peers, &mut events, &mut clients, &mut inputs, past).await;
         let turn = turn.expect("all are open");
         assert!(turn.is_due, "the deadline has passed");
         assert!(turn.report.is_some());
         assert_eq!((events.len(), inputs.len()), (TURN_INPUTS, TURN_INPUTS));
 
         let far = Instant::now() + Duration::from_secs(3600);
-        let turn = next(&mut reports, (&mut peers, &mut events), (&mut clients, &mut inputs), far).await;
+        let turn = next(&mut reports, &mut peers, &mut events, &mut clients, &mut inputs, far).await;
         assert!(!turn.expect("all are open").is_due);
     }
 
@@ -87,7 +89,7 @@ mod tests {
         let (_input, mut clients) = mpsc::channel::<()>(1);
         drop(report);
         let far = Instant::now() + Duration::from_secs(3600);
-        let turn = next(&mut reports, (&mut peers, &mut Vec::new()), (&mut clients, &mut Vec::new()), far).await;
+        let turn = next(&mut reports, &mut peers, &mut Vec::new(), &mut clients, &mut Vec::new(), far).await;
         assert!(turn.is_none());
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refusal};
 use graven_net::peer::RosterEntry;
+use graven_net::task;
 use graven_net::tls::TlsIdentity;
 use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
@@ -106,11 +107,16 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn Checkpo
     Ok(Box::new(OpenCheckpoint { file, size, meta: index.to_le_bytes() }))
 }
 
+/// Starts the task that downloads checkpoints.
+pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
+    task::spawn(fetch_all(Arc::clone(&context.log), fetches));
+}
+
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
 /// `fetches` is closed.
-pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Receiver<Wanted>) {
-    while let Some((wanted, guest)) = fetches.recv().await {
-        let fetched = match fetch(&context.log, &wanted, guest).await {
+async fn fetch_all(log: Arc<ReplicatedLog>, mut fetches: mpsc::Receiver<Wanted>) {
+    while let Some(Wanted { fetch: wanted, guest }) = fetches.recv().await {
+        let fetched = match fetch(&log, &wanted, guest).await {
             Ok(checkpoint) => {
                 info!(
                     index = checkpoint.base.index,
@@ -123,7 +129,7 @@ pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Rece
                 None
             }
         };
-        if context.log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
+        if log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
             return;
         }
     }
@@ -156,8 +162,12 @@ impl FetchError {
     }
 }
 
-/// A checkpoint to fetch, and the offering node's address if that node is not a known member.
-pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
+/// A checkpoint to fetch.
+pub(crate) struct Wanted {
+    pub(crate) fetch: Fetch,
+    /// The offering node's address, if that node is not a known member.
+    pub(crate) guest: Option<RosterEntry>,
+}
 
 /// Name and client address of the node that offers a checkpoint.
 ///

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::fetch_entries::Fetcher;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_timeout;
 use crate::input::Input;
 use crate::peers_file;
@@ -44,25 +44,30 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// results. A comparison reads about twenty entries one by one, so thirty round trips are added.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
+/// Starts the task that compares logs.
+pub(crate) fn start(context: &NodeContext, wanted: mpsc::Receiver<Compare>) {
+    task::spawn(compare_all(Arc::clone(&context.log), context.storage.reader.clone(), wanted));
+}
+
 /// Compares this node's log with the other members' logs whenever the replica requests a
 /// comparison. Runs until the node stops.
-pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Receiver<Compare>) {
-    let fetcher = Fetcher { local: context.local.bulk_identity(), tls: context.local.tls.clone() };
+async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mpsc::Receiver<Compare>) {
+    let fetcher = Fetcher::of(&log.local);
     while let Some(Compare { index, leader, again }) = wanted.recv().await {
         if again {
             tokio::time::sleep(ASK_EVERY).await;
         }
         let mut asked = JoinSet::new();
-        let peers = peers_file::others(&context.log.members.borrow(), context.local.identity.node);
+        let peers = peers_file::others(&log.members.borrow(), log.local.identity.node);
         let (leaders, others): (Vec<&Peer>, Vec<&Peer>) = peers.iter().partition(|peer| peer.id == leader.0);
         for (peer, leader) in others.iter().flat_map(|peer| leaders.iter().map(move |leader| (*peer, *leader))) {
-            let (own, node) = (Log::Own(context.storage.reader.clone()), NodeId(peer.id));
+            let (own, node) = (Log::Own(reader.clone()), NodeId(peer.id));
             let (other, leader) = (Log::other(&fetcher, peer.clone()), Log::other(&fetcher, leader.clone()));
             let answer = async move {
                 let agrees = agrees(&own, &other, &leader, index).await?;
                 Ok(agrees.map(|agrees| Said { node, agrees }))
             };
-            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * context.log.peer_status.longest_round_trip(), answer));
+            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * log.peer_status.longest_round_trip(), answer));
         }
         let mut said = Vec::new();
         while let Some(answer) = asked.join_next().await {
@@ -74,7 +79,7 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
                 _ => {}
             }
         }
-        if context.log.inputs.send(Input::Compared(said)).await.is_err() {
+        if log.inputs.send(Input::Compared(said)).await.is_err() {
             return;
         }
     }

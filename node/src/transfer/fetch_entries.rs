@@ -9,6 +9,7 @@ use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFil
 use graven_net::tls::TlsIdentity;
 use graven_wal::repair::{Filled, RepairError};
 
+use crate::context::LocalNode;
 use crate::peers_file::Peer;
 
 /// A range of missing or damaged log entries, to be refilled in index order with entries from
@@ -64,6 +65,10 @@ enum Asked {
 const BATCH_BYTES: usize = 1 << 20;
 
 impl Fetcher {
+    pub(crate) fn of(local: &LocalNode) -> Fetcher {
+        Fetcher { local: local.bulk_identity(), tls: local.tls.clone() }
+    }
+
     /// Fetches the entries that `hole` lacks, asking `peers` in order from position `turn`. Goes
     /// through the peers again as long as entries keep arriving, because each peer may have a
     /// different part of the range. Sets `turn` to the peer that supplied the last entries.

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::fetch_snapshot::SnapshotFetcher;
-use crate::context::{NodeContext, ReplicatedLog};
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::input::Input;
 use crate::peers_file;
 
@@ -32,22 +32,32 @@ pub(crate) enum SnapshotFileTask {
 
 /// A snapshot download in progress. Resolves when the file is durable on this node, or with an
 /// error.
-type Fetching = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+type Fetching<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// The removal of a snapshot file, in progress. It runs concurrently with a download, because
 /// removing a large file is slow.
-type Removing = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Removing<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Minimum interval between warnings about a failing snapshot download, which is retried twice a
 /// second.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
+/// Starts the tasks that download, remove and verify snapshot files.
+pub(crate) fn start(context: &NodeContext, tasks: mpsc::Receiver<SnapshotFileTask>) {
+    task::spawn(keep(Arc::clone(&context.log), Arc::clone(&context.storage), context.snapshots.names.clone(), tasks));
+    task::spawn(scrub(Arc::downgrade(&context.log)));
+}
+
 /// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
 /// removal and one download may run concurrently.
-pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<SnapshotFileTask>) {
-    let mut fetching: Option<(u64, Fetching)> = None;
-    let mut removing: Option<Removing> = None;
-    let mut names = context.snapshots.names.clone();
+async fn keep(
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
+    mut names: watch::Receiver<Arc<SnapshotCatalogue>>,
+    mut tasks: mpsc::Receiver<SnapshotFileTask>,
+) {
+    let mut fetching: Option<(u64, Fetching<'_>)> = None;
+    let mut removing: Option<Removing<'_>> = None;
     let mut told: Option<(u64, Instant)> = None;
     loop {
         let wanted = fetching.as_ref().map(|(id, _)| *id);
@@ -56,12 +66,11 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
                 Some(SnapshotFileTask::Fetch { name, snapshot }) => {
                     // The replica requests only one snapshot download at a time, so a new download
                     // replaces the current download.
-                    fetching = Some((snapshot.id, Box::pin(fetch(Arc::clone(&context), name, snapshot))));
+                    fetching = Some((snapshot.id, Box::pin(fetch(&log, &storage, name, snapshot))));
                     continue;
                 }
                 Some(SnapshotFileTask::Remove(id)) => {
-                    let context = Arc::clone(&context);
-                    removing = Some(Box::pin(async move { forget(&context, id).await }));
+                    removing = Some(Box::pin(forget(&log.local, &storage, id)));
                     continue;
                 }
                 None => return,
@@ -81,20 +90,20 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
             // The snapshot is no longer wanted, so remove any data that was already downloaded.
-            forget(&context, id).await;
+            forget(&log.local, &storage, id).await;
         }
         if let Some(words) = failed.filter(|_| is_named && !is_told) {
             warn!("{words}");
             told = Some((id, Instant::now()));
         }
-        if context.log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
+        if log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
             return;
         }
     }
 }
 
 /// Waits for the result of the current snapshot download. Never resolves if no download is running.
-async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), String>) {
+async fn under_way(fetching: &mut Option<(u64, Fetching<'_>)>) -> (u64, Result<(), String>) {
     match fetching {
         Some((id, fetch)) => (*id, fetch.await),
         None => std::future::pending().await,
@@ -113,16 +122,14 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
     names.ids().contains(&id)
 }
 
-async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
-    let (members, me) = (context.log.members.clone(), context.local.identity.node);
+async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
+    let (members, me) = (log.members.clone(), log.local.identity.node);
     let peers = move || peers_file::others(&members.borrow(), me);
     let fits = move |found: &Info| {
         (found.header.offset, found.bytes, u128::from(found.digest))
             == (snapshot.offset, snapshot.bytes, snapshot.digest)
     };
-    let fetched = SnapshotFetcher::of(&context.local, &context.storage)
-        .fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits)
-        .await;
+    let fetched = SnapshotFetcher::of(&log.local, storage).fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits).await;
     match fetched {
         Ok(found) => {
             info!(name, offset = snapshot.offset, bytes = found.bytes, "fetched a snapshot");
@@ -133,9 +140,9 @@ async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) 
 }
 
 /// Removes a snapshot's file, and any partial download of that snapshot.
-async fn forget(context: &NodeContext, id: u64) {
-    let disk = RealDisk::open(&context.local.config.data_dir);
-    let log_activity = Arc::clone(&context.storage.log_activity);
+async fn forget(local: &LocalNode, storage: &Storage, id: u64) {
+    let disk = RealDisk::open(&local.config.data_dir);
+    let log_activity = Arc::clone(&storage.log_activity);
     let removed = task::spawn_blocking(move || {
         let file = body::file_of(id);
         match disk.remove(&format!("{file}{PARTIAL}")) {
@@ -172,13 +179,13 @@ pub(crate) fn sweep<D: Disk>(
 
 /// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
 /// files are set aside and fetched again.
-pub(crate) async fn scrub(context: Weak<NodeContext>) {
+async fn scrub(log: Weak<ReplicatedLog>) {
     loop {
-        let Some(running) = context.upgrade() else { return };
+        let Some(running) = log.upgrade() else { return };
         let (disk, cluster) = (RealDisk::open(&running.local.config.data_dir), running.local.identity.cluster);
         drop(running);
         for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
-            scrub_one(&context, id).await;
+            scrub_one(&log, id).await;
         }
         tokio::time::sleep(SCRUB_EVERY).await;
     }
@@ -194,9 +201,9 @@ fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
     stored.iter().filter(|stored| is_own(stored)).filter_map(|stored| body::id_of(&stored.file)).collect()
 }
 
-async fn scrub_one(context: &Weak<NodeContext>, id: u64) {
+async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
     let file = body::file_of(id);
-    let Some(running) = context.upgrade() else { return };
+    let Some(running) = log.upgrade() else { return };
     let bytes_per_second = running.local.config.wal.scrub_bytes_per_second;
     if bytes_per_second == 0 {
         return;
@@ -223,11 +230,11 @@ async fn scrub_one(context: &Weak<NodeContext>, id: u64) {
         }
         number += 1;
     };
-    let Some(running) = context.upgrade() else { return };
+    let Some(running) = log.upgrade() else { return };
     // A missing file is not damage: the snapshot is still being downloaded, or was removed
     // meanwhile.
     if !cause.is_missing() {
-        drop(task::spawn_blocking(move || set_damaged_aside(&running.log, &file, id, &cause)).await);
+        drop(task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
     }
 }
 

@@ -1,0 +1,24 @@
+//! The parts of the node that the state machine's threads use.
+
+use std::sync::Arc;
+
+use crate::context::snapshot_readers::SnapshotReaders;
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+
+pub(crate) struct MachineContext {
+    pub(super) local: Arc<LocalNode>,
+    pub(super) log: Arc<ReplicatedLog>,
+    pub(super) storage: Arc<Storage>,
+    pub(super) snapshot_readers: SnapshotReaders,
+}
+
+impl MachineContext {
+    pub(super) fn new(node: &NodeContext) -> MachineContext {
+        MachineContext {
+            local: Arc::clone(&node.local),
+            log: Arc::clone(&node.log),
+            storage: Arc::clone(&node.storage),
+            snapshot_readers: node.snapshots.readers.clone(),
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Publishes the replica's state for the node's other threads.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use graven_net::server::LeaderView;
+use graven_raft::NodeId;
+use graven_replica::membership::Members;
+use graven_replica::snapshots::table::SnapshotCatalogue;
+use graven_replica::{Replica, View};
+use tokio::sync::watch;
+
+use super::Protocol;
+use crate::context::stream_changes::StreamChanges;
+use crate::context::stream_followers::StreamFollowers;
+use crate::errors::Fatal;
+use crate::metrics::Counter;
+use crate::peers_file::roster_of;
+
+/// The sending ends of the published state.
+pub(super) struct Publisher {
+    view: watch::Sender<View>,
+    leader: watch::Sender<LeaderView>,
+    members: watch::Sender<Members>,
+    snapshot_names: watch::Sender<Arc<SnapshotCatalogue>>,
+    keys_revision: watch::Sender<u64>,
+    lock_changes: watch::Sender<u64>,
+    history: watch::Sender<u64>,
+    stream_followers: Arc<StreamFollowers>,
+    stream_changes: Arc<StreamChanges>,
+
+    // The versions of the state that were published last.
+    members_version: u64,
+    names_version: u64,
+    leadership: Option<Leadership>,
+}
+
+/// The receiving ends of the published state.
+pub(crate) struct Published {
+    pub(crate) view: watch::Receiver<View>,
+    pub(crate) leader: watch::Receiver<LeaderView>,
+    pub(crate) members: watch::Receiver<Members>,
+    pub(crate) snapshot_names: watch::Receiver<Arc<SnapshotCatalogue>>,
+    pub(crate) keys_revision: watch::Receiver<u64>,
+    pub(crate) lock_changes: watch::Receiver<u64>,
+    pub(crate) history: watch::Receiver<u64>,
+    pub(crate) stream_followers: Arc<StreamFollowers>,
+    pub(crate) stream_changes: Arc<StreamChanges>,
+}
+
+/// The values on which a [`LeaderView`] depends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Leadership {
+    term: u64,
+    leader: Option<NodeId>,
+    members_version: u64,
+}
+
+impl Publisher {
+    pub(super) fn new(replica: &Replica) -> Publisher {
+        Publisher {
+            view: watch::Sender::new(replica.view()),
+            leader: watch::Sender::new(LeaderView::default()),
+            members: watch::Sender::new(replica.members().cloned().unwrap_or_default()),
+            snapshot_names: watch::Sender::new(Arc::new(replica.names().clone())),
+            keys_revision: watch::Sender::new(replica.keys().revision()),
+            lock_changes: watch::Sender::new(replica.locks().counter()),
+            history: watch::Sender::new(replica.histories().current()),
+            stream_followers: Arc::default(),
+            stream_changes: Arc::default(),
+            members_version: 0,
+            names_version: 0,
+            leadership: None,
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> Published {
+        Published {
+            view: self.view.subscribe(),
+            leader: self.leader.subscribe(),
+            members: self.members.subscribe(),
+            snapshot_names: self.snapshot_names.subscribe(),
+            keys_revision: self.keys_revision.subscribe(),
+            lock_changes: self.lock_changes.subscribe(),
+            history: self.history.subscribe(),
+            stream_followers: Arc::clone(&self.stream_followers),
+            stream_changes: Arc::clone(&self.stream_changes),
+        }
+    }
+
+    /// Publishes the changes of snapshots, keys, locks and streams.
+    pub(super) fn publish_tables(&mut self, replica: &mut Replica) {
+        self.publish_names(replica);
+        send_if_changed(&self.keys_revision, replica.keys().revision());
+        send_if_changed(&self.lock_changes, replica.locks().counter());
+
+        let changed = replica.take_changed_streams();
+        let streams = replica.streams();
+        self.stream_changes.publish(changed.as_ref(), streams, replica.view().next_offset);
+        self.stream_followers.publish(changed, |id| streams.get(id).cloned());
+    }
+
+    fn publish_names(&mut self, replica: &Replica) {
+        if self.names_version != replica.names_version() {
+            self.names_version = replica.names_version();
+            self.snapshot_names.send_replace(Arc::new(replica.names().clone()));
+        }
+    }
+
+    /// Always stores the new view, but wakes subscribers only if a field that matters to reading
+    /// the log has changed.
+    fn publish_view(&self, view: View) {
+        self.view.send_if_modified(|published| {
+            let readers = |view: &View| (view.readable_index, view.first_offset, view.diverged);
+            let changed = readers(published) != readers(&view);
+            *published = view;
+            changed
+        });
+    }
+
+    fn publish_leader(&mut self, replica: &Replica, view: &View, leader_changes: &Counter) {
+        let leadership = Leadership { term: view.term.0, leader: view.leader, members_version: self.members_version };
+        if self.leadership == Some(leadership) {
+            return;
+        }
+
+        let is_new = view.leader.is_some() && self.leadership.is_none_or(|before| before.leader != view.leader);
+        leader_changes.add(u64::from(is_new));
+        self.leadership = Some(leadership);
+        self.leader.send_replace(leader_view(replica));
+    }
+
+    /// Whether this node has active readers. Each reader holds a receiver of `view`, and the
+    /// node's `ReplicatedLog` holds one more.
+    fn has_readers(&self) -> bool {
+        self.view.receiver_count() > 1
+    }
+}
+
+impl Protocol {
+    pub(super) fn publish(&mut self) {
+        if self.channels.publisher.members_version != self.replica.members_version() {
+            self.publish_members();
+        }
+
+        let publisher = &mut self.channels.publisher;
+        publisher.publish_names(&self.replica);
+        self.space.publish_expiry(&self.replica);
+
+        let view = self.replica.view();
+        publisher.publish_view(view);
+        publisher.publish_leader(&self.replica, &view, &self.metrics.leader_changes);
+    }
+
+    fn publish_members(&mut self) {
+        let members = self.replica.members().cloned().unwrap_or_default();
+        self.peer_status.update(|seen| {
+            seen.stopped.retain(|id, _| members.by_id(*id).is_some());
+            seen.unreachable.retain(|id, _| members.by_id(*id).is_some());
+        });
+        self.plane.set_roster(roster_of(&self.replica.all_members()));
+        if let Some((in_force, known)) = self.replica.outgrown() {
+            let _ = self.channels.fatal.try_send(Fatal::FeatureLevel { in_force, known });
+        }
+
+        let publisher = &mut self.channels.publisher;
+        publisher.members_version = self.replica.members_version();
+        publisher.history.send_replace(self.replica.histories().current());
+        publisher.members.send_replace(members);
+    }
+
+    /// Every [`LOOK_EVERY`], publishes the state of the peers. Also tells the leader if this node
+    /// is serving subscribers or other readers, so that the leader sends commits without delay.
+    pub(super) fn look_at_peers(&mut self) {
+        if self.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
+            return;
+        }
+        self.looked = Some(Instant::now());
+        let now = self.now();
+
+        if self.channels.publisher.has_readers() {
+            self.replica.tell_of_readers(now);
+        }
+
+        self.space.publish(&self.replica);
+        self.peer_watch.look(&mut self.replica, &self.plane.stats(), now.tick);
+    }
+}
+
+pub(super) fn leader_view(replica: &Replica) -> LeaderView {
+    let leader = replica.core().leader();
+    let member = leader.and_then(|id| replica.members()?.by_id(id.0));
+    LeaderView {
+        term: replica.core().term().0,
+        leader: member.map(|member| member.name.clone()),
+        address: member.map(|member| member.client_address.clone()),
+    }
+}
+
+fn send_if_changed(channel: &watch::Sender<u64>, number: u64) {
+    channel.send_if_modified(|published| std::mem::replace(published, number) != number);
+}
+
+/// How often the protocol thread publishes the peers' state for `graven status`. At the same
+/// interval, a follower that is serving subscribers asks the leader again to send new commits
+/// without delay.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
