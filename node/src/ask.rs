@@ -120,12 +120,14 @@ pub(crate) fn read_index(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failu
                 answer => answer?,
             };
             let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
+
             // Also wait until the node's published `view` has reached the offset of the read index.
             // The protocol thread may reply before it publishes the view.
             let mut view = log.view.clone();
             let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
             Ok(next_offset)
         };
+
         let limit = BEHIND_MAX + 8 * log.peer_status.longest_round_trip();
         let behind = || {
             let message =
@@ -191,7 +193,8 @@ pub(crate) fn page_of<T>(
     max_bytes: usize,
     size: impl Fn(&T) -> usize,
 ) -> (Vec<T>, bool) {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for item in items {
         if bytes > max_bytes {
             return (page, true);

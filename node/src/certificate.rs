@@ -25,6 +25,7 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
     if config.http.listen.is_none() || config.http.plain {
         return None;
     }
+
     let (host, _) = split_address(&config.advertise.client).ok()?;
     let host = host.trim_end_matches('.');
     if tls.current().names_host(host) {
@@ -88,9 +89,11 @@ impl CertificateCheck {
             // or the node is stopping.
             Ok(Ok(_)) | Err(_) => {}
         }
+
         if self.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
             return;
         }
+
         let expires = tls.current().not_after();
         if expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS {
             self.warned = Some(Instant::now());
@@ -105,6 +108,7 @@ impl CertificateCheck {
                  node; replace it with `graven certs authority --renew`"
             );
         }
+
         if let Some(problem) = problem(config, tls) {
             self.warned = Some(Instant::now());
             warn!("{problem}");

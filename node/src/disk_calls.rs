@@ -70,7 +70,7 @@ thread_local! {
     static PERMIT: RefCell<Option<OwnedSemaphorePermit>> = const { RefCell::new(None) };
 }
 
-/// Ends the work of [`with_permit`] when it is dropped, also by a panic.
+/// A guard that releases the permit of [`with_permit`] when the work ends or panics.
 struct Reading;
 
 impl Drop for Reading {
@@ -119,6 +119,7 @@ pub fn with_timeout<T: Send + 'static>(timeout: Duration, work: impl FnOnce() ->
     let (done, is_done) = sync_channel(1);
     let work = Arc::new(Mutex::new(Some(work)));
     let take = |work: &Mutex<Option<_>>| work.lock().unwrap_or_else(PoisonError::into_inner).take();
+
     let for_thread = Arc::clone(&work);
     let run = move || {
         if let Some(work) = take(&for_thread) {

@@ -169,7 +169,7 @@ impl NodeHandle {
         Files { segments: log.segments, log_bytes: log.bytes, archive: self.context.archive.summary() }
     }
 
-    /// The state of the uploads to the bucket; `None` unless this node has one, and leads.
+    /// The state of the uploads to the bucket; `None` unless this node has a bucket and leads.
     pub fn uploads(&self) -> Option<UploadSummary> {
         self.context.bucket.uploads.summary()
     }
@@ -210,7 +210,9 @@ impl NodeHandle {
     /// stream.
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
         Box::pin(ask::look(&self.context.log, move |replica| {
-            ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
+            ids.into_iter()
+                .map(|id| replica.streams().get(id).map(|stream| (stream.kept_bytes(), stream.retention())))
+                .collect()
         }))
     }
 

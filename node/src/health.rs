@@ -21,12 +21,11 @@ const CUT_AREA_BYTES: u64 = 1 << 20;
 #[must_use]
 pub fn place(config: &NodeConfig) -> StorageHealth {
     let disk = rustix::fs::statvfs(&config.data_dir).ok();
-    let bytes = |blocks: Option<(u64, u64)>| blocks.map_or(0, |(count, size)| count.saturating_mul(size));
-    let (cut_files, cut_bytes, quarantined) = left_over(&config.data_dir);
+    let LeftOver { cut_files, cut_bytes, quarantined } = left_over(&config.data_dir);
     StorageHealth {
         filesystem: filesystem(&config.data_dir),
-        total_bytes: bytes(disk.as_ref().map(|disk| (disk.f_blocks, disk.f_frsize))),
-        free_bytes: bytes(disk.as_ref().map(|disk| (disk.f_bavail, disk.f_frsize))),
+        total_bytes: disk.as_ref().map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+        free_bytes: disk.as_ref().map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
         reserve_bytes: config.wal.segment_bytes.saturating_mul(PREPARED_SEGMENTS),
         sync: sync_word(config.wal.sync).to_owned(),
         cut_files,
@@ -46,10 +45,18 @@ fn sync_word(mode: SyncMode) -> &'static str {
     }
 }
 
-/// Finds the files that startup and repairs have set aside in `dir`. Returns the number of files
-/// with truncated log tails, their total bytes, and the names of the quarantine directories.
-fn left_over(dir: &Path) -> (u64, u64, Vec<String>) {
-    let (mut files, mut bytes, mut quarantined) = (0, 0, Vec::new());
+/// The files that startup and repairs have set aside.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct LeftOver {
+    /// Number of files with truncated log tails.
+    cut_files: u64,
+    cut_bytes: u64,
+    /// Names of the quarantine directories.
+    quarantined: Vec<String>,
+}
+
+fn left_over(dir: &Path) -> LeftOver {
+    let mut found = LeftOver::default();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let len = entry.metadata().map_or(0, |meta| meta.len());
@@ -61,14 +68,15 @@ fn left_over(dir: &Path) -> (u64, u64, Vec<String>) {
             _ => 0,
         };
         if kept > 0 {
-            files += 1;
-            bytes += kept;
+            found.cut_files += 1;
+            found.cut_bytes += kept;
         } else if name.starts_with("quarantine") {
-            quarantined.push(name);
+            found.quarantined.push(name);
         }
     }
-    quarantined.sort();
-    (files, bytes, quarantined)
+
+    found.quarantined.sort();
+    found
 }
 
 /// Returns the paths of the private key files that are accessible to every user of the host.
@@ -144,7 +152,10 @@ mod tests {
         }
         fs::write(dir.path().join("cut"), vec![0; 1 << 20]).expect("written");
         fs::create_dir(dir.path().join("quarantine-1")).expect("made");
-        assert_eq!(left_over(dir.path()), (2, 10, vec!["quarantine-1".to_owned()]));
+        assert_eq!(
+            left_over(dir.path()),
+            LeftOver { cut_files: 2, cut_bytes: 10, quarantined: vec!["quarantine-1".to_owned()] }
+        );
     }
 
     #[test]

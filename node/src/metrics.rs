@@ -29,7 +29,9 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Returns the counter for `metric`. The first call registers the counter.
     pub(crate) fn counter(&self, metric: Metric) -> Counter {
-        lock(&self.counters).entry(metric.name).or_insert_with(|| (metric.help, Counter::default())).1.clone()
+        let mut counters = lock(&self.counters);
+        let (_, counter) = counters.entry(metric.name).or_insert_with(|| (metric.help, Counter::default()));
+        counter.clone()
     }
 
     /// Registers a counter that was created elsewhere, replacing any counter of the same name.
@@ -39,7 +41,9 @@ impl Metrics {
 
     /// Returns the histogram for `metric`. The first call registers the histogram.
     pub(crate) fn histogram(&self, metric: Metric) -> Histogram {
-        lock(&self.histograms).entry(metric.name).or_insert_with(|| (metric.help, Histogram::default())).1.clone()
+        let mut histograms = lock(&self.histograms);
+        let (_, histogram) = histograms.entry(metric.name).or_insert_with(|| (metric.help, Histogram::default()));
+        histogram.clone()
     }
 
     /// Current values: counters first, then histograms, each sorted by name.

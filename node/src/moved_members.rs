@@ -24,7 +24,7 @@ pub(crate) const REACHED_MAX: usize = 16;
 /// Pause before asking the leader again to record a member's new address. The request fails during
 /// an election or another membership change.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-const ASKED_MAX: usize = 60;
+const ATTEMPTS_MAX: usize = 60;
 
 /// A member that has answered at an address other than the one in the log.
 pub(crate) struct Reached {
@@ -39,8 +39,8 @@ pub(crate) fn start(context: &NodeContext, reached: mpsc::Receiver<Reached>, mov
 
 async fn write_addresses(log: Weak<ReplicatedLog>, mut reached: mpsc::Receiver<Reached>, moved: MovedPeers) {
     while let Some(Reached { id, peer_address }) = reached.recv().await {
-        let mut told = None;
-        for _ in 0..ASKED_MAX {
+        let mut last_warning = None;
+        for _ in 0..ATTEMPTS_MAX {
             let Some(log) = log.upgrade() else { return };
             let Some(change) = change_of(&log, id, &peer_address, &moved) else { break };
             match ask(&log, change.clone()).await {
@@ -48,13 +48,13 @@ async fn write_addresses(log: Weak<ReplicatedLog>, mut reached: mpsc::Receiver<R
                     info!(node = id, "the member answers at {peer_address}: its new addresses are in the log");
                     break;
                 }
-                Err(cause) if told.as_ref() == Some(&cause) => {}
+                Err(cause) if last_warning.as_ref() == Some(&cause) => {}
                 Err(cause) => {
                     warn!(
                         node = id,
                         "the member answers at {peer_address}, but its new addresses are not in the log yet: {cause}"
                     );
-                    told = Some(cause);
+                    last_warning = Some(cause);
                 }
             }
 
@@ -82,6 +82,7 @@ async fn ask(log: &ReplicatedLog, change: MemberChange) -> Result<(), String> {
     if view.role == Role::Leader {
         return change_members(log, change).await.map_err(|failure| failure.message);
     }
+
     let MemberChange::Move { name, peer_address, client_address } = change else { return Ok(()) };
     let leader = view.leader.ok_or("no leader is known")?;
     let streams = log.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;

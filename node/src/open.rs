@@ -63,6 +63,7 @@ pub(crate) fn open_log(
     read_marker(&disk, config)?;
     let (wal, recovered) =
         Wal::open(disk, log_options(config, tls)).map_err(|source| StartError::Log { dir: dir.clone(), source })?;
+
     let report = &recovered.report;
     info!(
         first = recovered.first_index,
@@ -146,10 +147,12 @@ pub(crate) fn restore<D: Disk>(
     if state_machine {
         restored.states = machine_files::kept(&RealDisk::open(&config.data_dir));
     }
+
     let mut raft = graven_raft::Config::new(NodeId(recovered.identity.node), rand::random());
     raft.heartbeat_us = config.raft.heartbeat_ms * 1000;
     raft.election_us = config.raft.election_ms * 1000;
     raft.disk_stall_us = config.raft.disk_stall_ms * 1000;
+
     let frames =
         Frames { reader, next: restored.next_index(), last: recovered.last_index, ready: Vec::new().into_iter() };
     let now = Now { tick: Tick(0), wall_ms: 0 };
@@ -219,6 +222,7 @@ pub(crate) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
     {
         return Some(ResetKey(key));
     }
+
     let key: [u8; 32] = rand::random();
     let written = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
     match written.and_then(|mut file| file.write_all(&key)) {

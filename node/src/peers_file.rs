@@ -44,8 +44,9 @@ pub(crate) struct MovedPeers(Vec<MovedPeer>);
 #[derive(Debug, Clone)]
 struct MovedPeer {
     to: Peer,
-    /// The member's old (peer, client) addresses, as the log had them at startup.
-    from: (String, String),
+    // The member's addresses as the log had them at startup.
+    old_peer_address: String,
+    old_client_address: String,
 }
 
 impl MovedPeers {
@@ -56,8 +57,12 @@ impl MovedPeers {
             if peer.peer_address.is_empty() {
                 peer.peer_address = moved_alike(&member.client_address, &peer.address, &member.peer_address)?;
             }
-            let from = (member.peer_address.clone(), member.client_address.clone());
-            (from != (peer.peer_address.clone(), peer.address.clone())).then_some(MovedPeer { to: peer, from })
+            let has_moved = member.peer_address != peer.peer_address || member.client_address != peer.address;
+            has_moved.then(|| MovedPeer {
+                to: peer,
+                old_peer_address: member.peer_address.clone(),
+                old_client_address: member.client_address.clone(),
+            })
         });
         MovedPeers(moved.collect())
     }
@@ -67,7 +72,7 @@ impl MovedPeers {
     pub(crate) fn still_moved<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Peer> {
         let is_old = |moved: &&MovedPeer| {
             let now = members.by_id(moved.to.id).map(|member| (&member.peer_address, &member.client_address));
-            now == Some((&moved.from.0, &moved.from.1))
+            now == Some((&moved.old_peer_address, &moved.old_client_address))
         };
         self.0.iter().filter(is_old).map(|moved| &moved.to)
     }
@@ -146,12 +151,14 @@ async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64
             }
             peers
         };
+
         let path = path(&config);
         // Write the file on the blocking thread pool, because the disk may hang.
         let written = task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
         if let Ok(Err((path, cause))) = written.await {
             warn!("cannot write {}: {cause}; a node with a damaged log needs it to find the others", path.display());
         }
+
         if members.changed().await.is_err() {
             return;
         }
@@ -164,6 +171,7 @@ fn write(path: &Path, peers: Vec<Peer>) -> std::io::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
     }
+
     let beside = path.with_extension("toml.new");
     let mut file = std::fs::File::create(&beside)?;
     file.write_all(text.as_bytes())?;

@@ -59,7 +59,9 @@ impl Statement {
         let end = log_offset.checked_add(count).filter(|_| count > 0)?;
         let (first, group, stream) = appends(frame)
             .find(|(first, group, _)| *first <= log_offset && end <= first + u64::from(group.header().count))?;
-        let (header, skipped) = (frame.header(), log_offset - first);
+
+        let header = frame.header();
+        let skipped = log_offset - first;
         let records = group.records().skip(skipped as usize).take(count as usize);
         let receipt = Receipt {
             stream: stream.as_ref().map(|(_, head)| head.name.clone()),
@@ -100,7 +102,8 @@ impl LogCopy<'_> {
     /// Checks a receipt against this log copy. `entry` holds the receipt contents computed from the
     /// log entry at the receipt's index, or `None` if the log copy lacks that entry.
     pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
-        let (index, (last_index, last_term, last_ms)) = (receipt.index, self.last);
+        let index = receipt.index;
+        let (last_index, last_term, last_ms) = self.last;
         if last_index < index {
             // Terms and timestamps never decrease along a log.
             if last_term > receipt.term || last_ms > receipt.time {
@@ -108,6 +111,7 @@ impl LogCopy<'_> {
             }
             return Finding::EndsBefore(last_index);
         }
+
         let is_trimmed = receipt.log_offset < self.first_offset;
         let found = match entry {
             Some(Some(found)) => found,
@@ -119,8 +123,12 @@ impl LogCopy<'_> {
         if let Some(difference) = found.difference(receipt) {
             return Finding::Contradicted(format!("its entry {index} {difference}"));
         }
-        let is_kept =
-            |id| self.streams.get(id).is_some_and(|it| !it.info.is_dropped && it.first_offset() <= receipt.offset);
+
+        let is_kept = |id| {
+            self.streams
+                .get(id)
+                .is_some_and(|stream| !stream.info.is_dropped && stream.first_offset() <= receipt.offset)
+        };
         if is_trimmed || !found.stream_id.is_none_or(is_kept) { self.removed(receipt) } else { Finding::Confirmed }
     }
 
@@ -128,9 +136,12 @@ impl LogCopy<'_> {
         let stream = receipt.stream.as_deref();
         let find = |stream| {
             self.audit.after(receipt.index).find(move |event| {
-                event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
+                event.removed.is_some_and(|removed| {
+                    removed.covers(None, receipt.log_offset) || removed.covers(stream, receipt.offset)
+                })
             })
         };
+
         // The audit event of a dropped topic names only the topic's partition 0.
         let topic = stream.map(|name| split_partition(name).0);
         let event = find(stream).or_else(|| find(topic).filter(|event| event.what == "drop"));

@@ -83,6 +83,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             );
             Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", offset)
         }
+
         Rejection::Beyond { next_offset } => {
             let message = format!("that offset is beyond the end; the next record gets offset {next_offset}");
             Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset)
@@ -113,6 +114,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
         Rejection::NoSuchSnapshot => {
             Failure::refused(ErrorCode::OutOfRange, "no snapshot has that name; see `graven snapshot list`")
         }
+
         Rejection::Level { needed } => Failure::refused(
             ErrorCode::Unavailable,
             format!(
@@ -142,6 +144,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             ErrorCode::Fenced,
             "the lock with this fencing token is no longer held, so the records were not stored",
         ),
+
         Rejection::StreamGone => {
             Failure::refused(ErrorCode::NotFound, "the stream was dropped or has expired; see `graven stream list`")
         }
@@ -164,6 +167,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             ErrorCode::SessionExpired,
             "the session has expired, so it is unknown whether the append is in the log; read the log to find out",
         ),
+
         Rejection::DiskFull => {
             Failure::refused(ErrorCode::DiskFull, "the cluster has no disk space for new records; see `graven space`")
         }
@@ -176,6 +180,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
         Rejection::Malformed => {
             Failure::refused(ErrorCode::Usage, "the append has no records, or its session or stream is malformed")
         }
+
         Rejection::TransferFailed => Failure::refused(
             ErrorCode::Conflict,
             "the node cannot take the leadership: it does not vote, or cannot be reached; see `graven status`",

@@ -17,7 +17,7 @@ pub struct Peers {
     pub peers: Vec<PeerHealth>,
     /// Replication lag by node id, if this node leads.
     pub followers: Vec<(u64, FollowerLag)>,
-    /// The voters that keep up with this leader, by node id, each with the time since when.
+    /// Since when each voter has kept up with this leader, by node id. Lagging voters are absent.
     pub keeping_up: BTreeMap<u64, Instant>,
     /// Set while this node leads and cannot commit.
     pub commit_stall: Option<CommitStall>,
@@ -52,7 +52,7 @@ impl std::fmt::Display for CommitStall {
 
 impl PeerStatus {
     /// The round trip to the farthest connected peer. Timeouts of requests that involve other nodes
-    /// grow by a multiple of it.
+    /// grow by a multiple of this time.
     pub(crate) fn longest_round_trip(&self) -> Duration {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Duration::from_micros(seen.peers.iter().filter_map(|peer| peer.rtt_us).max().unwrap_or(0))

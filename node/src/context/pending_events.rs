@@ -22,7 +22,8 @@ impl Counts {
 
     fn add(self: &Arc<Counts>, caller: &Arc<str>) -> Option<PendingEvent> {
         let mut counts = self.lock();
-        let (used, own) = (counts.values().sum::<usize>() + 1, counts.get(caller).map_or(1, |own| own + 1));
+        let used = counts.values().sum::<usize>() + 1;
+        let own = counts.get(caller).map_or(1, |own| own + 1);
         if used > PENDING.limit || PENDING.check(caller, used, own).is_err() {
             return None;
         }

@@ -49,7 +49,8 @@ impl SpaceState {
             let advice = format!("remove other programs' files there{largest}; see `graven space`");
             (format!("there is no disk space for new records on {nodes}; {advice}"), Instant::now())
         };
-        cached.get_or_insert_with(explain).0.clone()
+        let (message, _) = cached.get_or_insert_with(explain);
+        message.clone()
     }
 
     pub(crate) fn balance(&self) -> Option<Balance> {
@@ -76,5 +77,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Listing the holds takes time in proportion to the number of streams.
+/// How long an explanation is cached, because listing the holds takes time in proportion to the
+/// number of streams.
 const EXPLAIN_EVERY: Duration = Duration::from_secs(1);

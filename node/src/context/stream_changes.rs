@@ -68,18 +68,23 @@ impl StreamChanges {
         if listed.readers == 0 {
             return;
         }
+
         let Some(changed) = changed.filter(|changed| changed.len() <= CHANGES_MAX) else {
             listed.changes.clear();
             listed.next += 1;
             return;
         };
+
         let surplus = (listed.changes.len() + changed.len()).saturating_sub(CHANGES_MAX);
         listed.changes.drain(..surplus);
         listed.next += changed.len() as u64;
         listed.changes.extend(changed.iter().map(|&id| {
             let stream = streams.get(id).filter(|stream| !stream.info.is_dropped);
-            let state =
-                stream.map(|it| Changed { name: it.name(), newest: it.newest(), next_offset: it.info.next_offset });
+            let state = stream.map(|stream| Changed {
+                name: stream.name(),
+                newest: stream.newest(),
+                next_offset: stream.info.next_offset,
+            });
             Change { id, state }
         }));
     }

@@ -49,18 +49,23 @@ impl StreamFollowers {
         if changed.as_ref().is_some_and(HashSet::is_empty) {
             return;
         }
+
         let all = self.lock();
-        let tell = |id: u64, followed: &Followed| drop(followed.stream.send_replace(see(id)));
         match changed {
+            // Iterate over the smaller of the two sets.
             Some(changed) if changed.len() < all.len() => {
-                changed
-                    .into_iter()
-                    .filter_map(|id| Some((id, all.get(&id)?)))
-                    .for_each(|(id, sender)| tell(id, sender));
+                for id in changed {
+                    if let Some(followed) = all.get(&id) {
+                        followed.stream.send_replace(see(id));
+                    }
+                }
             }
             changed => {
-                let is_changed = |id: &u64| changed.as_ref().is_none_or(|changed| changed.contains(id));
-                all.iter().filter(|(id, _)| is_changed(id)).for_each(|(id, sender)| tell(*id, sender));
+                for (id, followed) in all.iter() {
+                    if changed.as_ref().is_none_or(|changed| changed.contains(id)) {
+                        followed.stream.send_replace(see(*id));
+                    }
+                }
             }
         }
     }

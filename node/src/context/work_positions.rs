@@ -79,12 +79,14 @@ impl Position {
         if let Some(frame) = self.kept(stream, offset) {
             return Ok(Some(frame.clone()));
         }
+
         let mut cursor = match self.cursor.take().filter(|cursor| cursor.next_offset() == offset) {
             Some(cursor) => cursor,
             None => StreamCursor::open(reader, stream, log_first, StreamStart::Offset(offset))?.0,
         };
         let StreamStep::Frames(frames) = cursor.read(reader, stream, log_first, 1)? else { return Ok(None) };
         let frame = frames.into_iter().find(|frame| contains(frame, offset));
+
         self.cursor = Some(cursor);
         self.frames.extend(frame.clone());
         self.frames.drain(..self.frames.len().saturating_sub(FRAMES_MAX));

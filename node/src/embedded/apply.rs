@@ -89,14 +89,25 @@ pub(crate) fn run<M: StateMachine>(
         let saver = Saver::start(context).map_err(|cause| Stop::Failed(cause.to_string()))?;
         let next = machine.applied().unwrap_or(0);
         let feed = NodeFeed::of_machine(&context.log, &context.storage, next);
-        let (expected, queries, since) = (BTreeMap::new(), BTreeMap::new(), Since::nothing(0));
-        let thread = MachineThread { machine, context, feed, next, expected, queries, out: Vec::new(), saver, since };
+        let thread = MachineThread {
+            machine,
+            context,
+            feed,
+            next,
+            expected: BTreeMap::new(),
+            queries: BTreeMap::new(),
+            out: Vec::new(),
+            saver,
+            since: Since::nothing(0),
+        };
+
         let result = runtime.block_on(thread.run(commands));
         // Do not wait for the runtime's threads. One of them may be stuck reading a hung disk, and
         // waiting would delay the report of the state machine's failure.
         runtime.shutdown_background();
         result
     });
+
     let result = std::panic::catch_unwind(run).unwrap_or_else(|_| Err(Stop::Failed("it panicked".to_owned())));
     if let Err(Stop::Failed(cause)) = result {
         let _ = fatal.try_send(Fatal::Machine(cause));
@@ -107,8 +118,9 @@ pub(crate) fn run<M: StateMachine>(
 impl<M: StateMachine> MachineThread<'_, M> {
     async fn run(mut self, mut commands: mpsc::Receiver<Command<M>>) -> Result<(), Stop> {
         if self.machine.applied().is_none() {
-            self.begin_with_own_state(0);
+            self.restore_own_snapshot(0);
         }
+
         loop {
             let item = tokio::select! {
                 command = commands.recv() => match command {
@@ -120,18 +132,20 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 },
                 item = self.feed.next(APPLY_BYTES) => item,
             };
+
             // Handle all queued commands before applying records. A proposer must be registered
             // before its record is applied, or the proposer would miss the response.
             while let Ok(command) = commands.try_recv() {
                 self.on_command(command);
             }
+
             match item {
                 FeedItem::Frames(frames) => self.apply(&frames).map_err(Stop::Failed)?,
                 FeedItem::CaughtUp { .. } | FeedItem::Progress { .. } => self.report(),
                 FeedItem::Done => return Ok(()),
                 FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => return Ok(()),
-                FeedItem::Trimmed { .. } => self.begin_with_later_state().await?,
-                FeedItem::End(failure) if failure.code == ErrorCode::Trimmed => self.begin_with_later_state().await?,
+                FeedItem::Trimmed { .. } => self.restore_later_snapshot().await?,
+                FeedItem::End(failure) if failure.code == ErrorCode::Trimmed => self.restore_later_snapshot().await?,
                 // The scrubber knows of the damage and fetches the entry from another node. The
                 // state machine lags until the entry is repaired.
                 FeedItem::End(failure) if failure.code == ErrorCode::Damaged => {
@@ -168,6 +182,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
                     batch.push(Record { offset, timestamp, meta: record.meta(), payload: record.payload() });
                 }
             }
+
             self.machine.apply(&batch, &mut self.out).map_err(|cause| cause.0)?;
             if self.out.len() != batch.len() {
                 return Err(format!("{} records were applied, {} responses returned", batch.len(), self.out.len()));
@@ -178,11 +193,13 @@ impl<M: StateMachine> MachineThread<'_, M> {
                     let _ = waiting.send(Ok(response));
                 }
             }
+
             self.next = self.next.max(frame.next_offset());
             self.since.bytes += frame.encoded_len() as u64;
             self.since.entries += 1;
             self.since.timestamp_ms = frame.header().timestamp_ms;
         }
+
         self.answer_queries();
         self.report();
         Ok(())
@@ -192,7 +209,9 @@ impl<M: StateMachine> MachineThread<'_, M> {
         while let Some(entry) = self.queries.first_entry()
             && *entry.key() <= self.next
         {
-            entry.remove().into_iter().for_each(|run| run(&self.machine));
+            for run in entry.remove() {
+                run(&self.machine);
+            }
         }
     }
 
@@ -212,12 +231,13 @@ impl<M: StateMachine> MachineThread<'_, M> {
         }
     }
 
-    /// Restores this node's newest readable snapshot whose offset is at least `least`. Returns
+    /// Restores this node's newest readable snapshot whose offset is at least `min_offset`. Returns
     /// whether a snapshot was restored.
-    fn begin_with_own_state(&mut self, least: Offset) -> bool {
+    fn restore_own_snapshot(&mut self, min_offset: Offset) -> bool {
         let disk = RealDisk::open(&self.context.local.config.data_dir);
         machine_snapshots::set_damaged_aside(&disk);
-        for (offset, file) in machine_files::stored(&disk).into_iter().rev().filter(|(offset, _)| *offset >= least) {
+        for (offset, file) in machine_files::stored(&disk).into_iter().rev().filter(|(offset, _)| *offset >= min_offset)
+        {
             match self.restore(&disk, &file, offset) {
                 Ok(()) => {
                     info!(offset, "restored the state machine from its own snapshot");
@@ -239,6 +259,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
             std::io::copy(&mut reader, &mut std::io::sink())?;
             std::io::Result::Ok((machine, timestamp_ms))
         };
+
         match read() {
             Ok((machine, timestamp_ms)) => {
                 self.machine = machine;
@@ -274,8 +295,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
 
     /// Restores a snapshot when the records that the state machine needs next are no longer in the
     /// log. Tries this node's snapshots first, then downloads a snapshot from another node.
-    async fn begin_with_later_state(&mut self) -> Result<(), Stop> {
-        let mut looked_here = false;
+    async fn restore_later_snapshot(&mut self) -> Result<(), Stop> {
+        let mut has_tried_own = false;
         loop {
             if self.context.log.inputs.is_closed() {
                 return Err(Stop::Node);
@@ -289,14 +310,16 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 self.feed = NodeFeed::of_machine(&self.context.log, &self.context.storage, self.next);
                 return Ok(());
             }
+
             // Local snapshots are tried only once: an unreadable snapshot stays unreadable, and no
             // new snapshot is written while this loop runs.
-            if !looked_here {
-                looked_here = true;
-                if self.begin_with_own_state(first) {
+            if !has_tried_own {
+                has_tried_own = true;
+                if self.restore_own_snapshot(first) {
                     return Ok(());
                 }
             }
+
             match machine_snapshots::fetch(self.context, first).await {
                 Ok((offset, file)) => {
                     let disk = RealDisk::open(&self.context.local.config.data_dir);

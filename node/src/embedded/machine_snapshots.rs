@@ -49,8 +49,12 @@ impl<S: WriteSnapshot> Saver<S> {
         // This channel is never full, because a snapshot is sent only while no other snapshot is
         // being written.
         let (tasks, queue) = sync_channel(1);
-        let (busy, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (for_thread, is_busy, must_stop) = (Arc::clone(context), Arc::clone(&busy), Arc::clone(&stop));
+        let busy = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
+
+        let for_thread = Arc::clone(context);
+        let is_busy = Arc::clone(&busy);
+        let must_stop = Arc::clone(&stop);
         let thread = std::thread::Builder::new()
             .name("graven-state".to_owned())
             .spawn(move || write_all(&for_thread, &queue, &is_busy, &must_stop))?;
@@ -106,7 +110,7 @@ fn write_all<S: WriteSnapshot>(
                 kept_for_readers = tidy(context, &disk);
                 // Partial downloads of snapshots up to `offset` are useless now that the state
                 // machine is past them.
-                remove_received(&disk, |of| of <= offset);
+                remove_received(&disk, |partial_offset| partial_offset <= offset);
             }
             Err(_) if stop.load(Ordering::Relaxed) => {}
             Err(cause) => warn!("cannot write a snapshot of the state machine, so the log is not trimmed: {cause}"),
@@ -194,12 +198,14 @@ pub(crate) fn remove_older(log: &LogActivity, readers: &SnapshotReaders, disk: &
 /// progress.
 fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
     match body::forget_partials(disk, |info| info.header.name.is_own() && is_over(info.header.offset)) {
-        Ok(over) => over.iter().for_each(|info| {
-            info!(
-                offset = info.header.offset,
-                "removed an incomplete snapshot of the state machine that is no longer needed"
-            );
-        }),
+        Ok(over) => {
+            for info in over {
+                info!(
+                    offset = info.header.offset,
+                    "removed an incomplete snapshot of the state machine that is no longer needed"
+                );
+            }
+        }
         Err(cause) => warn!("cannot remove incomplete snapshots until the next one is written: {cause}"),
     }
 }
@@ -210,17 +216,18 @@ pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
     storage.reader.header(first).ok().map(|header| header.base_offset)
 }
 
-/// Downloads a state machine snapshot whose offset is at least `least` from another node. Resumes a
-/// partial download if there is one, and otherwise fetches the newest snapshot. Returns the
-/// snapshot's offset and its local file.
-pub(crate) async fn fetch(context: &MachineContext, least: Offset) -> Result<(Offset, String), FetchError> {
+/// Downloads a state machine snapshot whose offset is at least `min_offset` from another node.
+/// Resumes a partial download if there is one, and otherwise fetches the newest snapshot. Returns
+/// the snapshot's offset and its local file.
+pub(crate) async fn fetch(context: &MachineContext, min_offset: Offset) -> Result<(Offset, String), FetchError> {
     let peers = || peers_file::others(&context.log.members.borrow(), context.local.identity.node);
-    let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;
-    let wanted = SnapshotWanted::Own { offset: least };
+    let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= min_offset;
+    let wanted = SnapshotWanted::Own { offset: min_offset };
     let fetcher = SnapshotFetcher::of(&context.local, &context.storage);
-    // Removes partial downloads of snapshots older than `least`. They are useless, because the log
-    // no longer has the records that follow them.
-    remove_received(&fetcher.disk, |of| of < least);
+
+    // Removes partial downloads of snapshots older than `min_offset`. They are useless, because the
+    // log no longer has the records that follow them.
+    remove_received(&fetcher.disk, |partial_offset| partial_offset < min_offset);
     let found = fetcher.fetch(wanted, &peers, &fits).await?;
     remove_received(&fetcher.disk, |_| true);
     Ok((found.header.offset, found.header.file_name()))

@@ -67,10 +67,12 @@ impl<M: StateMachine> Machine<M> {
         if size > limit {
             return Err(NodeError::RecordTooLarge { size, limit });
         }
+
         let mut builder = GroupBuilder::new();
         builder.push(meta, payload).map_err(|_| NodeError::RecordTooLarge { size, limit })?;
         let group = builder.finish(GroupHeaderSpec::default());
         let charge = self.context.clients.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+
         let offset = Arc::new(OnceLock::new());
         let (response, responded) = oneshot::channel();
         let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
@@ -92,6 +94,7 @@ impl<M: StateMachine> Machine<M> {
             Consistency::Linearizable => confirmed_offset(&self.context.log).await?,
             Consistency::Local => 0,
         };
+
         let (answer, answered) = oneshot::channel();
         let run = Box::new(move |machine: &M| {
             // The send fails if the caller has cancelled the query.
@@ -243,6 +246,7 @@ impl LocalStream {
                     Err(cause) => return Some(Err(damaged(&cause).into())),
                 }
             }
+
             return match self.feed.next(LOCAL_READ_BYTES).await {
                 FeedItem::Frames(frames) => {
                     self.frames = frames.into_iter();

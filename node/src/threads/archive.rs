@@ -12,7 +12,7 @@ use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
 use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{ArchiveKeeper, Peers, Placement, Round, Timing};
+use graven_replica::archive::{ArchiveKeeper, Demand, Peers, Placement, Round, Timing};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -23,7 +23,7 @@ use super::spawn;
 use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
 use crate::bucket::objects::ObjectReader;
-use crate::config::ArchiveSection;
+use crate::config::{ArchiveSection, NodeConfig};
 use crate::context::archive_state::{ArchiveState, ArchiveSummary};
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{WAITER, Waiter};
@@ -60,10 +60,10 @@ const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
 /// rounds of archive maintenance.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// Minimum interval between two warnings about a problem with the archive.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// An archive problem is logged only after it has lasted this long, because a node that is catching
 /// up may briefly request files that were already replaced.
-const TOLD_AFTER: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
 /// The parts of the node that the archive thread uses.
 struct ArchiveContext {
@@ -93,49 +93,9 @@ fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
         Err(cause) => return error!("cannot keep the archive while this node runs: {cause}"),
     };
     let _entered = runtime.enter();
-    let (disk, now) = (RealDisk::open(&context.local.config.data_dir), Instant::now());
-    let mut thread = ArchiveThread {
-        keeper: ArchiveKeeper::new(disk, context.storage.records.clone(), context.local.config.wal.segment_bytes),
-        nodes: Nodes {
-            context,
-            runtime: &runtime,
-            stopped,
-            pace: BackgroundPace::new(&context.storage.log_activity, 0),
-            is_behind: false,
-            clients: BTreeMap::new(),
-        },
-        serial: 0,
-        busy_until: now,
-        settled: 0,
-        settling: (0, now),
-        least_log_bytes: u64::MAX,
-        next_survey: now,
-        next_scrub: (0, now),
-        next_warning: None,
-        is_pressed: false,
-        reach: None,
-    };
-    if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
-        thread.keeper.reserve_permanently();
-    }
-    if let Some(objects) = &context.objects {
-        let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
-        thread
-            .keeper
-            .use_bucket(Arc::clone(objects) as _, Placement { cluster: context.local.identity.cluster, local_bytes });
-        WAITER.set(Waiter::Archive);
-    }
-    // A new node waits until its addition to the cluster is committed. After a restore from a
-    // backup, older log entries may describe more of the log as archived than really is, and the
-    // node would delete those unarchived records.
-    let me = context.local.identity.node;
-    let is_added = move |replica: &Replica| {
-        let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
-        is_named && replica.members_index() <= replica.view().readable_index
-    };
-    while let Some(Ok(false)) = thread.nodes.wait(look(&context.log, is_added)) {
-        thread.nodes.wait(tokio::time::sleep(IDLE));
-    }
+
+    let mut thread = ArchiveThread::new(context, &runtime, stopped);
+    thread.wait_until_added();
     while let Some(pause) = thread.round() {
         thread.nodes.wait(tokio::time::timeout(pause, context.archive.demanded.notified()));
     }
@@ -149,14 +109,15 @@ struct ArchiveThread<'a> {
     busy_until: Instant,
     /// The offset up to which records are old enough to be archived.
     settled: u64,
-    /// The log's end offset at a recent instant, and that instant. This offset becomes the next
-    /// value of `settled`.
-    settling: (u64, Instant),
+    /// The log's end offset at `settling_since`. This offset becomes the next value of `settled`.
+    settling: u64,
+    settling_since: Instant,
     /// The smallest size of the log since the start.
-    least_log_bytes: u64,
+    min_log_bytes: u64,
     next_survey: Instant,
-    /// The index of the next archive file to verify, and when to verify it.
-    next_scrub: (usize, Instant),
+    /// The index of the next archive file to verify.
+    scrub_index: usize,
+    next_scrub: Instant,
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
@@ -173,32 +134,92 @@ struct KnownReach {
     next_search: Instant,
 }
 
-impl ArchiveThread<'_> {
+impl<'a> ArchiveThread<'a> {
+    fn new(context: &'a ArchiveContext, runtime: &'a Runtime, stopped: watch::Receiver<bool>) -> ArchiveThread<'a> {
+        let disk = RealDisk::open(&context.local.config.data_dir);
+        let now = Instant::now();
+        let mut keeper =
+            ArchiveKeeper::new(disk, context.storage.records.clone(), context.local.config.wal.segment_bytes);
+        if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
+            keeper.reserve_permanently();
+        }
+        if let Some(objects) = &context.objects {
+            let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
+            keeper.use_bucket(
+                Arc::clone(objects) as _,
+                Placement { cluster: context.local.identity.cluster, local_bytes },
+            );
+            WAITER.set(Waiter::Archive);
+        }
+
+        ArchiveThread {
+            keeper,
+            nodes: Nodes {
+                context,
+                runtime,
+                stopped,
+                pace: BackgroundPace::new(&context.storage.log_activity, 0),
+                is_behind: false,
+                clients: BTreeMap::new(),
+            },
+            serial: 0,
+            busy_until: now,
+            settled: 0,
+            settling: 0,
+            settling_since: now,
+            min_log_bytes: u64::MAX,
+            next_survey: now,
+            scrub_index: 0,
+            next_scrub: now,
+            next_warning: None,
+            is_pressed: false,
+            reach: None,
+        }
+    }
+
+    /// A new node waits until its addition to the cluster is committed. After a restore from a
+    /// backup, older log entries may describe more of the log as archived than really is, and the
+    /// node would delete those unarchived records.
+    fn wait_until_added(&self) {
+        let context = self.nodes.context;
+        let me = context.local.identity.node;
+        let is_added = move |replica: &Replica| {
+            let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
+            is_named && replica.members_index() <= replica.view().readable_index
+        };
+        while let Some(Ok(false)) = self.nodes.wait(look(&context.log, is_added)) {
+            self.nodes.wait(tokio::time::sleep(IDLE));
+        }
+    }
+
     /// Runs one round of archive maintenance. Returns the pause before the next round; `None` if
     /// the node stops.
     fn round(&mut self) -> Option<Duration> {
-        let (context, began) = (self.nodes.context, Instant::now());
-        if began >= self.settling.1 + SETTLING {
-            (self.settled, self.settling) = (self.settling.0, (context.log.view.borrow().next_offset, began));
+        let context = self.nodes.context;
+        let began = Instant::now();
+        if began >= self.settling_since + SETTLING {
+            self.settled = self.settling;
+            self.settling = context.log.view.borrow().next_offset;
+            self.settling_since = began;
         }
-        let (demand, ArchiveSection { after, log_bytes, .. }) =
-            (context.archive.demand(), context.local.config.archive);
-        let after_ms = after.map(|after| after.as_millis() as u64);
-        // Only packed files are uploaded, so a bucket needs the conversion of older ones.
-        let converts = context.local.config.bucket.is_some();
-        let timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
+
+        let demand = context.archive.demand();
+        let timing = timing(&context.local.config, demand);
         self.nodes.is_behind = self.is_behind(timing) || self.is_pressed;
         if self.nodes.is_behind {
             self.settled = context.log.view.borrow().next_offset;
         }
-        let is_surprised =
+
+        let is_newly_refusing =
             !self.is_pressed && context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
-        let until = (began >= self.next_survey || demand.is_some() || is_surprised).then_some(self.settled);
+        let until = (began >= self.next_survey || demand.is_some() || is_newly_refusing).then_some(self.settled);
         let mut task = self.nodes.wait(look(&context.log, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
+
         let mut round = self.keeper.round(&task, &mut self.nodes);
-        let (list, now) = (task.archive.list(), Instant::now());
+        let list = task.archive.list();
+        let now = Instant::now();
         if !round.trims.is_empty() {
             // Submitting these size updates of streams is best effort. If the report is lost, a
             // stream's size is recomputed at its next trim or in the next compaction pass.
@@ -209,9 +230,11 @@ impl ArchiveThread<'_> {
         if until.is_some() && task.archive.offered().is_none() {
             self.is_pressed = round.is_pressed;
         }
+
         self.update_reach(list);
         self.publish(list, &round);
-        self.tell(&round);
+        self.log_round(&round);
+
         let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
         if has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy {
             self.busy_until = now + BUSY_FOR;
@@ -226,6 +249,7 @@ impl ArchiveThread<'_> {
         if now >= self.busy_until || round.problem.is_some() {
             self.nodes.clients.clear();
         }
+
         self.nodes.wait(context.log.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
         if let Some(objects) = &context.objects {
@@ -268,8 +292,8 @@ impl ArchiveThread<'_> {
     /// after an upgrade, counts only if it grows further or the disk has a limit.
     fn is_behind(&mut self, timing: Timing) -> bool {
         let context = self.nodes.context;
-        self.least_log_bytes = self.least_log_bytes.min(context.storage.reader.stats().bytes);
-        let backlog = if context.local.config.archive.local_bytes.is_some() { 0 } else { self.least_log_bytes };
+        self.min_log_bytes = self.min_log_bytes.min(context.storage.reader.stats().bytes);
+        let backlog = if context.local.config.archive.local_bytes.is_some() { 0 } else { self.min_log_bytes };
         self.keeper.is_behind(Timing { log_bytes: timing.log_bytes.max(backlog), ..timing })
     }
 
@@ -278,6 +302,7 @@ impl ArchiveThread<'_> {
         if round.is_busy {
             archive.note_work();
         }
+
         let served = round.served.or(archive.summary.borrow().served);
         archive.summary.send_replace(ArchiveSummary {
             bytes: list.bytes(),
@@ -293,7 +318,7 @@ impl ArchiveThread<'_> {
         });
     }
 
-    fn tell(&mut self, round: &Round) {
+    fn log_round(&mut self, round: &Round) {
         for file in &round.damaged {
             error!("{} is damaged or missing; it is fetched from the other nodes, check the disk", file.name());
         }
@@ -305,29 +330,45 @@ impl ArchiveThread<'_> {
             debug!("archiving the offsets {:?}, of which {bytes} bytes are live", step.replaces);
         }
         let now = Instant::now();
-        self.next_warning = round.problem.as_ref().map(|problem| match self.next_warning {
-            Some(due) if due <= now => {
+        match (&round.problem, self.next_warning) {
+            (None, _) => self.next_warning = None,
+            (Some(_), None) => self.next_warning = Some(now + WARN_AFTER),
+            (Some(problem), Some(due)) if due <= now => {
                 warn!("{problem}");
-                now + TOLD_EVERY
+                self.next_warning = Some(now + WARN_EVERY);
             }
-            due => due.unwrap_or(now + TOLD_AFTER),
-        });
+            (Some(_), Some(_)) => {}
+        }
     }
 
     fn maybe_scrub(&mut self, now: Instant) {
-        let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.local.config.wal.scrub_bytes_per_second);
+        let rate = self.nodes.context.local.config.wal.scrub_bytes_per_second;
         // Let the rate limit count the pause since the last round as available time, so that one
         // round can verify several small archive files.
-        due = due.max(now.checked_sub(IDLE).unwrap_or(now));
-        while rate > 0 && due <= now && now.elapsed() < IDLE {
-            (at, due) = match self.keeper.scrub(at) {
-                Some(bytes) => (at + 1, due + Duration::from_secs_f64(bytes as f64 / rate as f64)),
-                None if at == 0 => break,
-                None => (0, now + SCRUB_EVERY),
-            };
+        self.next_scrub = self.next_scrub.max(now.checked_sub(IDLE).unwrap_or(now));
+
+        while rate > 0 && self.next_scrub <= now && now.elapsed() < IDLE {
+            match self.keeper.scrub(self.scrub_index) {
+                Some(bytes) => {
+                    self.scrub_index += 1;
+                    self.next_scrub += Duration::from_secs_f64(bytes as f64 / rate as f64);
+                }
+                None if self.scrub_index == 0 => break,
+                None => {
+                    self.scrub_index = 0;
+                    self.next_scrub = now + SCRUB_EVERY;
+                }
+            }
         }
-        self.next_scrub = (at, due);
     }
+}
+
+fn timing(config: &NodeConfig, demand: Option<Demand>) -> Timing {
+    let ArchiveSection { after, log_bytes, .. } = config.archive;
+    let after_ms = after.map(|after| after.as_millis() as u64);
+    // Only packed files are uploaded, so a bucket needs files in the older format to be converted.
+    let converts = config.bucket.is_some();
+    Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() }
 }
 
 /// The archive keeper's connections to the other nodes, and its I/O pacing.

@@ -18,6 +18,7 @@ use graven_replica::bucket::{
 };
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
@@ -35,9 +36,11 @@ use crate::range::now_ms;
 use crate::service::cluster_status::ask_other_member;
 use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 
-/// Pause after a round that had nothing to do, after one that had, and after one that failed.
+/// Pause after a round that had nothing to do.
 const IDLE: Duration = Duration::from_millis(200);
+/// Pause after a round that did some work.
 const BUSY: Duration = Duration::from_millis(10);
+/// Pause after a round that failed.
 const FAILED: Duration = Duration::from_secs(1);
 /// Pause after a round of the scrub that had nothing to do, or that failed.
 const MEND_IDLE: Duration = Duration::from_secs(1);
@@ -59,7 +62,7 @@ const HELD_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which a follower asks the leader how much of the log is uploaded.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of losses that a verification names.
 const LOSSES_MAX: usize = 32;
 
@@ -88,8 +91,7 @@ pub(crate) fn maybe_start(
 
 /// The thread's main loop; runs until `stopped` becomes true.
 fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(|it| it.to_string());
-    let (runtime, bucket) = match runtime.and_then(|it| Ok((it, Bucket::open(section).map_err(|it| it.to_string())?))) {
+    let (runtime, bucket) = match open(section) {
         Ok(both) => both,
         Err(cause) => {
             error!("nothing is uploaded while this node runs: {cause}");
@@ -98,16 +100,8 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
             return;
         }
     };
-    let (every_ms, keep_ms) = (section.every.as_millis() as u64, section.keep.as_millis() as u64);
-    let settings = Settings {
-        every_ms,
-        keep_ms,
-        base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
-        log_bytes: context.local.config.archive.log_bytes,
-        sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
-        grace_ms: GRACE_MS,
-        scrub_ms: section.scrub.as_millis() as u64,
-    };
+
+    let settings = settings(&context.local.config, section);
     let keeper =
         BucketKeeper::new(RealDisk::open(&context.local.config.data_dir), context.storage.reader.clone(), settings);
     let folder_url = format!("{}/{}", bucket.url(), folder(context.local.identity.cluster));
@@ -133,6 +127,7 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
         }
+
         ages.save(&lane, thread.time());
         thread.maybe_save_extent(Duration::ZERO);
         if let Err(cause) = thread.upload_rest().await {
@@ -141,12 +136,32 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
     });
 }
 
+fn open(section: &BucketSection) -> Result<(Runtime, Bucket), String> {
+    let runtime = Builder::new_current_thread().enable_time().build().map_err(|cause| cause.to_string())?;
+    let bucket = Bucket::open(section).map_err(|cause| cause.to_string())?;
+    Ok((runtime, bucket))
+}
+
+fn settings(config: &NodeConfig, section: &BucketSection) -> Settings {
+    let every_ms = section.every.as_millis() as u64;
+    let keep_ms = section.keep.as_millis() as u64;
+    Settings {
+        every_ms,
+        keep_ms,
+        base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
+        log_bytes: config.archive.log_bytes,
+        sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
+        grace_ms: GRACE_MS,
+        scrub_ms: section.scrub.as_millis() as u64,
+    }
+}
+
 /// Maximum number of checkpoints that are kept only because their entries may not be uploaded.
 pub(crate) fn held_checkpoints_max(config: &NodeConfig) -> usize {
     (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize
 }
 
-/// The files with the ages that the sweep counts.
+/// The files that keep objects' ages across restarts. The sweep deletes objects by these ages.
 struct Ages {
     unneeded: AgesFile,
     ahead: AgesFile,
@@ -170,7 +185,7 @@ impl Ages {
     }
 }
 
-/// Each loop ends with `None` when the node stops.
+/// The state that the thread's loops share. Each loop returns `None` when the node stops.
 struct BucketThread<'a> {
     context: &'a BucketContext,
     bucket: Bucket,
@@ -268,35 +283,43 @@ impl BucketThread<'_> {
 
     /// Publishes the progress, and tells the replica which entries may not be uploaded.
     async fn watch(&self) -> Option<()> {
-        let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.local.config));
-        let (mut since, mut told, mut held) = (None, None::<Instant>, None);
+        let uploads = &self.context.uploads;
+        let held_max = held_checkpoints_max(&self.context.local.config);
+        let mut since = None;
+        let mut warned_at: Option<Instant> = None;
+        let mut held = None;
         loop {
             self.findings.replace(look(&self.context.log, Replica::mend_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
-            let after = progress.as_ref().and_then(|it| it.uploaded).unwrap_or_else(|| self.known_uploaded());
-            if held.replace(after) != Some(after) {
+
+            let after =
+                progress.as_ref().and_then(|progress| progress.uploaded).unwrap_or_else(|| self.known_uploaded());
+            if held != Some(after) {
+                held = Some(after);
                 self.change(move |replica, now| replica.hold_log(now, after, held_max)).await?;
             }
-            let is_quiet = told.is_none_or(|at| at.elapsed() >= TOLD_EVERY);
-            match progress.as_ref().map(|it| it.log_problem.as_ref().or(it.files_problem.as_ref())) {
+
+            let is_quiet = warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+            match progress.as_ref().map(|progress| progress.log_problem.as_ref().or(progress.files_problem.as_ref())) {
                 Some(Some(problem)) if is_quiet => {
                     warn!("the bucket: {problem}");
-                    told = Some(Instant::now());
+                    warned_at = Some(Instant::now());
                 }
-                Some(None) if is_quiet && told.is_some() => {
+                Some(None) if is_quiet && warned_at.is_some() => {
                     info!("the bucket works again");
-                    told = None;
+                    warned_at = None;
                 }
                 _ => {}
             }
+
             self.maybe_save_extent(SAVE_EVERY);
             uploads.report(progress, since);
             sleep(IDLE).await;
         }
     }
 
-    /// Saves the extent if the file promises too much, or lags by more than `slack`.
+    /// Saves the extent if the saved extent overstates the backup, or lags by more than `slack`.
     fn maybe_save_extent(&self, slack: Duration) {
         let Some(extent) = self.context.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
@@ -319,10 +342,12 @@ impl BucketThread<'_> {
 
     /// The progress to report; `None` on a follower, unless its leader has no bucket.
     fn progress(&self) -> Option<Progress> {
-        let (uploads, term) = (&self.context.uploads, self.own_term());
+        let uploads = &self.context.uploads;
+        let term = self.own_term();
         if term.is_none() && !self.has_idle_leader.get() {
             return None;
         }
+
         let mut progress = term.map(|term| self.keeper.progress(term)).unwrap_or_default();
         if let Progress { uploaded: Some(uploaded), recovery_point_ms, earliest_ms, .. } = progress {
             uploads.extent.send_replace(Some(Extent { recovery_point_ms, uploaded, earliest_ms }));
@@ -344,6 +369,7 @@ impl BucketThread<'_> {
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
+
         let level = self.context.log.members.borrow().feature_level;
         if term.is_none() {
             let why = "the leader has no [bucket] in its graven.toml, or is older, so nothing is uploaded";
@@ -386,6 +412,7 @@ impl BucketThread<'_> {
         let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
         let field = |name: &str| status.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         let number = |name| if let NodeValue::Number(number) = field(name)? { Some(*number) } else { None };
+
         let is_same = matches!(field(BUCKET_URL), Some(NodeValue::Text(url)) if url == self.bucket.url());
         if let Some(uploaded) = number(BUCKET_UPLOADED).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
@@ -399,7 +426,8 @@ impl BucketThread<'_> {
     }
 
     async fn verify(&self) -> Option<()> {
-        let (uploads, mut wanted) = (&self.context.uploads, self.context.uploads.wanted.subscribe());
+        let uploads = &self.context.uploads;
+        let mut wanted = self.context.uploads.wanted.subscribe();
         loop {
             let done = uploads.verified.borrow().run;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;
@@ -417,6 +445,7 @@ impl BucketThread<'_> {
                 }
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
+
             // The caller's next request must see the finding.
             let since = uploads.progress.borrow().as_ref().map(|reported| reported.since);
             uploads.report(self.progress(), since);
@@ -424,7 +453,7 @@ impl BucketThread<'_> {
         }
     }
 
-    /// Makes findings of a verification's losses, and gives them time to be committed.
+    /// Records a verification's losses as findings, and waits a limited time for their commit.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
         let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
         self.keeper.on_verified(&task, losses);
@@ -440,8 +469,10 @@ impl BucketThread<'_> {
     /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a
     /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
-        let (cluster, progress) = (self.context.local.identity.cluster, self.keeper.progress(term));
+        let cluster = self.context.local.identity.cluster;
+        let progress = self.keeper.progress(term);
         let mut found = verify_without(&self.bucket, cluster, &self.keeper.unneeded_bases()).await?;
+
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {
             let listing = Listing::read(&self.bucket, cluster).await?;
@@ -459,9 +490,11 @@ impl BucketThread<'_> {
 }
 
 fn pause(is_busy: bool, has_problem: bool) -> Duration {
-    match (is_busy, has_problem) {
-        (true, _) => BUSY,
-        (false, true) => FAILED,
-        (false, false) => IDLE,
+    if is_busy {
+        BUSY
+    } else if has_problem {
+        FAILED
+    } else {
+        IDLE
     }
 }

@@ -44,7 +44,8 @@ impl<F: DiskFile> Freeing<F> {
 
     pub(super) fn note_append(&mut self, bytes: u64, now: Instant) {
         if bytes > 0 {
-            (self.appended, self.busy_until) = (self.appended.saturating_add(bytes), now + IDLE_AFTER);
+            self.appended = self.appended.saturating_add(bytes);
+            self.busy_until = now + IDLE_AFTER;
         }
     }
 
@@ -65,8 +66,10 @@ impl<F: DiskFile> Freeing<F> {
             self.file = None;
         }
         let Some((file, len)) = self.file.as_mut().filter(|_| now >= self.next_step) else { return };
+
         let due = STEP_BYTES + self.appended;
-        (*len, self.appended) = (len.saturating_sub(due), due.saturating_sub(*len));
+        self.appended = due.saturating_sub(*len);
+        *len = len.saturating_sub(due);
         if *len == 0 || !file.give_back(*len) {
             self.file = None;
         }

@@ -37,11 +37,13 @@ fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damag
                 Vec::new()
             }
         };
+
         let (frames, broken) = intact(frames);
         if let Some(index) = broken {
             error!("entry {index} is damaged and was not sent to a follower");
             damage_reports.report(index);
         }
+
         if inputs.blocking_send(Input::Loaded(load.token, frames)).is_err() {
             return;
         }

@@ -46,6 +46,10 @@ impl Errand {
     pub(crate) fn new(work: impl FnOnce(&mut Wal<RealDisk>) + Send + 'static) -> Errand {
         Errand(Box::new(work))
     }
+
+    fn run(self, wal: &mut Wal<RealDisk>) {
+        (self.0)(wal);
+    }
 }
 
 impl std::fmt::Debug for Errand {
@@ -99,7 +103,7 @@ const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// long also gives up its leadership.
 const SLOW: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings about a slow disk.
-const SLOW_TOLD_EVERY: Duration = Duration::from_secs(10);
+const SLOW_WARN_EVERY: Duration = Duration::from_secs(10);
 /// Longest wait for a job before the log thread looks for maintenance work.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -162,11 +166,12 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
         released: None,
         freeing: Freeing::new(Instant::now()),
         prepared: Instant::now(),
-        slow_told: None,
+        slow_warned_at: None,
         next_measurement: Instant::now(),
         unmeasured_bytes: 0,
         is_low: false,
     };
+
     if let Err(error) = thread.work(jobs, reports, measures).and_then(|()| Ok(thread.wal.close()?)) {
         // Sending fails only if the protocol thread has ended, and then nobody can acknowledge the
         // failed writes anyway.
@@ -177,9 +182,9 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
 struct LogThread {
     wal: Wal<RealDisk>,
     queue: VecDeque<DiskJob>,
-    /// For each job in the current batch: when it was queued, and its number of records. Used for
-    /// latency metrics.
-    handed: Vec<(Instant, u64)>,
+    /// The jobs of the current batch, for latency metrics.
+    handed: Vec<Handed>,
+    /// Sequence number of the last durable job.
     done: u64,
     full: bool,
     /// Whether the log thread's last report limited the size of new entries because the disk is
@@ -196,12 +201,18 @@ struct LogThread {
     /// Time of the last preallocation step.
     prepared: Instant,
     /// When the last warning about a slow disk was printed.
-    slow_told: Option<Instant>,
+    slow_warned_at: Option<Instant>,
     next_measurement: Instant,
     /// Bytes appended since the free space was last measured.
     unmeasured_bytes: u64,
     /// See [`Measurement::is_low`].
     is_low: bool,
+}
+
+struct Handed {
+    /// When the job was queued.
+    at: Instant,
+    records: u64,
 }
 
 impl LogThread {
@@ -215,54 +226,30 @@ impl LogThread {
             self.maybe_measure(reports)?;
             match jobs.recv_timeout(self.pause()) {
                 Ok(LogInput::Job(job, handed)) => self.gather(job, handed, jobs),
-                Ok(LogInput::Errand(errand)) => (errand.0)(&mut self.wal),
+                Ok(LogInput::Errand(errand)) => errand.run(&mut self.wal),
                 Err(RecvTimeoutError::Timeout) => self.idle()?,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
+
             // Check here whether a full disk has free space again. The thread also checks this when
             // idle, but under steady load it may never be idle.
             if self.full && self.prepared.elapsed() >= FULL_RETRY {
                 self.prepare()?;
             }
+
             // If the disk is full, run this block even when no job is queued, so that the protocol
             // thread gets a report about the full disk.
             if !self.queue.is_empty() || self.full || self.wal.disk_full() || self.limits_entries {
                 let appended: usize = self.queue.iter().map(bytes_of).sum();
-                let began = Instant::now();
-                let records = self.begins(began, measures);
-                measures.activity.begin();
-                let ran = jobs::run_with(&mut self.wal, &mut self.queue, |wal| {
-                    let began = Instant::now();
-                    let synced = wal.sync();
-                    measures.sync_duration.note(began.elapsed());
-                    synced
-                })?;
-                measures.activity.end();
-                let synced = Synced { at: Instant::now(), records };
-                self.note_slow(synced.at - began);
-                if ran.done.is_some() {
-                    let took = synced.at - began;
-                    measures.write_times.note(took);
-                    measures.stages.note(Stage::Log, micros(took), records);
-                }
-                self.done = ran.done.unwrap_or(self.done);
-                self.released = ran.released.or(self.released);
-                // Preallocate segment space before reporting to the protocol thread. The report
-                // lets the leader send more entries, so the space for them must already exist.
-                while self.wal.lacks_margin() {
-                    self.prepare()?;
-                }
-                let report =
-                    DiskReport { sequence: self.done, room: self.room(), waits: ran.disk_full, saved: ran.saved };
-                self.note_room(report.waits || report.room.is_full());
-                self.count(measures);
-                if reports.blocking_send(LogReport::Done(report, synced)).is_err() {
+                let report = self.write_batch(measures)?;
+                if reports.blocking_send(report).is_err() {
                     return Ok(());
                 }
                 self.freeing.note_append(appended as u64, Instant::now());
                 self.unmeasured_bytes += appended as u64;
                 self.keep_ahead(appended)?;
             }
+
             self.free_space()?;
             // Preallocate as much segment space as was just appended. The thread also preallocates
             // when idle, but under steady load it may never be idle.
@@ -270,6 +257,40 @@ impl LogThread {
                 self.prepare()?;
             }
         }
+    }
+
+    /// Writes the queued jobs and syncs once. Returns the report for the protocol thread.
+    fn write_batch(&mut self, measures: &LogMeasures) -> Result<LogReport, DiskError> {
+        let began = Instant::now();
+        let records = self.note_queue_times(began, measures);
+        measures.activity.begin();
+        let ran = jobs::run_with(&mut self.wal, &mut self.queue, |wal| {
+            let began = Instant::now();
+            let synced = wal.sync();
+            measures.sync_duration.note(began.elapsed());
+            synced
+        })?;
+        measures.activity.end();
+
+        let synced = Synced { at: Instant::now(), records };
+        self.note_slow(synced.at - began);
+        if ran.done.is_some() {
+            let took = synced.at - began;
+            measures.write_times.note(took);
+            measures.stages.note(Stage::Log, micros(took), records);
+        }
+        self.done = ran.done.unwrap_or(self.done);
+        self.released = ran.released.or(self.released);
+
+        // Preallocate segment space before reporting to the protocol thread. The report
+        // lets the leader send more entries, so the space for them must already exist.
+        while self.wal.lacks_margin() {
+            self.prepare()?;
+        }
+        let report = DiskReport { sequence: self.done, room: self.room(), waits: ran.disk_full, saved: ran.saved };
+        self.note_room(report.waits || report.room.is_full());
+        self.update_counters(measures);
+        Ok(LogReport::Done(report, synced))
     }
 
     fn maybe_measure(&mut self, reports: &Sender<LogReport>) -> Result<(), DiskError> {
@@ -295,7 +316,7 @@ impl LogThread {
     fn room(&mut self) -> FreeSpace {
         let segment_bytes = self.wal.segment_bytes();
         let free = (segment_bytes < LARGE_SEGMENT_BYTES).then(|| self.wal.disk().free_bytes().ok()).flatten();
-        let largest = free.map(|free| free.saturating_add(segment_bytes)).filter(|it| *it < LARGE_SEGMENT_BYTES);
+        let largest = free.map(|free| free.saturating_add(segment_bytes)).filter(|bytes| *bytes < LARGE_SEGMENT_BYTES);
         self.limits_entries = largest.is_some();
         largest.map_or(self.wal.free_space(), |largest| self.wal.free_space().with_largest_segment(largest))
     }
@@ -333,28 +354,30 @@ impl LogThread {
 
     /// Records how long the jobs of this batch were queued. Returns the total number of records in
     /// these jobs.
-    fn begins(&mut self, now: Instant, measures: &LogMeasures) -> u64 {
-        let waited = |(handed, records): (Instant, u64)| {
-            measures.stages.note(Stage::LogWait, micros(now - handed), records);
-            records
-        };
-        self.handed.drain(..).map(waited).sum()
+    fn note_queue_times(&mut self, now: Instant, measures: &LogMeasures) -> u64 {
+        let mut records = 0;
+        for job in self.handed.drain(..) {
+            measures.stages.note(Stage::LogWait, micros(now - job.at), job.records);
+            records += job.records;
+        }
+        records
     }
 
     fn gather(&mut self, first: DiskJob, handed: Instant, jobs: &Receiver<LogInput>) {
         let mut bytes = bytes_of(&first);
-        self.handed.push((handed, records_of(&first)));
+        self.handed.push(Handed { at: handed, records: records_of(&first) });
         self.queue.push_back(first);
+
         while bytes < BATCH_BYTES
             && let Ok(input) = jobs.try_recv()
         {
             match input {
                 LogInput::Job(job, handed) => {
                     bytes += bytes_of(&job);
-                    self.handed.push((handed, records_of(&job)));
+                    self.handed.push(Handed { at: handed, records: records_of(&job) });
                     self.queue.push_back(job);
                 }
-                LogInput::Errand(errand) => (errand.0)(&mut self.wal),
+                LogInput::Errand(errand) => errand.run(&mut self.wal),
             }
         }
     }
@@ -393,10 +416,11 @@ impl LogThread {
 
     /// Warns if a disk operation took at least [`SLOW`], unless a warning was printed recently.
     fn note_slow(&mut self, took: Duration) {
-        let told_lately = self.slow_told.is_some_and(|told| told.elapsed() < SLOW_TOLD_EVERY);
-        if took >= SLOW && !told_lately {
-            self.slow_told = Some(Instant::now());
-            let (dir, took) = (self.wal.disk().path().display(), took.as_secs_f64());
+        let warned_lately = self.slow_warned_at.is_some_and(|at| at.elapsed() < SLOW_WARN_EVERY);
+        if took >= SLOW && !warned_lately {
+            self.slow_warned_at = Some(Instant::now());
+            let dir = self.wal.disk().path().display();
+            let took = took.as_secs_f64();
             warn!("the disk of {dir} took {took:.1} s for a write to the log; check the disk if this happens again");
         }
     }
@@ -413,7 +437,7 @@ impl LogThread {
         self.full = full;
     }
 
-    fn count(&self, measures: &LogMeasures) {
+    fn update_counters(&self, measures: &LogMeasures) {
         let stats = self.wal.stats();
         measures.syncs.set(stats.syncs);
         measures.entries.set(stats.frames);

@@ -1,7 +1,7 @@
 //! The protocol thread's periodic look at its peers.
 //!
-//! It passes the transport's measurements to the replica, and publishes the state of the peers:
-//! which are connected, which keep up, and which hold up a commit.
+//! Each look passes the transport's measurements to the replica, and publishes the state of the
+//! peers: which are connected, which keep up, and which hold up a commit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

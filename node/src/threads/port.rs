@@ -56,6 +56,7 @@ impl PortThreads {
             // afterwards.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(self.nice);
+
             let runtime = match self.runtime() {
                 Ok(runtime) => runtime,
                 Err(cause) => return drop(tell.send(Err(cause))),
@@ -66,6 +67,7 @@ impl PortThreads {
             runtime.shutdown_timeout(if self.count > 1 { STOP_MAX } else { Duration::ZERO });
             drop(running);
         };
+
         let thread = std::thread::Builder::new().name(self.name.to_owned()).spawn(run)?;
         started.recv().map_err(io::Error::other)?.map(|()| thread)
     }

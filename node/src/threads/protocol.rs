@@ -161,7 +161,8 @@ impl Protocol {
         // Write the `diverged` marker file before telling the peers that this node stops.
         // Once the peers report the stop, an operator or supervisor may restart this node,
         // and the marker file must prevent that restart.
-        let (data_dir, why) = (self.data_dir.clone(), alarm.clone());
+        let data_dir = self.data_dir.clone();
+        let why = alarm.clone();
         // Write the marker file on the blocking pool, so that this thread can keep the peer
         // connections alive meanwhile.
         let _ = task::spawn_blocking(move || divergence::note(&data_dir, &why)).await;

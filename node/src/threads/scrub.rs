@@ -15,6 +15,7 @@
 //! [`DamageReports`]: crate::damage::DamageReports
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
@@ -102,7 +103,7 @@ impl NotRepaired {
     /// Whether an offline repair at the next startup may succeed where this online one failed. An
     /// offline repair can also replace the entries after the damage, or restart the log from its
     /// checkpoint.
-    fn may_end_with_the_log_closed(&self) -> bool {
+    fn may_succeed_offline(&self) -> bool {
         matches!(self, NotRepaired::Nobody(_) | NotRepaired::Repair(RepairError::NotSealed { .. }))
     }
 }
@@ -146,8 +147,9 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
             turn: 0,
             position: ScrubPosition::default(),
             first_pass: true,
-            written: (0, now),
-            told: false,
+            written_bytes: 0,
+            written_at: now,
+            is_abstaining: false,
         };
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -165,19 +167,19 @@ struct State {
     turn: usize,
     position: ScrubPosition,
     first_pass: bool,
-    /// The last value seen of the log's written-bytes counter, and the time at which that value
-    /// last changed. This detects an idle log.
-    written: (u64, Instant),
+    /// The last value seen of the log's written-bytes counter.
+    written_bytes: u64,
+    /// When `written_bytes` last changed. This detects an idle log.
+    written_at: Instant,
     /// The damage flag as last sent to the protocol thread. While the flag is true, the node does
     /// not vote.
-    told: bool,
+    is_abstaining: bool,
 }
 
 struct Broken {
     damage: Damage,
     since: Instant,
-    /// When to retry the repair.
-    again: Instant,
+    retry_at: Instant,
     /// Whether the last attempt showed that no other node has the missing entries.
     hopeless: bool,
 }
@@ -192,7 +194,8 @@ impl Broken {
 impl State {
     async fn run(mut self) {
         let rate = self.scrubber.bytes_per_second;
-        let (mut pace, mut next) = (RateLimit::new(rate), Instant::now());
+        let mut pace = RateLimit::new(rate);
+        let mut next = Instant::now();
         loop {
             let read = async {
                 if rate == 0 {
@@ -200,17 +203,18 @@ impl State {
                 }
                 tokio::time::sleep_until(next.into()).await;
             };
-            let due = self.broken.values().map(|broken| broken.again).min();
+            let due = self.broken.values().map(|broken| broken.retry_at).min();
             let due = async {
                 match due {
                     Some(at) => tokio::time::sleep_until(at.into()).await,
                     None => std::future::pending().await,
                 }
             };
+
             // This `select!` is not `biased`, because readers may report the same damage
             // continuously, and their reports must not delay the repair.
             tokio::select! {
-                Some(index) = self.scrubber.reported.recv() => self.look_at(index).await,
+                Some(index) = self.scrubber.reported.recv() => self.on_report(index).await,
                 () = due => self.retry().await,
                 () = read => {
                     let wait = self.step(&mut pace).await;
@@ -225,6 +229,7 @@ impl State {
     async fn step(&mut self, pace: &mut RateLimit) -> Duration {
         let began = Instant::now();
         let idle = self.first_pass && self.is_idle(began);
+
         match self.scrubber.reader.scrub(self.position, if idle { IDLE_STEP_BYTES } else { STEP_BYTES }) {
             Ok(step) => {
                 let now = Instant::now();
@@ -236,19 +241,14 @@ impl State {
                         wait
                     }
                     None => {
-                        self.check_checkpoints(pace).await;
-                        if std::mem::take(&mut self.first_pass) {
-                            info!("verified all sealed segments once since the start");
-                        }
-                        self.position = ScrubPosition::default();
-                        *pace = RateLimit::new((self.scrubber.bytes_per_second / LATER_SLOWER).max(1));
+                        self.finish_pass(pace).await;
                         wait + PASS_PAUSE
                     }
                 }
             }
             Err(ScrubError::Damaged { damage, skip }) => {
                 self.position = skip;
-                self.found(*damage).await;
+                self.on_damage(*damage).await;
                 Duration::ZERO
             }
             Err(ScrubError::Io { segment, cause }) => {
@@ -260,6 +260,16 @@ impl State {
                 PASS_PAUSE
             }
         }
+    }
+
+    /// Ends a pass over the log by verifying the checkpoints, and prepares the next pass.
+    async fn finish_pass(&mut self, pace: &mut RateLimit) {
+        self.check_checkpoints(pace).await;
+        if std::mem::take(&mut self.first_pass) {
+            info!("verified all sealed segments once since the start");
+        }
+        self.position = ScrubPosition::default();
+        *pace = RateLimit::new((self.scrubber.bytes_per_second / LATER_SLOWER).max(1));
     }
 
     /// Verifies all checkpoint files. A damaged file is renamed and reported to the replica, which
@@ -279,20 +289,20 @@ impl State {
 
     /// Handles a reader's report that entry `index` is damaged: starts repairing the entry's
     /// segment, unless the segment is already known to be damaged.
-    async fn look_at(&mut self, index: u64) {
+    async fn on_report(&mut self, index: u64) {
         let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
         if self.broken.contains_key(&segment) {
             return;
         }
         let what = "an entry is damaged";
-        self.found(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what }).await;
+        self.on_damage(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what }).await;
     }
 
-    async fn found(&mut self, damage: Damage) {
+    async fn on_damage(&mut self, damage: Damage) {
         error!("damage found in the log of this running node: {damage}; its entries are fetched from other nodes");
         let now = Instant::now();
         let hopeless = self.others().is_empty();
-        self.broken.insert(damage.segment, Broken { damage, since: now, again: now, hopeless });
+        self.broken.insert(damage.segment, Broken { damage, since: now, retry_at: now, hopeless });
         self.retry().await;
     }
 
@@ -300,7 +310,8 @@ impl State {
     async fn retry(&mut self) {
         let now = Instant::now();
         let due: Vec<Damage> =
-            self.broken.values().filter(|broken| broken.again <= now).map(|broken| broken.damage.clone()).collect();
+            self.broken.values().filter(|broken| broken.retry_at <= now).map(|broken| broken.damage.clone()).collect();
+
         for damage in due {
             self.scrubber.log_health.send_replace(LogHealth::repairing(&damage));
             self.tell_protocol().await;
@@ -319,22 +330,23 @@ impl State {
                 }
                 Err(why) => {
                     warn!("segment {} cannot be repaired now: {why}", damage.segment);
-                    if why.may_end_with_the_log_closed() {
-                        self.ask_at_start();
+                    if why.may_succeed_offline() {
+                        self.request_repair_at_start();
                     }
                     if let Some(broken) = self.broken.get_mut(&damage.segment) {
                         broken.hopeless = matches!(why, NotRepaired::Nobody(_) | NotRepaired::Alone);
-                        broken.again = Instant::now() + RETRY;
+                        broken.retry_at = Instant::now() + RETRY;
                     }
                 }
             }
         }
-        self.tell();
+
+        self.publish_health();
         self.tell_protocol().await;
     }
 
     /// Requests a repair of the whole log at the node's next startup.
-    fn ask_at_start(&self) {
+    fn request_repair_at_start(&self) {
         let disk = RealDisk::open(&self.scrubber.data_dir);
         if repair::is_requested(&disk) {
             return;
@@ -353,38 +365,40 @@ impl State {
     async fn tell_protocol(&mut self) {
         let now = Instant::now();
         let damaged = self.broken.values().any(|broken| broken.keeps_from_voting(now));
-        if damaged != self.told {
+        if damaged != self.is_abstaining {
             if damaged {
                 warn!("this node neither votes nor leads until its log is repaired");
             } else {
                 info!("this node votes again");
             }
         }
-        if damaged || self.told {
-            self.told = damaged;
+
+        if damaged || self.is_abstaining {
+            self.is_abstaining = damaged;
             // The channel is closed if the node is stopping.
             let _ = self.scrubber.inputs.send(Input::Damaged(damaged)).await;
         }
     }
 
-    fn tell(&self) {
+    fn publish_health(&self) {
         let health = match self.broken.values().next() {
             None => LogHealth::whole(),
             Some(broken) => LogHealth { state: NodeState::Damaged, ..LogHealth::repairing(&broken.damage) },
         };
-        self.scrubber.log_health.send_if_modified(|told| {
-            let changed = *told != health;
-            *told = health;
+        self.scrubber.log_health.send_if_modified(|published| {
+            let changed = *published != health;
+            *published = health;
             changed
         });
     }
 
     fn is_idle(&mut self, now: Instant) -> bool {
         let written = self.scrubber.written_bytes.now();
-        if written != self.written.0 {
-            self.written = (written, now);
+        if written != self.written_bytes {
+            self.written_bytes = written;
+            self.written_at = now;
         }
-        now.saturating_duration_since(self.written.1) >= IDLE_AFTER
+        now.saturating_duration_since(self.written_at) >= IDLE_AFTER
     }
 
     fn others(&self) -> Vec<Peer> {
@@ -412,8 +426,8 @@ impl State {
         }
         match self.scrubber.fetcher.round(&peers, &mut self.turn, segment).await? {
             Round::Closed => Ok(()),
-            Round::Nobody { sentences, .. } => Err(NotRepaired::Nobody(sentences)),
-            Round::Later(sentences) => Err(NotRepaired::Later(sentences)),
+            Round::Nobody { reasons, .. } => Err(NotRepaired::Nobody(reasons)),
+            Round::Later(reasons) => Err(NotRepaired::Later(reasons)),
         }
     }
 
@@ -435,9 +449,9 @@ struct SegmentHole {
 }
 
 impl Hole for SegmentHole {
-    fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError> {
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError> {
         Ok(match self.repair.step()? {
-            RepairStep::Wants { first, last } => Some((first, last)),
+            RepairStep::Wants { first, last } => Some(first..=last),
             _ => None,
         })
     }

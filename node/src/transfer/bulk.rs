@@ -75,6 +75,7 @@ impl BulkSource for NodeBulk {
                 if its own is wrong"
             );
         }
+
         if view.diverged && wanted.only != FrameFilter::Compared {
             return Err(Refusal::Busy);
         }
@@ -87,6 +88,7 @@ impl BulkSource for NodeBulk {
             // would wrongly claim that the node never had the requested entries.
             return Err(if view.recovering { Refusal::Busy } else { Refusal::NotYet { last } });
         }
+
         let frames = match self.storage.reader.frames(wanted.first, wanted.last.min(last), max_bytes) {
             Ok(frames) => frames,
             Err(ReadError::Trimmed { first, .. }) => return Err(Refusal::Trimmed { first }),
@@ -97,6 +99,7 @@ impl BulkSource for NodeBulk {
             Err(ReadError::NotYet { last, .. }) => return Err(Refusal::NotYet { last }),
             Err(_) => return Err(Refusal::Damaged { index: wanted.first }),
         };
+
         let (frames, broken) = intact(frames);
         match broken {
             Some(index) => self.storage.damage_reports.report(index),

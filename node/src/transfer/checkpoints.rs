@@ -43,20 +43,21 @@ impl CheckpointReader for OpenCheckpoint {
 }
 
 /// Opens the oldest intact checkpoint that a peer can use. The checkpoint's index must be at least
-/// the index that the peer requested, which `place` holds in little-endian. It must also be at
-/// least `base`, the index before this log's first entry.
+/// the index that the peer requested, which `position` holds in little-endian. It must also be
+/// at least `base`, the index before this log's first entry.
 ///
 /// The file is verified completely before any of it is sent. Damaged checkpoints are renamed, and
 /// their indexes passed to `lost`.
 pub(crate) fn open_checkpoint(
     dir: &Path,
-    place: &[u8],
+    position: &[u8],
     base: u64,
     lost: impl Fn(u64),
 ) -> Result<Box<dyn CheckpointReader>, Refusal> {
-    let from = <[u8; 8]>::try_from(place).map_or(base, |place| u64::from_le_bytes(place).max(base));
+    let from = <[u8; 8]>::try_from(position).map_or(base, |position| u64::from_le_bytes(position).max(base));
     let disk = RealDisk::open(dir);
     let stored = graven_snapshot::stored(&disk).map_err(|_| Refusal::Busy)?;
+
     let mut refusal = Refusal::NoCheckpoint;
     for index in stored.into_iter().filter(|index| *index >= from) {
         match open_whole(&disk, dir, index) {
@@ -141,8 +142,8 @@ pub(crate) enum FetchError {
     Unknown(u64),
     #[error(transparent)]
     Bulk(#[from] BulkError),
-    #[error("it has {size} bytes, the limit is {most}")]
-    Large { size: u64, most: usize },
+    #[error("it has {size} bytes, the limit is {max_bytes}")]
+    Large { size: u64, max_bytes: usize },
     #[error(transparent)]
     Flawed(#[from] Flaw),
 }
@@ -194,10 +195,12 @@ async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) 
 pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64) -> Result<Checkpoint, FetchError> {
     let client = BulkClient::connect(config, tls).await?;
     let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;
-    let (size, most) = (stream.size(), file_bytes_max());
-    if size > most as u64 {
-        return Err(FetchError::Large { size, most });
+    let size = stream.size();
+    let max_bytes = file_bytes_max();
+    if size > max_bytes as u64 {
+        return Err(FetchError::Large { size, max_bytes });
     }
+
     let mut bytes = Vec::with_capacity(size as usize);
     while let Some(chunk) = stream.next().await {
         bytes.extend(chunk?);

@@ -57,18 +57,22 @@ async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mps
         if again {
             tokio::time::sleep(ASK_EVERY).await;
         }
+
         let mut asked = JoinSet::new();
         let peers = peers_file::others(&log.members.borrow(), log.local.identity.node);
-        let (leaders, others): (Vec<&Peer>, Vec<&Peer>) = peers.iter().partition(|peer| peer.id == leader.0);
-        for (peer, leader) in others.iter().flat_map(|peer| leaders.iter().map(move |leader| (*peer, *leader))) {
-            let (own, node) = (Log::Own(reader.clone()), NodeId(peer.id));
-            let (other, leader) = (Log::other(&fetcher, peer.clone()), Log::other(&fetcher, leader.clone()));
+        for peer in peers.iter().filter(|peer| peer.id != leader.0) {
+            let Some(leader) = peers.iter().find(|peer| peer.id == leader.0) else { break };
+            let own = Log::Own(reader.clone());
+            let node = NodeId(peer.id);
+            let other = Log::other(&fetcher, peer.clone());
+            let leader = Log::other(&fetcher, leader.clone());
             let answer = async move {
                 let agrees = agrees(&own, &other, &leader, index).await?;
                 Ok(agrees.map(|agrees| Said { node, agrees }))
             };
             asked.spawn(tokio::time::timeout(ASK_MAX + 30 * log.peer_status.longest_round_trip(), answer));
         }
+
         let mut said = Vec::new();
         while let Some(answer) = asked.join_next().await {
             match answer {
@@ -79,6 +83,7 @@ async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mps
                 _ => {}
             }
         }
+
         if log.inputs.send(Input::Compared(said)).await.is_err() {
             return;
         }
@@ -94,13 +99,15 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
         Found::EndsAt(last) => (None, last.min(index)),
         Found::Nothing => return Ok(None),
     };
-    let Some((at, mine, theirs)) = common(own, peer, last).await? else { return Ok(None) };
+
+    let Some(Common { index: at, mine, theirs }) = common(own, peer, last).await? else { return Ok(None) };
     if mine != theirs {
         return Ok(Some(false));
     }
     if at == index || matches!(leader.at(at).await?, Found::Entry(leaders) if leaders != mine) {
         return Ok(Some(true));
     }
+
     // All three logs agree up to index `at`, which does not show whether this node or the leader is
     // right. The peer's log still contradicts `own` if the peer's entry at `index` equals the
     // leader's entry.
@@ -113,22 +120,37 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
 /// equal, so a difference proves that one log is corrupt.
 ///
 /// Searches backwards in doubling steps, then bisects.
-async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<(u64, Entry, Entry)>, BulkError> {
-    let (first, mut found, mut above, mut step) = (own.first(), None::<(u64, Entry, Entry)>, last + 1, 1);
+async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<Common>, BulkError> {
+    let first = own.first();
+    let mut found: Option<Common> = None;
+    let mut above = last + 1;
+    let mut step = 1;
     loop {
         let at = match &found {
-            Some((low, ..)) => low + (above - low) / 2,
+            Some(Common { index: low, .. }) => low + (above - low) / 2,
             None => above.saturating_sub(step).max(first),
         };
-        if at >= above || found.as_ref().is_some_and(|(low, ..)| *low == at) {
+        if at >= above || found.as_ref().is_some_and(|found| found.index == at) {
             return Ok(found);
         }
         match (own.at(at).await?, peer.at(at).await?) {
-            (Found::Entry(mine), Found::Entry(theirs)) if mine.term == theirs.term => found = Some((at, mine, theirs)),
+            (Found::Entry(mine), Found::Entry(theirs)) if mine.term == theirs.term => {
+                found = Some(Common { index: at, mine, theirs });
+            }
             (Found::Nothing, _) | (_, Found::Nothing) => return Ok(found),
-            _ => (above, step) = (at, step * 2),
+            _ => {
+                above = at;
+                step *= 2;
+            }
         }
     }
+}
+
+/// An index at which this node's log and a peer's log have entries of the same term.
+struct Common {
+    index: u64,
+    mine: Entry,
+    theirs: Entry,
 }
 
 /// A log that takes part in a divergence check: this node's, or a peer's over the network.
@@ -188,9 +210,9 @@ impl Log {
             Log::Own(reader) => Ok(own_entry(reader, index).await),
             Log::Other(remote) => remote.at(index).await,
             #[cfg(test)]
-            Log::Given(entries) => {
-                Ok(entries.get(index as usize - 1).map_or(Found::EndsAt(entries.len() as u64), |it| Found::Entry(*it)))
-            }
+            Log::Given(entries) => Ok(entries
+                .get(index as usize - 1)
+                .map_or(Found::EndsAt(entries.len() as u64), |entry| Found::Entry(*entry))),
         }
     }
 }
@@ -238,13 +260,15 @@ pub(crate) fn stop_reason(alarm: &Alarm) -> Option<String> {
 /// Blocks for at most [`MARK_TIMEOUT`].
 pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     let Alarm::Diverged { .. } = alarm else { return };
-    let (dir, words) = (data_dir.to_owned(), alarm.to_string());
+    let dir = data_dir.to_owned();
+    let words = alarm.to_string();
     let write = move || {
         let mut file = std::fs::File::create(dir.join(MARK))?;
         writeln!(file, "{words}")?;
         file.sync_all()?;
         std::fs::File::open(dir)?.sync_all()
     };
+
     let hangs = || Err(std::io::Error::other("its disk does not answer"));
     if let Err(cause) = with_timeout(MARK_TIMEOUT, write).unwrap_or_else(hangs) {
         warn!("cannot write {MARK} into {}: {cause}; do not start this node again", data_dir.display());

@@ -4,6 +4,8 @@
 //! accepts them only if their hash chain connects to its entries on both sides of the gap. Any node
 //! may therefore be the source, even a node that does not know whether the entries are committed.
 
+use std::ops::RangeInclusive;
+
 use graven_frame::Frame;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
 use graven_net::tls::TlsIdentity;
@@ -15,9 +17,8 @@ use crate::peers_file::Peer;
 /// A range of missing or damaged log entries, to be refilled in index order with entries from
 /// peers.
 pub(crate) trait Hole: Send {
-    /// Indexes of the first and last entry that are still missing; `None` when all have been
-    /// supplied.
-    fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError>;
+    /// Indexes of the entries that are still missing; `None` when all have been supplied.
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError>;
 
     /// Supplies the next missing entries, in index order.
     fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError>;
@@ -31,7 +32,7 @@ pub(crate) enum Round {
     /// Every peer has answered, and none has the missing entries.
     Nobody {
         /// Each peer's reason for not supplying the entries, for the error message.
-        sentences: Vec<String>,
+        reasons: Vec<String>,
         /// Whether every peer has an intact log that never contained the missing entries. If so,
         /// those entries were never committed.
         never: bool,
@@ -83,18 +84,20 @@ impl Fetcher {
     ) -> Result<Round, RepairError> {
         // The highest index that the repair has reached so far. Only getting beyond this index
         // counts as progress, because a repair may have to restart and refetch earlier entries.
-        let mut furthest = hole.wanted()?.map_or(0, |(first, _)| first);
+        let mut furthest = hole.wanted()?.map_or(0, |missing| *missing.start());
         loop {
             let round = self.ask_each(peers, turn, hole).await?;
             match hole.wanted()? {
-                Some((first, _)) if first > furthest => furthest = first,
+                Some(missing) if *missing.start() > furthest => furthest = *missing.start(),
                 _ => return Ok(round),
             }
         }
     }
 
     async fn ask_each(&self, peers: &[Peer], turn: &mut usize, hole: &mut dyn Hole) -> Result<Round, RepairError> {
-        let (mut sentences, mut all_answered, mut never) = (Vec::new(), true, true);
+        let mut reasons = Vec::new();
+        let mut all_answered = true;
+        let mut never = true;
         for step in 0..peers.len() {
             let at = (*turn + step) % peers.len();
             let Some(range) = hole.wanted()? else { return Ok(Round::Closed) };
@@ -103,40 +106,45 @@ impl Fetcher {
                     *turn = at;
                     return Ok(Round::Closed);
                 }
-                Asked::Never(sentence) => sentences.push(sentence),
-                Asked::Lacks(sentence) => {
+                Asked::Never(reason) => reasons.push(reason),
+                Asked::Lacks(reason) => {
                     never = false;
-                    sentences.push(sentence);
+                    reasons.push(reason);
                 }
-                Asked::Away(sentence) => {
+                Asked::Away(reason) => {
                     all_answered = false;
-                    sentences.push(sentence);
+                    reasons.push(reason);
                 }
             }
         }
-        Ok(if all_answered { Round::Nobody { sentences, never } } else { Round::Later(sentences) })
+
+        Ok(if all_answered { Round::Nobody { reasons, never } } else { Round::Later(reasons) })
     }
 
     pub(crate) fn config_for(&self, peer: &Peer) -> BulkConfig {
         BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local)
     }
 
-    async fn ask(&self, peer: &Peer, (first, last): (u64, u64), hole: &mut dyn Hole) -> Result<Asked, RepairError> {
+    async fn ask(&self, peer: &Peer, missing: RangeInclusive<u64>, hole: &mut dyn Hole) -> Result<Asked, RepairError> {
         let client = match BulkClient::connect(self.config_for(peer), &self.tls).await {
             Ok(client) => client,
             Err(error) => return Ok(Asked::of(&error)),
         };
-        let mut stream = match client.frames(FrameRange { first, last, only: FrameFilter::Durable }, u64::MAX).await {
+        let wanted = FrameRange { first: *missing.start(), last: *missing.end(), only: FrameFilter::Durable };
+        let mut stream = match client.frames(wanted, u64::MAX).await {
             Ok(stream) => stream,
             Err(error) => return Ok(Asked::of(&error)),
         };
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         loop {
             let (frame, ended) = match stream.next().await {
                 Some(Ok(frame)) => (Some(frame), None),
                 Some(Err(error)) => (None, Some(Asked::of(&error))),
                 None => (None, Some(Asked::Lacks(format!("node {} sent fewer entries than requested", peer.name)))),
             };
+
             let len = frame.as_ref().map_or(0, Frame::encoded_len);
             if !batch.is_empty() && (frame.is_none() || bytes + len > BATCH_BYTES) {
                 match hole.fill(&batch) {
@@ -151,6 +159,7 @@ impl Fetcher {
                 batch.clear();
                 bytes = 0;
             }
+
             bytes += len;
             batch.extend(frame);
             if let Some(asked) = ended {

@@ -73,7 +73,7 @@ enum Ended {
 /// The combined result of asking every peer once for a snapshot.
 #[derive(Default)]
 struct Round {
-    sentences: Vec<String>,
+    reasons: Vec<String>,
     /// Whether a peer sent new chunks.
     progress: bool,
     /// Whether some peer was unreachable or busy.
@@ -94,7 +94,7 @@ impl Round {
         }
         match ended {
             Ended::Own(error) => return Err(error),
-            Ended::Lacks(sentence) | Ended::Another(sentence) | Ended::Away(sentence) => self.sentences.push(sentence),
+            Ended::Lacks(reason) | Ended::Another(reason) | Ended::Away(reason) => self.reasons.push(reason),
         }
         Ok(())
     }
@@ -155,40 +155,47 @@ impl SnapshotFetcher {
         let mut received = self.begun(goal).await?;
         // `failed` collects the peers that could not complete a download. If the download starts
         // over, those peers are asked last, so that the same snapshot is not picked again.
-        let (mut idle, mut pause, mut failed) = (0, self.pause, BTreeSet::new());
+        let mut idle_rounds = 0;
+        let mut pause = self.pause;
+        let mut failed = BTreeSet::new();
+
         loop {
             let mut round = Round::default();
             let mut asked = peers();
             asked.sort_by_key(|peer| failed.contains(&peer.id));
             for peer in asked {
                 let ended = loop {
-                    let before = count(&received);
+                    let before = received_bytes(&received);
                     match self.ask(&peer, goal, &mut received).await {
                         Ok(info) => return Ok(info),
-                        Err(Ended::Away(_)) if count(&received) > before => round.progress = true,
+                        Err(Ended::Away(_)) if received_bytes(&received) > before => round.progress = true,
                         Err(ended) => break ended,
                     }
                 };
                 round.note(peer.id, ended)?;
             }
-            idle += 1;
+
+            idle_rounds += 1;
             if round.progress {
-                (idle, pause) = (0, self.pause);
-            } else if round.another && (!round.away || idle >= IDLE_ROUNDS_MAX || count(&received) == 0) {
-                let has_begun = count(&received) > 0;
-                start_over(&mut received, &round.sentences).await?;
+                idle_rounds = 0;
+                pause = self.pause;
+            } else if round.another && (!round.away || idle_rounds >= IDLE_ROUNDS_MAX || received_bytes(&received) == 0)
+            {
+                let has_begun = received_bytes(&received) > 0;
+                start_over(&mut received, &round.reasons).await?;
                 failed.append(&mut round.failed);
                 pause = self.pause;
                 if has_begun {
-                    idle = 0;
-                } else if idle >= IDLE_ROUNDS_MAX {
-                    return Err(FetchError::Later(round.sentences));
+                    idle_rounds = 0;
+                } else if idle_rounds >= IDLE_ROUNDS_MAX {
+                    return Err(FetchError::Later(round.reasons));
                 }
             } else if !round.away {
-                return Err(FetchError::Nobody(round.sentences));
-            } else if idle >= IDLE_ROUNDS_MAX {
-                return Err(FetchError::Later(round.sentences));
+                return Err(FetchError::Nobody(round.reasons));
+            } else if idle_rounds >= IDLE_ROUNDS_MAX {
+                return Err(FetchError::Later(round.reasons));
             }
+
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
@@ -206,7 +213,8 @@ impl SnapshotFetcher {
     }
 
     async fn open(&self, info: Info) -> Result<Partial<RealDisk>, BodyError> {
-        let (disk, keep_free_bytes) = (self.disk.clone(), self.keep_free_bytes);
+        let disk = self.disk.clone();
+        let keep_free_bytes = self.keep_free_bytes;
         let pace = Box::new(BackgroundPace::new(&self.log_activity, 0));
         blocking(move || {
             Partial::open(&disk, info, Options { keep_free_bytes, pace: Some(pace), ..Options::default() })
@@ -220,6 +228,7 @@ impl SnapshotFetcher {
         let mut config = BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local);
         config.bytes_per_second = self.bytes_per_second;
         let client = BulkClient::connect(config, &self.tls).await?;
+
         // When resuming, first requests only the snapshot's header, to check that the peer has the
         // same snapshot before the peer sends any chunks.
         let max_chunks = if received.is_some() { 0 } else { u64::MAX };
@@ -229,29 +238,33 @@ impl SnapshotFetcher {
         if !goal.is(self.local.cluster, &info) || stream.chunks() != info.chunks() {
             return Err(peer.lacks("it has another snapshot than the requested one"));
         }
+
         match received {
             Some(begun) if *begun.info() != info => {
-                let (has, wanted) = (info.header.offset, begun.info().header.offset);
-                let sentence = format!(
+                let has = info.header.offset;
+                let wanted = begun.info().header.offset;
+                let reason = format!(
                     "node {}: it has a snapshot at offset {has}, not the partly received one at {wanted}",
                     peer.name
                 );
-                return Err(Ended::Another(sentence));
+                return Err(Ended::Another(reason));
             }
             Some(_) => {}
             None => *received = Some(self.open(info.clone()).await?),
         }
-        if max_chunks == 0 || stream.at() != next(received) {
+
+        if max_chunks == 0 || stream.at() != next_chunk(received) {
             // Requests the snapshot again, this time starting at the first chunk that is missing
             // locally.
             stream = client.snapshot(goal.wanted, resume(received), u64::MAX).await?;
-            if *stream.head() != info.encode().as_slice() || stream.at() != next(received) {
+            if *stream.head() != info.encode().as_slice() || stream.at() != next_chunk(received) {
                 return Err(Ended::Away(format!(
                     "node {} offered another snapshot the second time; ask again",
                     peer.name
                 )));
             }
         }
+
         let Some(partial) = received.take() else { return Err(peer.lacks("no transfer has begun")) };
         let (partial, ended) = receive(peer, stream, partial).await?;
         if let Err(ended) = ended {
@@ -267,10 +280,11 @@ impl SnapshotFetcher {
 }
 
 /// Discards the partial snapshot download, because no peer can complete it.
-async fn start_over(received: &mut Received, sentences: &[String]) -> Result<(), BodyError> {
+async fn start_over(received: &mut Received, reasons: &[String]) -> Result<(), BodyError> {
     let Some(begun) = received.take() else { return Ok(()) };
-    let (offset, bytes) = (begun.info().header.offset, begun.received_bytes());
-    warn!(offset, bytes, "the transfer of a snapshot starts over with another one: {}", sentences.join("; "));
+    let offset = begun.info().header.offset;
+    let bytes = begun.received_bytes();
+    warn!(offset, bytes, "the transfer of a snapshot starts over with another one: {}", reasons.join("; "));
     blocking(move || {
         begun.discard();
         Ok(())
@@ -294,6 +308,7 @@ async fn receive(
         }
         (partial, Ok(()))
     });
+
     let ended = loop {
         // Waits for room in the writer's queue before reading the next chunk. This minimises the
         // received but unwritten data that must be resent if the process is killed.
@@ -307,6 +322,7 @@ async fn receive(
             Some(Ok(chunk)) => place.send(chunk),
         }
     };
+
     drop(sender);
     let (partial, written) = writing.await.map_err(|cause| Ended::Away(cause.to_string()))?;
     match written {
@@ -318,16 +334,16 @@ async fn receive(
 
 fn resume(received: &Received) -> Option<SnapshotResume> {
     let partial = received.as_ref()?;
-    Some(SnapshotResume { head: Bytes::copy_from_slice(&partial.info().encode()), chunk: next(received) })
+    Some(SnapshotResume { head: Bytes::copy_from_slice(&partial.info().encode()), chunk: next_chunk(received) })
 }
 
-fn next(received: &Received) -> u64 {
+fn next_chunk(received: &Received) -> u64 {
     received.as_ref().map_or(0, |partial| partial.wanted().unwrap_or(partial.info().chunks()))
 }
 
 /// Bytes of the snapshot downloaded so far; compared before and after an attempt to detect
 /// progress.
-fn count(received: &Received) -> u64 {
+fn received_bytes(received: &Received) -> u64 {
     received.as_ref().map_or(0, Partial::received_bytes)
 }
 

@@ -94,14 +94,15 @@ impl RecoveringService {
             address: Some(peer.address.clone()),
             peer_address: None,
         };
-        let known = (phase.incarnation != 0).then(|| format!("{:032x}", phase.incarnation));
+
+        let incarnation = (phase.incarnation != 0).then(|| format!("{:032x}", phase.incarnation));
         let status = NodeStatus {
             id: Some(self.me.node),
             peer_address: Some(self.peer_address.clone()),
             reachable: true,
             state: Some(phase.health.state),
             disk_free_bytes: free_bytes(&self.data_dir),
-            incarnation: known,
+            incarnation,
             pid: Some(std::process::id()),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             uptime_ms: Some(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)),
@@ -109,6 +110,7 @@ impl RecoveringService {
             recovering: phase.health.range.clone(),
             ..NodeStatus::unreachable(self.me.name.clone(), Some(self.client_address.clone()))
         };
+
         NodeReport {
             status,
             cluster_id: format!("{:032x}", self.me.cluster),
@@ -184,8 +186,8 @@ impl BulkSource for RecoveringService {
     }
 
     fn checkpoint_from(&self, place: &[u8]) -> Result<Box<dyn CheckpointReader>, Refusal> {
-        let (base, known) = (self.phase.borrow().base, self.phase.borrow().sound.is_some());
-        if !known {
+        let base = self.phase.borrow().base;
+        if self.phase.borrow().sound.is_none() {
             return Err(Refusal::Busy);
         }
         open_checkpoint(&self.data_dir, place, base, |_| {})

@@ -40,7 +40,7 @@ type Removing<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Minimum interval between warnings about a failing snapshot download, which is retried twice a
 /// second.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Starts the tasks that download, remove and verify snapshot files.
 pub(crate) fn start(context: &NodeContext, tasks: mpsc::Receiver<SnapshotFileTask>) {
@@ -58,7 +58,8 @@ async fn keep(
 ) {
     let mut fetching: Option<(u64, Fetching<'_>)> = None;
     let mut removing: Option<Removing<'_>> = None;
-    let mut told: Option<(u64, Instant)> = None;
+    let mut last_warning: Option<(u64, Instant)> = None;
+
     loop {
         let wanted = fetching.as_ref().map(|(id, _)| *id);
         let (id, failed) = tokio::select! {
@@ -70,7 +71,7 @@ async fn keep(
                     continue;
                 }
                 Some(SnapshotFileTask::Remove(id)) => {
-                    removing = Some(Box::pin(forget(&log.local, &storage, id)));
+                    removing = Some(Box::pin(remove_files(&log.local, &storage, id)));
                     continue;
                 }
                 None => return,
@@ -85,17 +86,19 @@ async fn keep(
             id = unwanted(&mut names, wanted) => (id, Some(String::new())),
         };
         fetching = None;
-        let is_told = told.is_some_and(|(of, at)| of == id && at.elapsed() < TOLD_EVERY);
+
+        let has_warned = last_warning.is_some_and(|(of, at)| of == id && at.elapsed() < WARN_EVERY);
         let fetched = failed.is_none();
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
             // The snapshot is no longer wanted, so remove any data that was already downloaded.
-            forget(&log.local, &storage, id).await;
+            remove_files(&log.local, &storage, id).await;
         }
-        if let Some(words) = failed.filter(|_| is_named && !is_told) {
-            warn!("{words}");
-            told = Some((id, Instant::now()));
+        if let Some(message) = failed.filter(|_| is_named && !has_warned) {
+            warn!("{message}");
+            last_warning = Some((id, Instant::now()));
         }
+
         if log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
             return;
         }
@@ -123,7 +126,8 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
 }
 
 async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
-    let (members, me) = (log.members.clone(), log.local.identity.node);
+    let members = log.members.clone();
+    let me = log.local.identity.node;
     let peers = move || peers_file::others(&members.borrow(), me);
     let fits = move |found: &Info| {
         (found.header.offset, found.bytes, u128::from(found.digest))
@@ -140,7 +144,7 @@ async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: S
 }
 
 /// Removes a snapshot's file, and any partial download of that snapshot.
-async fn forget(local: &LocalNode, storage: &Storage, id: u64) {
+async fn remove_files(local: &LocalNode, storage: &Storage, id: u64) {
     let disk = RealDisk::open(&local.config.data_dir);
     let log_activity = Arc::clone(&storage.log_activity);
     let removed = task::spawn_blocking(move || {
@@ -182,7 +186,8 @@ pub(crate) fn sweep<D: Disk>(
 async fn scrub(log: Weak<ReplicatedLog>) {
     loop {
         let Some(running) = log.upgrade() else { return };
-        let (disk, cluster) = (RealDisk::open(&running.local.config.data_dir), running.local.identity.cluster);
+        let disk = RealDisk::open(&running.local.config.data_dir);
+        let cluster = running.local.identity.cluster;
         drop(running);
         for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
             scrub_one(&log, id).await;
@@ -210,8 +215,10 @@ async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
     }
     let disk = RealDisk::open(&running.local.config.data_dir);
     drop(running);
+
     let own = file.clone();
     let Ok(mut opened) = task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
+
     let mut number = 0;
     let cause = loop {
         let reader = match opened {
@@ -230,6 +237,7 @@ async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
         }
         number += 1;
     };
+
     let Some(running) = log.upgrade() else { return };
     // A missing file is not damage: the snapshot is still being downloaded, or was removed
     // meanwhile.
@@ -248,6 +256,7 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
     if !cause.is_damage() || !body::verify(&disk, file).is_err_and(|error| error.is_damage()) {
         return;
     }
+
     match body::set_aside(&disk, file) {
         Ok(aside) if body::id_of(file).is_none() => {
             error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
@@ -259,6 +268,7 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
         Err(error) if error.is_missing() => {}
         Err(error) => error!("the snapshot {file} is damaged and cannot be renamed: {error}"),
     }
+
     // Sending fails only if the node is stopping. The next startup then notices that the snapshot
     // file is missing.
     let _ = log.inputs.blocking_send(Input::SnapshotLost(id));

@@ -40,26 +40,27 @@ impl SnapshotSource {
         let (file, guard) = match wanted {
             SnapshotWanted::Id(id) => (body::file_of(id), None),
             SnapshotWanted::Own { offset } => {
-                let file = self.own(offset, begun)?;
+                let file = self.choose_own(offset, begun)?;
                 // Marks the file as in use before opening it, so that the cleanup of old snapshots
                 // does not remove it.
                 let guard = self.readers.register(&file);
                 (file, Some(guard))
             }
         };
+
         match BodyReader::open(&self.disk, &file) {
             Ok(reader) => {
                 let head = reader.info().encode();
-                Ok(Box::new(Given { source: self.clone(), reader, head, file, _guard: guard }))
+                Ok(Box::new(ServedSnapshot { source: self.clone(), reader, head, file, _guard: guard }))
             }
-            Err(error) => Err(self.judge(&file, 0, &error)),
+            Err(error) => Err(self.on_read_error(&file, 0, &error)),
         }
     }
 
     /// Chooses which state machine snapshot to send; its offset must be at least `offset`. Prefers
     /// the snapshot that the peer has partly downloaded (`begun`), and falls back to the newest if
     /// that snapshot no longer exists.
-    fn own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
+    fn choose_own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());
         let own = infos.filter(|info| info.header.name.is_own() && info.header.offset >= offset);
@@ -69,11 +70,12 @@ impl SnapshotSource {
 
     /// Converts a failure to read a snapshot to the refusal that the peer gets. If the file is
     /// damaged, also renames it out of the way.
-    fn judge(&self, file: &str, chunk: u64, error: &BodyError) -> Refusal {
+    fn on_read_error(&self, file: &str, chunk: u64, error: &BodyError) -> Refusal {
         if error.is_missing() {
             return Refusal::NoSnapshot;
         }
         warn!("cannot send a snapshot to another node: {error}");
+
         // Verify the snapshot file again. Another reader may have reported the damage already, and
         // an intact copy may have replaced the file in the meantime.
         let damaged = error.is_damage() && body::verify(&self.disk, file).is_err_and(|error| error.is_damage());
@@ -97,7 +99,7 @@ impl std::fmt::Debug for SnapshotSource {
     }
 }
 
-struct Given {
+struct ServedSnapshot {
     source: SnapshotSource,
     reader: BodyReader<RealDisk>,
     head: [u8; INFO_BYTES],
@@ -105,7 +107,7 @@ struct Given {
     _guard: Option<SnapshotReaderGuard>,
 }
 
-impl SnapshotReader for Given {
+impl SnapshotReader for ServedSnapshot {
     fn head(&self) -> &[u8] {
         &self.head
     }
@@ -115,6 +117,6 @@ impl SnapshotReader for Given {
     }
 
     fn chunk(&mut self, number: u64) -> Result<Bytes, Refusal> {
-        self.reader.encoded_chunk(number).map_err(|error| self.source.judge(&self.file, number, &error))
+        self.reader.encoded_chunk(number).map_err(|error| self.source.on_read_error(&self.file, number, &error))
     }
 }

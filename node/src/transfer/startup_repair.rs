@@ -11,6 +11,7 @@
 //!
 //! A damaged checkpoint at the start of a trimmed log is also replaced by a peer's copy.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -108,11 +109,13 @@ pub(crate) async fn repair_log(
         let why = "its certificate does not belong to a node".to_owned();
         return Err(unrepairable(config, Vec::new(), why, Alone::No));
     };
+
     let peers = peers_file::read(config);
     let health = LogHealth { state: NodeState::Recovering, range: None };
     let phase = watch::Sender::new(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: 0 });
     let mut startup_repair = StartupRepair { config, until, tls, me, peers, phase, server: None, announce };
     let result = startup_repair.run().await;
+
     if let Err(cause @ StartError::Unmendable { .. }) = &result
         && startup_repair.server.is_some()
         && until == RepairUntil::Repaired
@@ -145,7 +148,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         // Opens the listener before the slow scan of the log, but only if peers are known. A node
         // without peers must not announce that it is ready, because its repair may be impossible.
         self.maybe_listen().await?;
-        let mut log_repair = self.survey().await?;
+        let mut log_repair = self.scan_log().await?;
         if let Some(members) = newest_members(log_repair.memberships()) {
             self.peers = peers_file::others(&members, self.me.node);
         }
@@ -155,13 +158,17 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             phase.incarnation = identity.incarnation;
             phase.base = log_repair.base().index;
         });
-        self.show(&log_repair);
+        self.publish_entries(&log_repair);
+
         let holes = log_repair.holes().to_vec();
-        holes.iter().for_each(|hole| error!("the log is damaged: {}", hole));
+        for hole in &holes {
+            error!("the log is damaged: {hole}");
+        }
         if self.peers.is_empty() && (log_repair.has_damaged_tail() || holes.iter().any(Found::needs_frames)) {
             let why = "this node is alone in its cluster, so no other node has these entries".to_owned();
             return Err(unrepairable(self.config, holes, why, Alone::Yes));
         }
+
         self.maybe_listen().await?;
         let fetcher = Fetcher { local: bulk_identity(identity), tls: self.tls.clone() };
         if let Err(cause) = self.close_holes(&fetcher, &mut log_repair).await {
@@ -169,25 +176,33 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             blocking(|| log_repair.abandon()).unwrap_or_else(|left| warn!("{left}"));
             return Err(cause);
         }
+
         self.maybe_fetch_checkpoint(&fetcher, &log_repair).await?;
-        if let Some(kept) = log_repair.kept_before_tail() {
-            // Move aside the checkpoints that lie beyond the new end of the log, and only then
-            // truncate the log. In the opposite order, a crash between the two steps would leave a
-            // checkpoint beyond the log's end, and the node would refuse to start.
-            let disk = RealDisk::open(&self.config.data_dir);
-            blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
-                .map_err(|cause| mending(self.config, cause))?;
-            // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
-            // leaves a marker file that keeps this node from voting until the node has those
-            // entries again.
-            let marker = blocking(|| log_repair.cut_tail()).map_err(|cause| self.failed(&cause))?;
-            warn!(
-                "the damage reaches the end of the log: it now ends at entry {}, and this node does not vote until a \
-                leader has sent it everything that it may have acknowledged",
-                marker.last_kept
-            );
-        }
+        self.maybe_cut_tail(&mut log_repair)?;
         self.finish(log_repair).await
+    }
+
+    /// Truncates the log if the damage reaches its end.
+    fn maybe_cut_tail(&self, log_repair: &mut LogRepair<RealDisk>) -> Result<(), StartError> {
+        let Some(kept) = log_repair.kept_before_tail() else { return Ok(()) };
+
+        // Move aside the checkpoints that lie beyond the new end of the log, and only then
+        // truncate the log. In the opposite order, a crash between the two steps would leave a
+        // checkpoint beyond the log's end, and the node would refuse to start.
+        let disk = RealDisk::open(&self.config.data_dir);
+        blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
+            .map_err(|cause| mending(self.config, cause))?;
+
+        // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
+        // leaves a marker file that keeps this node from voting until the node has those
+        // entries again.
+        let marker = blocking(|| log_repair.cut_tail()).map_err(|cause| self.failed(&cause))?;
+        warn!(
+            "the damage reaches the end of the log: it now ends at entry {}, and this node does not vote until a \
+                leader has sent it everything that it may have acknowledged",
+            marker.last_kept
+        );
+        Ok(())
     }
 
     /// Opens the client listener for use during the repair, unless it is open already or no peers
@@ -206,7 +221,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         Ok(())
     }
 
-    async fn survey(&self) -> Result<LogRepair<RealDisk>, StartError> {
+    async fn scan_log(&self) -> Result<LogRepair<RealDisk>, StartError> {
         let disk = RealDisk::open(&self.config.data_dir);
         let options = log_options(self.config, &self.tls);
         let open = move || {
@@ -221,44 +236,46 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     }
 
     async fn close_holes(&self, fetcher: &Fetcher, log_repair: &mut LogRepair<RealDisk>) -> Result<(), StartError> {
-        let (mut pause, mut turn) = (PAUSE_MIN, 0);
+        let mut pause = PAUSE_MIN;
+        let mut turn = 0;
         while let Some(wanted) = log_repair.wanted() {
             let hole = log_repair.holes().get(wanted.hole).cloned();
             let range = hole.as_ref().map(range_of);
-            self.say(NodeState::Recovering, range.clone());
+            self.publish_health(NodeState::Recovering, range.clone());
+
             let mut open = Open { log_repair: &mut *log_repair, number: wanted.hole };
             match fetcher.round(&self.peers, &mut turn, &mut open).await.map_err(|cause| self.failed(&cause))? {
                 Round::Closed => {
                     info!("fetched the missing entries {} to {}", wanted.first, wanted.last);
-                    self.show(log_repair);
+                    self.publish_entries(log_repair);
                     pause = PAUSE_MIN;
                 }
-                Round::Nobody { sentences, never } => {
-                    let said = sentences.join("; ");
+                Round::Nobody { reasons, never } => {
+                    let reasons = reasons.join("; ");
                     if !(never && blocking(|| log_repair.give_up(wanted.hole)).is_ok()) {
                         let left = log_repair.holes().get(wanted.hole..).unwrap_or_default().to_vec();
-                        let why = format!("no other node has the missing entries ({said})");
+                        let why = format!("no other node has the missing entries ({reasons})");
                         return Err(unrepairable(self.config, left, why, Alone::No));
                     }
                     warn!(
                         "the entries from {} on were never committed as far as is known, and no other node has them \
-                        ({said}): the log is cut before them, and the rest is kept in the quarantine",
+                        ({reasons}): the log is cut before them, and the rest is kept in the quarantine",
                         hole.map_or(wanted.first, |hole| hole.first)
                     );
-                    self.show(log_repair);
+                    self.publish_entries(log_repair);
                 }
-                Round::Later(sentences) if self.until == RepairUntil::AllAsked => {
-                    let why = format!("not every node could be asked ({})", sentences.join("; "));
+                Round::Later(reasons) if self.until == RepairUntil::AllAsked => {
+                    let why = format!("not every node could be asked ({})", reasons.join("; "));
                     let left = log_repair.holes().get(wanted.hole..).unwrap_or_default().to_vec();
                     return Err(unrepairable(self.config, left, why, Alone::No));
                 }
-                Round::Later(sentences) => {
-                    self.say(NodeState::Damaged, range);
+                Round::Later(reasons) => {
+                    self.publish_health(NodeState::Damaged, range);
                     warn!(
                         "waiting for a node that has the missing entries {} to {}: {}",
                         wanted.first,
                         wanted.last,
-                        sentences.join("; ")
+                        reasons.join("; ")
                     );
                     tokio::time::sleep(pause).await;
                     pause = (pause * 2).min(PAUSE_MAX);
@@ -277,18 +294,20 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     ) -> Result<(), StartError> {
         let wanted = Beginning::of(log_repair);
         let disk = RealDisk::open(&self.config.data_dir);
-        if blocking(|| wanted.is_there(&disk)) || self.peers.is_empty() {
+        if blocking(|| wanted.is_startable(&disk)) || self.peers.is_empty() {
             return Ok(());
         }
+
         let base = wanted.base.index;
         error!("the checkpoint at the start of this log, at entry {base}, cannot be used: fetching another node's");
         let mut pause = PAUSE_MIN;
         loop {
-            let (mut sentences, mut all_answered) = (Vec::new(), true);
+            let mut reasons = Vec::new();
+            let mut all_answered = true;
             for peer in &self.peers {
                 let config = fetcher.config_for(peer);
                 match checkpoints::fetch_from(config, &fetcher.tls, base).await {
-                    Ok(found) if blocking(|| wanted.takes(&found)) => {
+                    Ok(found) if blocking(|| wanted.matches(&found)) => {
                         blocking(|| graven_snapshot::save(&disk, &found))
                             .map_err(|cause| mending(self.config, cause))?;
                         let index = found.base.index;
@@ -297,28 +316,30 @@ impl<F: FnMut()> StartupRepair<'_, F> {
                     }
                     Ok(found) => {
                         let index = found.base.index;
-                        sentences.push(format!(
+                        reasons.push(format!(
                             "the checkpoint at entry {index} of node {} does not match this log",
                             peer.name
                         ));
                     }
                     Err(cause) => {
                         all_answered &= cause.is_final();
-                        sentences.push(cause.to_string());
+                        reasons.push(cause.to_string());
                     }
                 }
             }
-            let said = sentences.join("; ");
+            let reasons = reasons.join("; ");
+
             if all_answered {
                 return Err(StartError::Unmendable {
                     dir: self.config.data_dir.clone(),
                     damage: format!("the checkpoint before entry {} cannot be used", base + 1),
-                    why: format!("no other node has a matching one ({said})"),
+                    why: format!("no other node has a matching one ({reasons})"),
                     alone: false,
                 });
             }
-            self.say(NodeState::Damaged, None);
-            warn!("waiting for a node that has a matching checkpoint: {said}");
+
+            self.publish_health(NodeState::Damaged, None);
+            warn!("waiting for a node that has a matching checkpoint: {reasons}");
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
@@ -333,6 +354,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             quarantine = repaired.quarantine.as_deref().unwrap_or("-"),
             "the log is repaired; the damaged parts are kept in the quarantine"
         );
+
         if !repaired.left.is_empty() {
             let why = "these places could not be repaired".to_owned();
             return Err(unrepairable(self.config, repaired.left, why, Alone::No));
@@ -344,11 +366,11 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     }
 
     /// Makes the log's currently intact entries available for peers to fetch.
-    fn show(&self, log_repair: &LogRepair<RealDisk>) {
+    fn publish_entries(&self, log_repair: &LogRepair<RealDisk>) {
         self.phase.send_modify(|phase| phase.sound = Some(log_repair.readable_entries()));
     }
 
-    fn say(&self, state: NodeState, range: Option<DamagedRange>) {
+    fn publish_health(&self, state: NodeState, range: Option<DamagedRange>) {
         self.phase.send_modify(|phase| phase.health = LogHealth { state, range });
     }
 
@@ -372,9 +394,9 @@ struct Open<'a> {
 }
 
 impl Hole for Open<'_> {
-    fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError> {
+    fn wanted(&mut self) -> Result<Option<RangeInclusive<u64>>, RepairError> {
         let wanted = self.log_repair.wanted().filter(|wanted| wanted.hole == self.number);
-        Ok(wanted.map(|wanted| (wanted.first, wanted.last)))
+        Ok(wanted.map(|wanted| wanted.first..=wanted.last))
     }
 
     fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError> {
@@ -401,19 +423,19 @@ impl Beginning {
 
     /// Whether the log can be started from: either it needs no checkpoint, or an intact checkpoint
     /// exists.
-    fn is_there(&self, disk: &RealDisk) -> bool {
+    fn is_startable(&self, disk: &RealDisk) -> bool {
         if self.base.index == 0 {
             return true;
         }
         let stored = graven_snapshot::stored(disk).unwrap_or_default();
         stored.into_iter().any(|index| {
-            index >= self.base.index && graven_snapshot::load(disk, index).is_ok_and(|found| self.takes(&found))
+            index >= self.base.index && graven_snapshot::load(disk, index).is_ok_and(|found| self.matches(&found))
         })
     }
 
     /// Whether the checkpoint `found` matches this log. The checkpoint must belong to the same
     /// cluster, and its last entry must equal the log's entry at the same index.
-    fn takes(&self, found: &Checkpoint) -> bool {
+    fn matches(&self, found: &Checkpoint) -> bool {
         let index = found.base.index;
         if found.cluster != self.cluster || index < self.base.index {
             return false;
@@ -446,8 +468,8 @@ enum Alone {
 }
 
 fn unrepairable(config: &NodeConfig, holes: Vec<Found>, why: String, alone: Alone) -> StartError {
-    let damage: Vec<String> = holes.iter().take(HOLES_TOLD).map(ToString::to_string).collect();
-    let more = holes.len().saturating_sub(HOLES_TOLD);
+    let damage: Vec<String> = holes.iter().take(HOLES_LISTED_MAX).map(ToString::to_string).collect();
+    let more = holes.len().saturating_sub(HOLES_LISTED_MAX);
     let more = if more > 0 { format!(", and {more} more") } else { String::new() };
     StartError::Unmendable {
         dir: config.data_dir.clone(),
@@ -458,7 +480,7 @@ fn unrepairable(config: &NodeConfig, holes: Vec<Found>, why: String, alone: Alon
 }
 
 /// Maximum number of damaged log ranges listed in an error message.
-const HOLES_TOLD: usize = 4;
+const HOLES_LISTED_MAX: usize = 4;
 
 fn range_of(hole: &Found) -> DamagedRange {
     DamagedRange { first: hole.first, last: hole.last, segment: hole.segment.to_string(), from: hole.from, to: hole.to }
