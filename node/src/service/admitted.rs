@@ -58,7 +58,8 @@ impl Admitted {
     /// Sends an idempotent request to the leader.
     pub fn request<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
         Box::pin(async move {
-            let (node, caller) = (&self.node.context, &self.caller);
+            let node = &self.node.context;
+            let caller = &self.caller;
             let attempt = |leader| async move {
                 let response = match leader {
                     Leader::Here => node.clients.forwarded.ask(caller, request).await,
@@ -77,7 +78,8 @@ impl Admitted {
     /// Puts or deletes a key through the leader. Returns the revision of the change.
     pub fn change_key<'a>(&'a self, write: &'a KeyWrite) -> BoxFuture<'a, Result<u64, Failure>> {
         Box::pin(async move {
-            let (node, caller) = (&self.node.context, &self.caller);
+            let node = &self.node.context;
+            let caller = &self.caller;
             let attempt = |leader| async move {
                 match leader {
                     Leader::Here => node.clients.forwarded.change_key(caller, write).await.into_revision(),
@@ -110,13 +112,16 @@ impl Admitted {
 
     fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
         Box::pin(async move {
-            let (node, caller, envelope) = (&self.node.context, &self.caller, &envelope);
+            let node = &self.node.context;
+            let caller = &self.caller;
+            let envelope = &envelope;
             let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
             let again = match semantics {
                 Semantics::Read => return self.read_here(here).await,
                 Semantics::Idempotent => Again::Always,
                 Semantics::AtMostOnce => Again::IfRefused,
             };
+
             // Refuse early if the leader may be too old for this request. An old leader would close
             // the QUIC stream without an answer, and the client would not know the outcome.
             check_level(node.log.members.borrow().feature_level, OPERATIONS_LEVEL)?;
@@ -184,7 +189,7 @@ impl Admitted {
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
             let stream = work::stream_of(&self.node.context.log, &self.caller, cursor).await?;
-            work::wait(&self.node.context, (&stream, &cursor.name), until).await
+            work::wait(&self.node.context, &stream, &cursor.name, until).await
         })
     }
 
@@ -204,7 +209,8 @@ impl Admitted {
         from: (u64, StreamStart),
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
-        Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, from, request).await })
+        let (id, start) = from;
+        Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, id, start, request).await })
     }
 
     /// Opens a subscription to a set of streams (a topic or a name prefix), starting at a position
@@ -214,7 +220,8 @@ impl Admitted {
         from: (StreamSet, StreamStart),
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
-        streams::set_feed::open(&self.node.context, &self.caller, from, request)
+        let (set, start) = from;
+        streams::set_feed::open(&self.node.context, &self.caller, set, start, request)
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.

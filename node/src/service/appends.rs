@@ -30,7 +30,8 @@ impl Admitted {
     /// The appends of one call count against the caller's limits all at once, so together they
     /// should not be much larger than a megabyte.
     pub fn start_appends(&self, groups: Vec<Group>, charge: Option<Charge>) -> Appending {
-        let (node, (reply, appending)) = (&self.node.context, UnitReply::new(groups.len(), charge));
+        let node = &self.node.context;
+        let (reply, appending) = UnitReply::new(groups.len(), charge);
         match leader_of(&node.log) {
             Ok(Leader::Here) => {
                 let done = move |results: Vec<Result<_, _>>| {

@@ -34,6 +34,7 @@ impl Execute for ArchiveNow {
             let message = "a cluster with an embedded state machine has no archive";
             return Err(Failure::refused(ErrorCode::Usage, message).into());
         }
+
         let goal = match self.0 {
             Some(goal) => goal,
             None => ArchiveGoal { until: read_index(&context.log).await?, since_ms: now_ms() },
@@ -41,18 +42,23 @@ impl Execute for ArchiveNow {
         let waits_for =
             look(&context.log, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
         let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
+
         // Cap the requested archive offset at the log's end. The requests of all callers are
         // merged, so an unreachable offset would block the other callers.
         let until = goal.until.min(read_index(&context.log).await?);
         context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
-        let is_done =
-            |it: &ArchiveSummary| it.served.is_some_and(|it| it.until >= until && it.since_ms >= goal.since_ms);
+
+        let is_done = |summary: &ArchiveSummary| {
+            summary.served.is_some_and(|served| served.until >= until && served.since_ms >= goal.since_ms)
+        };
         let mut summaries = context.archive.summary.subscribe();
         let _ = tokio::time::timeout(REPORT_AFTER, async { summaries.wait_for(is_done).await.is_ok() }).await;
+
         let summary = context.archive.summary();
         let ArchiveSummary { front, step, bytes, raw_bytes, .. } = summary;
-        let (is_done, work, front) =
-            (is_done(&summary), context.archive.work(), front.max(context.storage.records.first_offset()));
+        let is_done = is_done(&summary);
+        let work = context.archive.work();
+        let front = front.max(context.storage.records.first_offset());
         let waits_for = summary.problem.map(|problem| format!("the end of this problem: {problem}")).or(waits_for);
         Ok(ArchiveProgress { goal, is_done, front, step, work, bytes, raw_bytes, waits_for })
     }
@@ -85,7 +91,7 @@ impl Execute for SetCompacted {
 
     fn change(&self) -> Option<Change> {
         let option = if self.is_on { "compact" } else { "no-compact" };
-        Some(("retention", Target::Other(format!("stream {} {option}", self.name))))
+        Some(Change::new("retention", Target::Other(format!("stream {} {option}", self.name))))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
@@ -102,7 +108,11 @@ impl Execute for IsCompacted {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<bool>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
         let find = move |replica: &Replica| {
-            replica.streams().named(&self.0).filter(|it| !it.info.is_dropped).map(|stream| stream.is_compacted())
+            replica
+                .streams()
+                .named(&self.0)
+                .filter(|stream| !stream.info.is_dropped)
+                .map(|stream| stream.is_compacted())
         };
         Ok(look_linearizable(&context.log, find).await?)
     }
@@ -112,7 +122,7 @@ impl Execute for ListUncompacted {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Vec<String>), Refused> {
         let list = |replica: &Replica| {
             let streams = replica.streams().list("", "").filter(|_| replica.feature_level() >= PACKED_LEVEL);
-            let mut topics = streams.filter(|it| !it.is_compacted() && asks_for_compaction(it.settings()));
+            let mut topics = streams.filter(|topic| !topic.is_compacted() && asks_for_compaction(topic.settings()));
             let names: Vec<String> = topics.by_ref().take(NAMES_MAX).map(|topic| topic.info.name.clone()).collect();
             ((names.len() + topics.count()) as u64, names)
         };

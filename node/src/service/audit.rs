@@ -49,22 +49,26 @@ const HOUR_MS: u64 = 3_600_000;
 pub(super) fn change_of(request: &Request) -> Option<Change> {
     let other = |text: String| Target::Other(text);
     Some(match request {
-        Request::Trim { before } => ("trim", Target::Log(*before)),
-        Request::DropStream { id } => ("drop", Target::Stream(*id, Some(u64::MAX), String::new())),
-        Request::DropSnapshot { name } => ("drop", other(format!("snapshot {name}"))),
-        Request::DropCursor { name } => ("drop", other(format!("cursor {name}"))),
+        Request::Trim { before } => Change::new("trim", Target::Log(*before)),
+        Request::DropStream { id } => {
+            Change::new("drop", Target::Stream { id: *id, before: Some(u64::MAX), suffix: String::new() })
+        }
+        Request::DropSnapshot { name } => Change::new("drop", other(format!("snapshot {name}"))),
+        Request::DropCursor { name } => Change::new("drop", other(format!("cursor {name}"))),
         Request::AddToken(token, _) => token_added(token, None),
-        Request::RevokeToken { name } => ("revoke", other(format!("token {name}"))),
-        Request::SetFence { fence } => ("fence", other(format!("fence {fence}"))),
-        Request::MoveMember { name, peer_address, .. } => ("members", other(format!("move {name} to {peer_address}"))),
-        Request::ChangeMembers(change) => ("members", other(describe_members(change))),
+        Request::RevokeToken { name } => Change::new("revoke", other(format!("token {name}"))),
+        Request::SetFence { fence } => Change::new("fence", other(format!("fence {fence}"))),
+        Request::MoveMember { name, peer_address, .. } => {
+            Change::new("members", other(format!("move {name} to {peer_address}")))
+        }
+        Request::ChangeMembers(change) => Change::new("members", other(describe_members(change))),
         _ => return None,
     })
 }
 
 pub(super) fn token_added(TokenInfo { name, role, .. }: &TokenInfo, scope: Option<&Scope>) -> Change {
     let scope = scope.map(|scope| format!(" and {scope}")).unwrap_or_default();
-    ("token", Target::Other(format!("token {name} with the role {role}{scope}")))
+    Change::new("token", Target::Other(format!("token {name} with the role {role}{scope}")))
 }
 
 fn describe_members(change: &MemberChange) -> String {
@@ -102,11 +106,14 @@ pub(super) async fn audited<T: Send + 'static>(
     change: Change,
     work: BoxFuture<'static, Result<T, Refused>>,
 ) -> Result<T, Refused> {
-    if is_repeated_trim(context, &change.1).await? {
+    if is_repeated_trim(context, &change.target).await? {
         return work.await;
     }
+
     let pending = admit(&context.pending_events, caller, &change)?;
-    let (mut event, context) = (event_of(&context.log, &caller.name, change).await?, Arc::clone(context));
+    let mut event = event_of(&context.log, &caller.name, change).await?;
+    let context = Arc::clone(context);
+
     // Run in a separate task, so that a caller cannot avoid the audit event by disconnecting.
     let task = task::spawn(async move {
         // A leader that has removed itself from the cluster cannot reach the next leader, so it
@@ -117,12 +124,14 @@ pub(super) async fn audited<T: Send + 'static>(
             let _ = record(&context.log, &asked).await;
             return work.await;
         }
+
         let result = work.await;
         match &result {
             Ok(_) => {}
             Err(refused) if refused.may_have_happened() => event.target += " (outcome unknown)",
             Err(_) => return result,
         }
+
         info!("{:?} asked for: {}, {}", event.by, event.what, event.target.escape_debug());
         let Some(pending) = pending else {
             warn!("the audit log lacks this event, because too many wait: {event:?}");
@@ -141,7 +150,7 @@ pub(super) async fn audited<T: Send + 'static>(
 /// original trim is already recorded or may be pending. Applications often repeat a trim after each
 /// batch.
 async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
-    let Target::Stream(id, Some(before), _) = *target else { return Ok(false) };
+    let Target::Stream { id, before: Some(before), .. } = *target else { return Ok(false) };
     let may_be_pending = !context.pending_events.is_empty();
     let is_repeated = move |replica: &Replica| {
         replica.streams().get(id).filter(|stream| before <= stream.first_offset()).is_some_and(|stream| {
@@ -155,10 +164,10 @@ async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool
 /// Reserves a slot for the pending audit event of `change`. If no slot is free, the change is
 /// refused. The exception is an admin's change that frees disk space, because the pending events
 /// may need that space. Such a change proceeds without an audit event, and the result is `None`.
-fn admit(pending_events: &PendingEvents, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
-    let (events, is_admin) = (pending_events, caller.role == Role::Admin && caller.scope.is_none());
+fn admit(events: &PendingEvents, caller: &Caller, change: &Change) -> Result<Option<PendingEvent>, Failure> {
+    let is_admin = caller.role == Role::Admin && caller.scope.is_none();
     let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };
-    let is_remedy = is_admin && matches!(*what, "trim" | "drop" | "retention");
+    let is_remedy = is_admin && matches!(change.what, "trim" | "drop" | "retention");
     if pending.is_none() && !is_remedy {
         let message = format!("too many changes by {} wait for the audit log; try again in a moment", caller.name);
         return Err(Failure::refused(ErrorCode::Unavailable, message));
@@ -171,17 +180,19 @@ fn removes(target: &str, member: &str) -> bool {
     matches!(words.next(), Some("remove" | "replace")) && words.next() == Some(member)
 }
 
-async fn event_of(log: &ReplicatedLog, by: &str, (what, target): Change) -> Result<AuditEvent, Failure> {
+async fn event_of(log: &ReplicatedLog, by: &str, Change { what, target }: Change) -> Result<AuditEvent, Failure> {
     let (mut target, removed) = match target {
         Target::Log(before) => (format!("log before {before}"), Some(Removed::new(None, before))),
         Target::Other(text) => (text, None),
-        Target::Stream(id, before, more) => {
-            let name = look(log, move |replica| replica.streams().get(id).map(|it| it.info.name.clone())).await?;
+        Target::Stream { id, before, suffix } => {
+            let name =
+                look(log, move |replica| replica.streams().get(id).map(|stream| stream.info.name.clone())).await?;
             let name = name.unwrap_or_else(|| id.to_string());
-            (format!("stream {name}{more}"), before.map(|before| Removed::new(Some(&name), before)))
+            (format!("stream {name}{suffix}"), before.map(|before| Removed::new(Some(&name), before)))
         }
     };
     target.truncate((0..=TARGET_BYTES_MAX).rfind(|at| target.is_char_boundary(*at)).unwrap_or(0));
+
     let origin = Origin::current();
     let (credential, fingerprint) = match origin.map(|origin| origin.credential) {
         Some(Credential::Certificate(digest)) => ("certificate", Some(hex(&digest))),
@@ -189,8 +200,18 @@ async fn event_of(log: &ReplicatedLog, by: &str, (what, target): Change) -> Resu
         _ => ("none", None),
     };
     let address = origin.map(|origin| SocketAddr::from(origin.address).to_string());
-    let (what, by, credential) = (what.to_owned(), by.to_owned(), credential.to_owned());
-    Ok(AuditEvent { time_ms: now_ms(), index: 0, what, target, by, credential, fingerprint, address, removed })
+
+    Ok(AuditEvent {
+        time_ms: now_ms(),
+        index: 0,
+        what: what.to_owned(),
+        target,
+        by: by.to_owned(),
+        credential: credential.to_owned(),
+        fingerprint,
+        address,
+        removed,
+    })
 }
 
 async fn keep_recording(log: Weak<ReplicatedLog>, event: AuditEvent, _pending: PendingEvent) {
@@ -209,7 +230,8 @@ async fn record(log: &ReplicatedLog, event: &AuditEvent) -> Result<(), Failure> 
     if log.members.borrow().feature_level < AUDIT_LEVEL {
         return Ok(());
     }
-    let (caller, envelope) = (&Caller::new(NODE, Role::Admin), &seal(&RecordEvent(event.clone()))?);
+    let caller = &Caller::new(NODE, Role::Admin);
+    let envelope = &seal(&RecordEvent(event.clone()))?;
     let attempt = |leader| async move {
         match leader {
             Leader::Here => Ok(submit(log, caller, AuditCommand::Event(event.clone())).await.map(drop)?),
@@ -227,7 +249,8 @@ pub(crate) async fn record_retention(
     seen: u64,
     has_trimmed_streams: bool,
 ) -> bool {
-    let (first, hour_ago) = (log.view.borrow().first_offset, now_ms().saturating_sub(HOUR_MS));
+    let first = log.view.borrow().first_offset;
+    let hour_ago = now_ms().saturating_sub(HOUR_MS);
     if first <= seen && !has_trimmed_streams {
         return true;
     }
@@ -236,21 +259,24 @@ pub(crate) async fn record_retention(
     if !pending_events.is_empty() {
         return false;
     }
+
     let known = move |replica: &Replica| {
         let events = || replica.audit().after(0).rev();
-        let is_known = first <= seen || events().any(|it| it.removed.is_some_and(|it| it.covers(None, first - 1)));
-        (
-            is_known,
-            events().take_while(|it| it.time_ms > hour_ago).any(|it| it.by == AUTOMATIC && it.credential == "none"),
-        )
+        let is_known =
+            first <= seen || events().any(|event| event.removed.is_some_and(|removed| removed.covers(None, first - 1)));
+        let mut last_hour = events().take_while(|event| event.time_ms > hour_ago);
+        (is_known, last_hour.any(|event| event.by == AUTOMATIC && event.credential == "none"))
     };
-    let target = match look(log, known).await {
-        Ok((true, _)) if !has_trimmed_streams => return true,
-        Ok((_, true)) | Err(_) => return false,
-        Ok((true, false)) => Target::Other("streams, by their retention".to_owned()),
-        Ok((false, false)) => Target::Log(first),
-    };
-    let Ok(event) = event_of(log, AUTOMATIC, ("trim", target)).await else { return false };
+    let Ok((is_known, has_recent_event)) = look(log, known).await else { return false };
+    if is_known && !has_trimmed_streams {
+        return true;
+    }
+    if has_recent_event {
+        return false;
+    }
+
+    let target = if is_known { Target::Other("streams, by their retention".to_owned()) } else { Target::Log(first) };
+    let Ok(event) = event_of(log, AUTOMATIC, Change::new("trim", target)).await else { return false };
     record(log, &event).await.is_ok()
 }
 
@@ -265,17 +291,20 @@ async fn record_authorities(weak_log: Weak<ReplicatedLog>, mut credentials: watc
     let fingerprints = |credentials: &Credentials| {
         credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")
     };
+
     let mut known = fingerprints(&credentials.borrow_and_update());
     while credentials.changed().await.is_ok() {
         let trusted = fingerprints(&credentials.borrow_and_update());
         if trusted == known {
             continue;
         }
+
         let Some(log) = weak_log.upgrade() else { return };
         let target = Target::Other(format!("{} trusts {trusted} instead of {known}", log.local.config.name));
-        let Ok(event) = event_of(&log, NODE, ("authority", target)).await else { return };
+        let Ok(event) = event_of(&log, NODE, Change::new("authority", target)).await else { return };
         drop(log);
         known = trusted;
+
         for _ in 0..RETRIES {
             let Some(log) = weak_log.upgrade() else { return };
             if record(&log, &event).await.is_ok() {

@@ -46,6 +46,7 @@ pub(super) async fn open(
         let message = format!("this node is already sending {BACKUPS_MAX} backups; ask another one");
         return Err(Failure::refused(ErrorCode::Unavailable, message));
     };
+
     let (first, last) = match request {
         BackupRequest::Begin => {
             read_index(&context.log).await?;
@@ -57,22 +58,26 @@ pub(super) async fn open(
             (Some(first), last)
         }
     };
+
     context.archive.note_backup();
     let state =
         |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
     let (view, archived, first_staged) = look(&context.log, state).await?;
     check(&view)?;
+
     let for_thread = Arc::clone(context);
     let begun = task::spawn_blocking(move || match first {
-        Some(first) => Ok((first, last, Vec::new())),
+        Some(first) => Ok(Extent { first, last, checkpoint: Vec::new() }),
         None => begin(&for_thread, &view, archived, first_staged),
     });
     let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
-    let (first, last, checkpoint) = begun.await.map_err(stopping)??;
+    let Extent { first, last, checkpoint } = begun.await.map_err(stopping)??;
+
     let (sender, frames) = mpsc::channel(BATCHES);
     let for_thread = Arc::clone(context);
     // The thread ends after the last frame, or when the client drops the receiver.
-    task::spawn_blocking(move || give(&for_thread, first, last, &sender, permit));
+    task::spawn_blocking(move || send_frames(&for_thread, first, last, &sender, permit));
+
     let head = BackupHead {
         cluster: context.local.identity.cluster,
         first,
@@ -95,20 +100,24 @@ fn check(view: &View) -> Result<(), Failure> {
     Err(Failure::refused(ErrorCode::Unavailable, format!("this node's log {what}; ask another one")))
 }
 
-/// Returns the backup's first and last entry index, and the encoded checkpoint with the state
-/// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
-/// the offset up to which the log is archived. `first_staged` is the oldest log entry that a Kafka
-/// transaction still needs.
-fn begin(
-    context: &NodeContext,
-    view: &View,
-    archived: u64,
-    first_staged: Option<u64>,
-) -> Result<(u64, u64, Vec<u8>), Failure> {
-    let (base, last) = (context.storage.reader.first_index() - 1, view.readable_index);
+/// The log entries that a backup sends.
+struct Extent {
+    first: u64,
+    last: u64,
+    /// The encoded state before the entry `first`. Empty if the log begins with entry 1, or if the
+    /// backup is resumed.
+    checkpoint: Vec<u8>,
+}
+
+/// Chooses the entries of a new backup. `archived` is the offset up to which the log is archived.
+/// `first_staged` is the oldest log entry that a Kafka transaction still needs.
+fn begin(context: &NodeContext, view: &View, archived: u64, first_staged: Option<u64>) -> Result<Extent, Failure> {
+    let base = context.storage.reader.first_index() - 1;
+    let last = view.readable_index;
     if base == 0 {
-        return Ok((1, last, Vec::new()));
+        return Ok(Extent { first: 1, last, checkpoint: Vec::new() });
     }
+
     let disk = RealDisk::open(&context.local.config.data_dir);
     // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
     // the client retries.
@@ -117,13 +126,13 @@ fn begin(
         Failure::refused(ErrorCode::Unavailable, message)
     })?;
     if let Some(found) = found.filter(|found| first_staged.is_none_or(|first| found.base.index < first)) {
-        return Ok((found.base.index + 1, last, found.encode()));
+        return Ok(Extent { first: found.base.index + 1, last, checkpoint: found.encode() });
     }
     let message = "this node has no checkpoint for the start of its log; ask another one";
     Err(Failure::refused(ErrorCode::Unavailable, message))
 }
 
-fn give(
+fn send_frames(
     context: &NodeContext,
     first: u64,
     last: u64,
@@ -146,6 +155,7 @@ fn give(
 fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
     check(&context.log.view.borrow())?;
     context.archive.note_backup();
+
     let frames = context.storage.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
         if let ReadError::Damaged(damage) = &cause {
             context.storage.damage_reports.report(damage.first_index);
@@ -158,6 +168,7 @@ fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failu
             cause => unreadable(&cause),
         }
     })?;
+
     let (frames, broken) = intact(frames);
     let Some(index) = broken else { return Ok(frames) };
     context.storage.damage_reports.report(index);
@@ -177,8 +188,10 @@ impl Execute for ArchiveRange {
         context.archive.note_backup();
         let node = Arc::clone(context);
         let local = with_permit(&context.storage.disk_reads.old, move || read_archive(&node.local, self)).await?;
+
         let Some(objects) = context.bucket.objects.as_ref().filter(|_| local.is_none()) else { return Ok(local) };
-        let (node, url) = (Arc::clone(context), objects.bucket.url());
+        let node = Arc::clone(context);
+        let url = objects.bucket.url();
         let read = with_permit(&context.storage.disk_reads.old, move || read_object(&node, self));
         let silent = |_| Ok(Err(ObjectFault::Unavailable(format!("{url} does not answer"))));
         tokio::time::timeout(OBJECT_TIMEOUT, read).await.unwrap_or_else(silent)?.map_err(|fault| {
@@ -193,7 +206,8 @@ impl Execute for ArchiveRange {
 
 /// Reads a range of a file of which this node has only the index. The client verifies it.
 fn read_object(context: &NodeContext, wanted: ArchiveRange) -> Result<Option<Vec<u8>>, ObjectFault> {
-    let (ArchiveRange { from, to, .. }, id) = (wanted, FileId { serial: wanted.serial, crc: wanted.crc });
+    let ArchiveRange { from, to, .. } = wanted;
+    let id = FileId { serial: wanted.serial, crc: wanted.crc };
     let is_valid = from < to && to - from <= READ_BYTES_MAX && to <= u32::MAX.into();
     let has_index = || context.local.config.data_dir.join(id.index_name()).exists();
     let Some(objects) = context.bucket.objects.as_ref().filter(|_| is_valid && has_index()) else { return Ok(None) };

@@ -18,12 +18,15 @@ impl Execute for VerifyBucket {
         if context.local.config.bucket.is_none() || context.local.is_embedded {
             return Err(Failure::refused(ErrorCode::Usage, "this node has no [bucket] in its graven.toml").into());
         }
-        let (uploads, mut run) = (&context.bucket.uploads, 0);
+
+        let uploads = &context.bucket.uploads;
+        let mut run = 0;
         // A number that this node has not given out is from an earlier leader.
         uploads.wanted.send_modify(|wanted| {
             run = self.0.filter(|run| (1..=*wanted).contains(run)).unwrap_or(*wanted + 1);
             *wanted = run.max(*wanted);
         });
+
         let mut verdicts = uploads.verified.subscribe();
         let ended = async { verdicts.wait_for(|last| last.run >= run).await.ok().map(|last| last.verdict.clone()) };
         Ok((run, tokio::time::timeout(REPORT_AFTER, ended).await.ok().flatten()))

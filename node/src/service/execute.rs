@@ -28,16 +28,30 @@ pub(crate) trait Execute: Operation {
     ) -> impl Future<Output = Result<Self::Reply, Refused>> + Send;
 }
 
-/// The description of a change in the audit log: the kind of change, such as `trim`, and the object
-/// that was changed.
-pub(crate) type Change = (&'static str, Target);
+/// The description of a change in the audit log.
+pub(crate) struct Change {
+    /// The kind of change, such as `trim`.
+    pub(super) what: &'static str,
+    pub(super) target: Target,
+}
 
+impl Change {
+    pub(super) fn new(what: &'static str, target: Target) -> Change {
+        Change { what, target }
+    }
+}
+
+/// The object that was changed.
 #[derive(Debug)]
 pub(crate) enum Target {
     /// The change affects the log's records before this offset.
     Log(u64),
-    /// The change affects a stream. The fields are the stream's id, the offset up to which the
-    /// stream is trimmed, and text to append to the stream's name in the audit event.
-    Stream(u64, Option<u64>, String),
+    Stream {
+        id: u64,
+        /// The offset up to which the stream is trimmed.
+        before: Option<u64>,
+        /// Text that follows the stream's name in the audit event.
+        suffix: String,
+    },
     Other(String),
 }

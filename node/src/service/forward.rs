@@ -93,6 +93,7 @@ impl ForwardedCallers {
             reply.fail(&failure);
             return Box::pin(async {});
         }
+
         let queue = self.stream(node, leader, caller);
         Box::pin(async move {
             let _turn = queue.turn.lock().await;
@@ -128,16 +129,23 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
             return tracing::debug!(leader = leader.0, "cannot open a stream for appends to the leader: {cause}");
         }
     };
+
     let sent = Sent::default();
     let mut leadership = node.log.leader.clone();
     let read = async {
         loop {
             let answered = answers.next().await;
-            if answered.is_empty() || !answered.into_iter().all(|(number, result)| sent.answer(number, result)) {
+            if answered.is_empty() {
                 return;
+            }
+            for (number, result) in answered {
+                if !sent.answer(number, result) {
+                    return;
+                }
             }
         }
     };
+
     tokio::select! {
         () = read => {}
         () = write(&mut groups, &mut queue, &sent) => {}
@@ -161,6 +169,7 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
             }
             Err(_) => continue,
         }
+
         let batch: Vec<Group> = next.drain(..).flat_map(|forwarded| sent.add(forwarded)).collect();
         if groups.send(&batch).await.is_err() {
             return;
@@ -252,6 +261,7 @@ impl Sent {
             in_flight.fail_all(&result.err().unwrap_or_else(lost));
             return false;
         };
+
         waiter.results[(number - first) as usize] = Some(result);
         waiter.unanswered -= 1;
         if waiter.unanswered == 0

@@ -13,7 +13,7 @@ use graven_replica::groups::table::{GroupChange, GroupCommand};
 use graven_replica::topics::producers::ProducerWindow;
 
 use super::audit::audited;
-use super::execute::Target;
+use super::execute::{Change, Target};
 use super::{Admitted, work};
 use crate::ask::{look, look_linearizable, submit};
 use crate::handle::NodeHandle;
@@ -84,11 +84,10 @@ fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String
     let cursors = replica.stream_cursors();
     let cursor = cursors.get(&(stream, group.to_owned()))?.offset();
     let committed = cursors.groups().get(group).and_then(|group| group.offsets.get(&stream));
-    Some(
-        committed
-            .filter(|it| it.cursor == cursor)
-            .map_or((cursor as i64, String::new()), |it| (it.offset, it.text.clone())),
-    )
+    match committed {
+        Some(committed) if committed.cursor == cursor => Some((committed.offset, committed.text.clone())),
+        _ => Some((cursor as i64, String::new())),
+    }
 }
 
 impl Admitted {
@@ -103,17 +102,14 @@ impl Admitted {
         Box::pin(async move {
             let _turn = self.node.context.clients.forwarded.turn(&self.caller).await?;
             let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
-            let (node, by, command) =
-                (Arc::clone(&self.node.context), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
+            let node = Arc::clone(&self.node.context);
+            let by = self.caller.clone();
+            let command = GroupCommand::new(group.to_owned(), change);
             let work = Box::pin(async move { submit(&node.log, &by, command).await });
+
             if is_drop {
-                audited(
-                    &self.node.context,
-                    &self.caller,
-                    ("drop", Target::Other(format!("cursors of group {group}"))),
-                    work,
-                )
-                .await?;
+                let target = Target::Other(format!("cursors of group {group}"));
+                audited(&self.node.context, &self.caller, Change::new("drop", target), work).await?;
             } else {
                 work.await?;
             }

@@ -135,10 +135,12 @@ async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<Ke
     let mut revision = context.keys.revision.clone();
     let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
     check_up_to_date(&context.log).await?;
+
     let next = |after| Some(KeyRange::Changes { prefix: prefix.clone(), after });
     if !has_changes {
         return Ok(KeyPage { items: Vec::new(), revision: after, next: next(after) });
     }
+
     let look = async { look(&context.log, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
     let all = context.keys.last_changes.get(after, IDLE, async { look.await.map(Arc::new) }).await?;
     let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();

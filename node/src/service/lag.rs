@@ -100,7 +100,8 @@ impl Checked {
     fn update(&mut self, lag: Lag) -> bool {
         let was_well = self.lag == Lag::None;
         self.outage += u64::from(was_well && lag != Lag::None);
-        (self.lag, self.at) = (lag, Instant::now());
+        self.lag = lag;
+        self.at = Instant::now();
         !was_well || lag != Lag::None
     }
 }
@@ -109,10 +110,13 @@ async fn lag(log: &Arc<ReplicatedLog>) -> Lag {
     if check_up_to_date(log).await.is_ok() {
         return Lag::None;
     }
+
     let members = log.members.borrow().clone();
     let others = members.present().map(|member| member.id).filter(|id| *id != log.local.identity.node);
     let mut asked: JoinSet<Option<u64>> = others.map(|id| next_offset_of(Arc::clone(log), NodeId(id))).collect();
-    let (is_alone, mut has_answer) = (asked.is_empty(), false);
+
+    let is_alone = asked.is_empty();
+    let mut has_answer = false;
     while let Some(answer) = asked.join_next().await {
         let Ok(Some(next_offset)) = answer else { continue };
         has_answer = true;

@@ -81,6 +81,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
         }
         answered => Ok(answered),
     };
+
     match until_led(leader, LEADER_WAIT, classified).await.and_then(|answered| answered) {
         Err(failure) if is_unsure.into_inner() && !was_checked(&failure) => {
             Err(Failure { outcome: Outcome::Unknown, ..failure })

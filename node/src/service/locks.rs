@@ -35,7 +35,8 @@ pub(crate) async fn under_lock(log: &ReplicatedLog, fence: u64) -> Result<u64, F
 /// Requests a lock. If the lock is not granted within [`CLAIM_WAIT`], the request stays queued and
 /// the answer has no fencing token.
 pub(super) async fn claim(log: &ReplicatedLog, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
-    let (lease, number) = (claim.lease, claim.number);
+    let lease = claim.lease;
+    let number = claim.number;
     if let Ok(claimed) = timeout(CLAIM_WAIT, submit(log, caller, LockCommand::Claim(claim))).await {
         return claimed;
     }
@@ -61,7 +62,8 @@ pub(super) async fn list(
     let page = move |replica: &Replica| {
         has_locks(replica)?;
         let size = |holder: &LockHolder| holder.name.len() + holder.owner.len() + holder.value.len() + NUMBERS_BYTES;
-        let is_readable = |it: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&it.name, Access::Read));
+        let is_readable =
+            |holder: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&holder.name, Access::Read));
         let (holders, more) = page_of(replica.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
         Ok(Response::Locks { holders, more })
     };
@@ -83,10 +85,12 @@ pub(super) async fn holder(
     // commits to this node without delay.
     let _reader = context.log.view.clone();
     let mut changes = context.lock_changes.clone();
+
     // The read is linearizable, because a lagging node could otherwise return a previous holder of
     // the lock.
     let mut found = look_linearizable(&context.log, find.clone()).await??;
     let Some(known) = known else { return Ok(found) };
+
     let until = Instant::now() + HOLDER_WAIT;
     while found.as_ref().map_or(0, |holder| holder.fence) == known
         && matches!(timeout_at(until, changes.changed()).await, Ok(Ok(())))

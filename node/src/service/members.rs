@@ -23,6 +23,7 @@ pub(super) async fn transfer(log: &ReplicatedLog, node: &str) -> Result<Answer, 
         let message = format!("no node is named {node}; `graven status` lists them");
         return Err(Failure::refused(ErrorCode::Usage, message).into());
     };
+
     // Pause between two transfer attempts so that appends can proceed. The leader refuses appends
     // during a leadership transfer.
     let pause = 2 * Duration::from_millis(log.local.config.raft.election_ms);
@@ -55,6 +56,7 @@ pub(super) fn list(log: &ReplicatedLog) -> Result<Response, Refused> {
     if log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
+
     let members = log.members.borrow();
     let entry = |member: &Member| MemberEntry {
         name: member.name.clone(),

@@ -104,6 +104,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     // replica.
     config.client_bytes = context.local.config.limits.queue_bytes / 4 * 3;
     config.total_bytes = (2 * context.local.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
+
     let bulk = Arc::new(NodeBulk::new(context));
     let service = NodeService {
         context: Arc::clone(context),
@@ -115,6 +116,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     };
     let server = Server::start_with_bulk(config, context.local.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.clients.forwarded);
+
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.local.config.limits.port_threads == 1;
     if let Some(executor) = context.clients.tcp_executor.get().filter(|_| is_small) {
@@ -154,6 +156,7 @@ impl Service for NodeService {
             // outcome to the clients.
             Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
         };
+
         let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
         let Some(mut charge) = self.context.clients.budget.try_charge(bytes) else { return };
         let pending = |(group, reply): (Group, AppendReply)| {
@@ -195,10 +198,10 @@ impl Service for NodeService {
     async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
         let resumes = request.resume;
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
-            let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
+            let Opened { from, feed } = streams::feed::open(&self.context, &caller, id, start, &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
         } else if let Start::Set { set, start } = request.start.clone() {
-            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, (set, start), &request).await?;
+            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, set, start, &request).await?;
             (from, ClientFeed::Set(Box::new(feed)))
         } else {
             caller.check_unrestricted("read the whole log")?;

@@ -76,9 +76,13 @@ struct Entry {
 }
 
 type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
-/// A decoded operation: its description for the audit log, and a future that yields its encoded
-/// reply.
-type Prepared = (Option<Change>, BoxFuture<'static, Result<Bytes, Refused>>);
+
+/// A decoded operation.
+struct Prepared {
+    change: Option<Change>,
+    /// Executes the operation, and yields its encoded reply.
+    work: BoxFuture<'static, Result<Bytes, Refused>>,
+}
 
 /// Builds the registry entry for the operation `O`. This generic function is compiled once per
 /// operation, so keep shared code out of it.
@@ -91,7 +95,7 @@ const fn entry<O: Execute>() -> Entry {
             let request = operation::decode::<O>(body)?;
             let change = request.change();
             let work = async move { Ok(operation::encode_reply::<O>(&request.execute(&context, &caller).await?)?) };
-            Ok((change, Box::pin(work)))
+            Ok(Prepared { change, work: Box::pin(work) })
         },
     }
 }
@@ -105,9 +109,11 @@ pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelo
     if !entry.checks_scope {
         caller.check_unrestricted(&format!("run the operation {name}"))?;
     }
-    match (entry.prepare)(Arc::clone(context), caller.clone(), body)? {
-        (Some(change), work) => audited(context, caller, change, work).await,
-        (None, work) => work.await,
+
+    let Prepared { change, work } = (entry.prepare)(Arc::clone(context), caller.clone(), body)?;
+    match change {
+        Some(change) => audited(context, caller, change, work).await,
+        None => work.await,
     }
 }
 

@@ -46,7 +46,8 @@ fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Fr
 fn describe(
     reader: &RecordReader,
     stream: Option<&Stream>,
-    (offset, count): (u64, u64),
+    offset: u64,
+    count: u64,
 ) -> Result<Option<Statement>, RecordReadError> {
     let near = match stream {
         None => Some(offset),
@@ -55,9 +56,11 @@ fn describe(
         }
     };
     let Some(frame) = near.map(|offset| reader.frame_at(offset)).transpose()?.flatten() else { return Ok(None) };
+
     let in_stream = |stream: &Stream| {
         appends(&frame).find_map(|(first, group, of)| {
-            let skipped = offset.checked_sub(of.filter(|(id, _)| *id == stream.info.id)?.1.number)?;
+            let (_, head) = of.filter(|(id, _)| *id == stream.info.id)?;
+            let skipped = offset.checked_sub(head.number)?;
             (skipped < group.header().count.into()).then_some(first + skipped)
         })
     };
@@ -75,23 +78,28 @@ impl Execute for IssueReceipt {
             let message = format!("a receipt covers at most {RECEIPT_RECORDS_MAX} records");
             return Err(Failure::refused(ErrorCode::TooLarge, message).into());
         }
+
         store_authorities(&context.log, caller).await?;
         let end = read_index(&context.log).await?;
         let stream = if let Some(name) = &stream { Some(named(&context.log, name).await?) } else { None };
         if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
             return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
         }
+
         let reader = context.storage.records.clone();
         let found =
-            with_permit(&context.storage.disk_reads.old, move || describe(&reader, stream.as_deref(), (offset, count)))
+            with_permit(&context.storage.disk_reads.old, move || describe(&reader, stream.as_deref(), offset, count))
                 .await?;
         let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
         let mut receipt = found.map_err(|error| unread(&context.storage, &error))?.ok_or_else(gone)?.receipt;
-        let (index, credentials) = (receipt.index, context.local.tls.current());
+
+        let index = receipt.index;
+        let credentials = context.local.tls.current();
         let not_leader = Rejection::NotLeader { leader: None };
         receipt.synced = look(&context.log, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
-        (receipt.cluster_id, receipt.signer) =
-            (format!("{:032x}", context.local.identity.cluster), context.local.config.name.clone());
+        receipt.cluster_id = format!("{:032x}", context.local.identity.cluster);
+        receipt.signer = context.local.config.name.clone();
+
         let signature = credentials.sign(receipt.signed_text().as_bytes());
         receipt.signature = hex(&signature.map_err(|cause| Failure::refused(ErrorCode::Config, cause.to_string()))?);
         receipt.certificate = hex(credentials.certificate());
@@ -134,13 +142,18 @@ impl Execute for FindEvidence {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Evidence, Refused> {
         let FindEvidence(receipt) = self;
         check_rights(caller, receipt.stream.as_deref())?;
+
         // Best effort: a node that cannot catch up answers from its local state.
         let _ = look_linearizable(&context.log, |_| ()).await;
         let name = receipt.stream.clone().unwrap_or_default();
-        let state =
-            move |it: &Replica| (it.readable_mark(), it.streams().named(&name).is_some_and(|it| it.may_have_gaps()));
+        let state = move |replica: &Replica| {
+            (replica.readable_mark(), replica.streams().named(&name).is_some_and(|stream| stream.may_have_gaps()))
+        };
         let (last, may_have_gaps) = look(&context.log, state).await?;
-        let (reader, index, count) = (context.storage.records.clone(), receipt.index, receipt.records.len() as u64);
+
+        let reader = context.storage.records.clone();
+        let index = receipt.index;
+        let count = receipt.records.len() as u64;
         let log_offset = receipt.log_offset;
         let read = move || -> Result<_, RecordReadError> {
             let frame = if !(1..=last.index).contains(&index) {
@@ -162,15 +175,20 @@ impl Execute for FindEvidence {
             // receipt names.
             statement.take_if(|statement| statement.receipt.stream != receipt.stream);
         }
+
         let own: Vec<Vec<u8>> = context.local.tls.current().authorities().map(<[u8]>::to_vec).collect();
         let is_admin = caller.role == Role::Admin && caller.scope.is_none();
         let compare = move |replica: &Replica| {
-            let (streams, audit, first_offset) = (replica.streams(), replica.audit(), replica.view().first_offset);
-            let (last, archived) = ((last.index, last.term, last.timestamp_ms), replica.archive().front);
+            let streams = replica.streams();
+            let audit = replica.audit();
+            let first_offset = replica.view().first_offset;
+            let last = (last.index, last.term, last.timestamp_ms);
+            let archived = replica.archive().front;
             let copy = LogCopy { last, first_offset, archived, streams, audit };
             let mut finding = copy.compare(&receipt, entry.as_ref());
-            if let (Finding::Removed(Some(event)), false) = (&mut finding, is_admin) {
-                (event.fingerprint, event.address) = (None, None);
+            if !is_admin && let Finding::Removed(Some(event)) = &mut finding {
+                event.fingerprint = None;
+                event.address = None;
             }
             Evidence { finding, authorities: audit.authorities().cloned().chain(own).collect() }
         };

@@ -42,6 +42,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::Stopped => Response::Stopped(context.log.peer_status.read().stopped.into_iter().collect()),
         Request::Damage => Response::Damage(context.storage.log_health.borrow().range.clone()),
         Request::Bounds { linearizable } => status::bounds(context, linearizable).await?,
+
         Request::Members => members::list(&context.log)?,
         Request::Tokens => tokens::list(&context.log).await?,
         Request::Cursor { name } => cursors::get(&context.log, name).await?,
@@ -52,6 +53,7 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
         Request::StreamInfo { name } => Response::StreamInfo(streams::info(&context.log, name).await?),
         Request::Streams { prefix, after } => streams::list(&context.log, caller, prefix, after).await?,
+
         Request::CreateStream { name, attributes, is_closed, source } => {
             // This request is the older form of the `CreateStream` operation, which checks the
             // caller's rights itself.
@@ -61,7 +63,8 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         }
         request => {
             let audited = audit::change_of(&request);
-            let (node, by) = (Arc::clone(context), caller.clone());
+            let node = Arc::clone(context);
+            let by = caller.clone();
             let work = Box::pin(async move { change(&node.log, &by, request).await });
             response(match audited {
                 Some(audited) => audit::audited(context, caller, audited, work).await?,
@@ -86,15 +89,18 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
         Request::FinishUpgrade => ask(log, |replica, now, id| replica.finish_upgrade(now, id))
             .await
             .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
+
         Request::Trim { before } => ask(log, move |replica, now, id| replica.trim(now, id, before)).await,
         Request::Fence => ask(log, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(log, move |replica, now, id| replica.set_fence(now, id, fence)).await,
         Request::AddToken(token, digest) => tokens::add(log, token, digest, None).await,
         Request::RevokeToken { name } => ask(log, |replica, now, id| replica.revoke_token(now, id, name)).await,
         Request::DropSnapshot { name } => ask(log, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await,
+
         Request::AdvanceCursor { name, offset } => submit(log, caller, Move::Advance(name, offset)).await,
         Request::SetCursor { name, offset } => submit(log, caller, Move::Set(name, offset)).await,
         Request::DropCursor { name } => submit(log, caller, Move::Drop(name)).await,
+
         Request::OpenLease { ttl_ms } => submit(log, caller, LockCommand::Open { owner, ttl_ms }).await,
         Request::RenewLeases { leases } => {
             ask(log, move |replica, now, id| replica.renew_leases(now, id, &owner, leases)).await
@@ -102,6 +108,7 @@ async fn change(log: &ReplicatedLog, caller: &Caller, request: Request) -> Resul
         Request::EndLease { lease } => submit(log, caller, LockCommand::End { lease }).await,
         Request::ClaimLock(claim) => locks::claim(log, caller, claim).await,
         Request::ReleaseLock { lease, number } => submit(log, caller, LockCommand::Release { lease, number }).await,
+
         Request::CloseStream { id, producer } => submit(log, caller, StreamCommand::Close { id, producer }).await,
         Request::DropStream { id } => submit(log, caller, StreamCommand::Drop(id)).await,
         Request::TouchStream { id } => submit(log, caller, StreamCommand::Touch(id)).await,

@@ -98,7 +98,8 @@ pub(super) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a s
 /// streams for which `scope` does not grant `access`.
 pub(super) fn streams_of<'a>(
     replica: &'a Replica,
-    (scope, access): (Option<&'a Scope>, Access),
+    scope: Option<&'a Scope>,
+    access: Access,
     prefix: &'a str,
     after: &'a str,
 ) -> impl Iterator<Item = &'a Arc<Stream>> {
@@ -111,7 +112,11 @@ pub(super) fn streams_of<'a>(
 #[derive(Debug, Default)]
 pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
-type Checked = (Instant, Result<(), Failure>);
+#[derive(Debug)]
+struct Checked {
+    at: Instant,
+    result: Result<(), Failure>,
+}
 
 /// How long the result of a caller's disk quota check is cached.
 const CHECK_AGAIN: Duration = Duration::from_secs(1);
@@ -119,20 +124,20 @@ const CHECK_AGAIN: Duration = Duration::from_secs(1);
 impl DiskShares {
     /// Fails if the disk is nearly full and the caller has exceeded its quota.
     pub(super) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-        let is_fresh = |(at, _): &(Instant, _)| at.elapsed() < CHECK_AGAIN;
+        let is_fresh = |known: &Checked| known.at.elapsed() < CHECK_AGAIN;
         let results = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = results().get_mut(&caller.name) {
             if is_fresh(known) {
-                return known.1.clone();
+                return known.result.clone();
             }
             // Concurrent requests keep the old result, so that they do not all read samples.
-            known.0 = Instant::now();
+            known.at = Instant::now();
         }
 
         let result = check_disk(context, caller).await;
         let mut results = results();
         results.retain(|_, known| is_fresh(known));
-        results.insert(Arc::clone(&caller.name), (Instant::now(), result.clone()));
+        results.insert(Arc::clone(&caller.name), Checked { at: Instant::now(), result: result.clone() });
         result
     }
 }
@@ -160,16 +165,18 @@ pub(super) async fn check_dead_letters(
     source: &Arc<Stream>,
 ) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(storage, archive) else { return Ok(()) };
-    let (name, source) = (format!("the creator of stream {}", source.info.name), Arc::clone(source));
+    let name = format!("the creator of stream {}", source.info.name);
+    let source = Arc::clone(source);
     disk.check(&name, used, size(look(log, move |replica| dead_letters_beside(replica.streams(), &source)).await?))
 }
 
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(&context.storage, &context.archive) else { return Ok(()) };
-    let (scope, record_bytes_max) = (caller.scope.clone(), context.local.config.limits.max_record_bytes as u64);
+    let scope = caller.scope.clone();
+    let record_bytes_max = context.local.config.limits.max_record_bytes as u64;
     let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |replica: &Replica| {
-        let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
+        let streams = streams_of(replica, scope.as_deref(), Access::Write, "", "");
         // The staged batches of Kafka transactions count twice, because a commit copies them into
         // their streams.
         let staged = 2 * replica.transactional_ids().staged_by(&by);

@@ -36,7 +36,8 @@ pub(crate) fn start(context: &NodeContext) {
 /// Background task that tracks the scheduled records on this node. While this node is the leader,
 /// the task appends due records to their streams. It ends when the node shuts down.
 async fn keep_moving(log: Weak<ReplicatedLog>, storage: Weak<Storage>) {
-    let (mut rounds, mut pause) = (Rounds::default(), PAUSE);
+    let mut rounds = Rounds::default();
+    let mut pause = PAUSE;
     loop {
         if !pause.is_zero() {
             sleep(pause).await;
@@ -68,15 +69,19 @@ impl Rounds {
             *self = Rounds::default();
             return Ok(IDLE_PAUSE);
         }
+
         // Wait until the log entries up to `survey.index` are readable on this node. They are
         // already committed, so only the local sync may be missing.
         if log.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
             return Ok(PAUSE);
         }
-        let (mut mover, reader) = (std::mem::take(&mut self.mover), storage.records.clone());
+
+        let mut mover = std::mem::take(&mut self.mover);
+        let reader = storage.records.clone();
         let plan = move || (Waiter::Hurried.run(|| mover.plan(&reader, &survey)), mover);
         let (Plan { moves, has_more, error }, mover) = with_permit(&storage.disk_reads.recent, plan).await?;
         self.mover = mover;
+
         let leads = log.view.borrow().role == Role::Leader;
         let warning = match error {
             Some(RecordReadError::Bucket(ObjectFault::Pending)) => self.warning.clone(),
@@ -86,6 +91,7 @@ impl Rounds {
             warn!("cannot read scheduled records: {warning}");
         }
         self.warning = warning;
+
         let submit = |step| ask(log, move |replica, now, request| replica.move_scheduled(now, request, step));
         for answer in join_all(Vec::from_iter(moves.into_iter().map(submit))).await {
             answer?;

@@ -75,22 +75,24 @@ pub(super) async fn put(
     request: PutRequest,
 ) -> Result<Box<dyn SnapshotSink>, Refused> {
     let PutRequest { name, offset, bytes } = request;
-    let Some(of) = Name::new(&name).ok().filter(|_| is_name(&name)) else {
-        return Err(no_name().into());
+    let Some(checked_name) = Name::new(&name).ok().filter(|_| is_name(&name)) else {
+        return Err(invalid_name().into());
     };
     if context.log.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
+
     // Catches up with all acknowledged appends first, so that a valid snapshot offset is not
     // rejected as beyond the log's end.
     read_index(&context.log).await?;
     let offered = name.clone();
     look(&context.log, move |replica| replica.may_offer(&offered, offset)).await??;
     let slot = uploads.take(&name)?;
+
     let header = Header {
         cluster: context.local.identity.cluster,
         id: rand::random_range(1..=u64::MAX),
-        name: of,
+        name: checked_name,
         offset,
         timestamp_ms: timestamp_before(&context.storage, offset).await,
     };
@@ -104,6 +106,7 @@ pub(super) async fn put(
         ))),
         ..Options::default()
     };
+
     let disk = RealDisk::open(&context.local.config.data_dir);
     let made = task::spawn_blocking(move || BodyWriter::create(&disk, header, options)).await;
     let writer = match made {
@@ -114,7 +117,7 @@ pub(super) async fn put(
     Ok(Box::new(Upload { context: Arc::clone(context), slot, writer: Some(writer) }))
 }
 
-fn no_name() -> Failure {
+fn invalid_name() -> Failure {
     let message =
         "a snapshot's name has 1 to 64 letters, digits, `.`, `_` and `-`, and does not begin with a dot or a dash";
     Failure::refused(ErrorCode::Usage, message)
@@ -205,6 +208,7 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
         Ok(Err(error)) => return Err(not_written(&context.local, &error).into()),
         Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
     };
+
     let Header { id, offset, timestamp_ms, .. } = header;
     let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
     let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
@@ -224,6 +228,7 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
             return Err(Failure::unknown(ErrorCode::Timeout, message).into());
         }
     };
+
     info!(name, offset, bytes, "stored a snapshot");
     let names = context.snapshots.names.borrow().clone();
     let current = names.get(&name).and_then(|named| named.current).filter(|current| current.id == id);
@@ -273,7 +278,7 @@ pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Res
         return own_state(context, *id).await;
     }
     if !is_name(name) {
-        return Err(no_name());
+        return Err(invalid_name());
     }
     let names = names(context).await;
     let Some(snapshot) = names.get(name).and_then(|named| named.current) else {
@@ -285,7 +290,9 @@ pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Res
     if let Some(id) = id.filter(|id| *id != snapshot.id) {
         return Err(replaced(name, id));
     }
-    let (info, context) = (info_of(name, &snapshot), Arc::clone(context));
+
+    let info = info_of(name, &snapshot);
+    let context = Arc::clone(context);
     blocking(move || open(&context, body::file_of(snapshot.id), info)).await
 }
 
@@ -299,6 +306,7 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
             let message = format!("node {node} cannot list its files, ask another node: {cause}");
             Failure::refused(ErrorCode::Unavailable, message)
         })?;
+
         let own = stored.into_iter().filter_map(|stored| stored.info.ok());
         let own = own.filter(|info| info.header.name.is_own() && id.is_none_or(|id| id == info.header.id));
         let Some(Info { header, bytes, digest }) = own.max_by_key(|info| info.header.offset) else {
@@ -317,6 +325,7 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
                 }
             });
         };
+
         let Header { id, offset, timestamp_ms: timestamp, .. } = header;
         let info = SnapshotInfo { name: String::new(), id, offset, bytes, digest, timestamp };
         open(&context, body::own_file_at(offset), info)

@@ -1,4 +1,4 @@
-//! Reports what takes the disk space, and limits what callers may take of it by other means than
+//! Reports the use of disk space, and limits the space that callers take by other means than
 //! appends.
 
 use std::sync::Arc;
@@ -96,5 +96,5 @@ pub(super) async fn free_after_snapshot(context: &NodeContext, caller: &Caller, 
 
 const MAX_LAG: &str = "max.compaction.lag.ms";
 const NAMED_TOPICS_MAX: usize = 8;
-/// Covers a snapshot's header and checksums, and what the log takes during a short upload.
+/// Covers a snapshot's header and checksums, and the log's growth during a short upload.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 64 << 10;

@@ -57,6 +57,7 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
     let health = context.storage.log_health.borrow().clone();
     let files = context.storage.reader.stats();
     let me = members.by_id(context.local.identity.node);
+
     NodeStatus {
         name: context.local.config.name.clone(),
         id: Some(context.local.identity.node),
@@ -102,7 +103,9 @@ pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
         Ok(Ok((place, ca_expires))) => (Some(place), ca_expires),
         _ => (None, None),
     };
-    let (seen, metrics) = (context.log.peer_status.read(), &context.telemetry.metrics);
+
+    let seen = context.log.peer_status.read();
+    let metrics = &context.telemetry.metrics;
     Response::NodeHealth(Box::new(NodeHealth {
         clock_ms: wall_ms(),
         feature_level: context.log.members.borrow().feature_level,
@@ -173,6 +176,7 @@ pub fn process_usage() -> (u64, u64) {
         .find_map(|line| line.strip_prefix("RssAnon:"))
         .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
         .unwrap_or(0);
+
     let usage = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_us =
         u64::try_from(usage.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(usage.tv_nsec).unwrap_or(0) / 1000;

@@ -262,12 +262,13 @@ pub const FIELDS: &[StatusField] = &[
         read: |context| {
             // The summary may predate the last append. Report 0 only if that append is uploaded,
             // because callers poll for 0.
-            let (summary, commit) = (context.bucket.uploads.summary()?, context.log.view.borrow().commit_index);
+            let summary = context.bucket.uploads.summary()?;
+            let commit = context.log.view.borrow().commit_index;
             let is_current = context
                 .bucket
                 .uploads
                 .extent()
-                .is_some_and(|it| it.recovery_point_ms.is_some() && it.uploaded >= commit);
+                .is_some_and(|extent| extent.recovery_point_ms.is_some() && extent.uploaded >= commit);
             Some(NodeValue::Number(summary.waiting_bytes.max(u64::from(!is_current))))
         },
     },

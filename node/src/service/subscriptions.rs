@@ -33,14 +33,13 @@ const ENOUGH_IN_MEMORY: usize = 8 << 20;
 pub struct NodeFeed {
     log: Log,
     view: watch::Receiver<View>,
-    feed: ReadCursor,
+    cursor: ReadCursor,
     until: Option<u64>,
     /// Whether to return records below the log's first offset too, as long as their segment files
     /// still exist.
-    trimmed_too: bool,
-    /// Set when a damaged entry was found: the index of the last intact entry, and the error that
-    /// ends the subscription.
-    broken: Option<(u64, Failure)>,
+    includes_trimmed: bool,
+    /// Set when a damaged entry was found.
+    broken: Option<Broken>,
     /// A read of an older log segment that is running on the blocking pool. It may be a read-ahead.
     old: Option<OldRead>,
     /// Consecutive bytes found in the page cache. Read-ahead is off while this count is at its
@@ -62,7 +61,15 @@ struct Found {
     /// Index of the damaged entry after `frames`, if any.
     broken: Option<u64>,
     /// The subscription's read position, advanced past `frames`.
-    feed: ReadCursor,
+    cursor: ReadCursor,
+}
+
+#[derive(Debug)]
+struct Broken {
+    /// The index of the entry before the damaged one.
+    last_intact: u64,
+    /// The error that ends the subscription.
+    failure: Failure,
 }
 
 #[derive(Debug)]
@@ -75,16 +82,22 @@ struct OldRead {
     reading: Reading<Result<Found, RecordReadError>>,
 }
 
-/// Reads the next frames of `feed` and verifies them, which also brings all their bytes into memory
-/// for sending.
-fn read(reader: &RecordReader, mut feed: ReadCursor, view: &View, max_bytes: usize) -> Result<Found, RecordReadError> {
-    let (frames, broken) = intact(feed.read(reader, view, max_bytes)?);
-    Ok(Found { frames, broken, feed })
+/// Reads the next frames at `cursor` and verifies them, which also brings all their bytes into
+/// memory for sending.
+fn read(
+    reader: &RecordReader,
+    mut cursor: ReadCursor,
+    view: &View,
+    max_bytes: usize,
+) -> Result<Found, RecordReadError> {
+    let (frames, broken) = intact(cursor.read(reader, view, max_bytes)?);
+    Ok(Found { frames, broken, cursor })
 }
 
 pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) -> Result<Opened<NodeFeed>, Failure> {
     let from =
         start_offset(&context.log, &context.storage, &request.start, request.skip_trimmed || request.resume).await?;
+
     // An offset beyond this node's log end is not yet an error, because this node may be lagging.
     let next_offset = context.log.view.borrow().next_offset;
     if from > next_offset && !request.resume {
@@ -93,6 +106,7 @@ pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) 
         let next_offset = read_index(&context.log).await?.max(next_offset);
         check_within_log(from, next_offset)?;
     }
+
     let feed = NodeFeed::new(&context.log, &context.storage, from, request.until);
     Ok(Opened { from, feed })
 }
@@ -109,6 +123,7 @@ pub(crate) async fn start_offset(
         Start::End | Start::Last(_) => read_index(log).await?,
         _ => 0,
     };
+
     let view = storage.space.unexpired(*log.view.borrow());
     let from = match start {
         Start::Beginning => view.first_offset,
@@ -116,7 +131,8 @@ pub(crate) async fn start_offset(
         Start::Last(count) => end.saturating_sub(*count).max(view.first_offset),
         Start::Offset(offset) => *offset,
         Start::Time(ms) => {
-            let (reader, ms) = (storage.records.clone(), *ms);
+            let reader = storage.records.clone();
+            let ms = *ms;
             let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, view.readable_index));
             let found = with_permit(&storage.disk_reads.old, find);
             let found = found.await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))?;
@@ -124,6 +140,7 @@ pub(crate) async fn start_offset(
         }
         _ => return Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
     };
+
     if from < view.first_offset && !below_first {
         let message = format!("offset {from} was trimmed; the first record is at {}", view.first_offset);
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", view.first_offset));
@@ -170,9 +187,9 @@ impl NodeFeed {
         NodeFeed {
             log,
             view,
-            feed: ReadCursor::new(from),
+            cursor: ReadCursor::new(from),
             until,
-            trimmed_too: false,
+            includes_trimmed: false,
             broken: None,
             old: None,
             in_memory: ENOUGH_IN_MEMORY,
@@ -183,14 +200,14 @@ impl NodeFeed {
     /// feed includes trimmed records whose files still exist, because the machine's state depends
     /// on them.
     pub(crate) fn of_machine(log: &ReplicatedLog, storage: &Storage, from: u64) -> NodeFeed {
-        let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(log, storage, from, None) };
+        let mut feed = NodeFeed { includes_trimmed: true, ..NodeFeed::new(log, storage, from, None) };
         feed.log.reader = RecordReader::without_archive(storage.reader.clone());
         feed
     }
 
     /// The index of the last log entry all of whose records this feed has returned.
     pub(crate) fn passed(&self) -> u64 {
-        self.broken.as_ref().map_or(self.feed.passed(), |(before, _)| *before)
+        self.broken.as_ref().map_or(self.cursor.passed(), |broken| broken.last_intact)
     }
 
     /// Reads the next frames, stopping before the first damaged frame.
@@ -199,33 +216,35 @@ impl NodeFeed {
     /// Cancel-safe: the next call continues with the same read.
     async fn read(&mut self, view: &View, max_bytes: usize) -> Result<Vec<Frame>, Failure> {
         let found = match self.age() {
-            Age::Current => read(&self.log.reader, self.feed.clone(), view, max_bytes),
+            Age::Current => read(&self.log.reader, self.cursor.clone(), view, max_bytes),
             age => match self.read_in_memory(view, max_bytes) {
                 Some(found) => Ok(found),
-                None => self.read_elsewhere(age, view, max_bytes).await?,
+                None => self.read_in_background(age, view, max_bytes).await?,
             },
         };
+
         let damage_reports = &self.log.damage_reports;
-        let Found { frames, broken, feed } = found.map_err(|cause| match cause {
+        let Found { frames, broken, cursor } = found.map_err(|cause| match cause {
             RecordReadError::Log(cause @ ReadError::Trimmed { .. }) => {
                 Failure::refused(ErrorCode::Trimmed, cause.to_string())
             }
             cause => read_failure(damage_reports, &cause),
         })?;
-        self.feed = feed;
+        self.cursor = cursor;
+
         let Some(index) = broken else {
             self.read_ahead(&frames, view, max_bytes);
             return Ok(frames);
         };
         let failure = read_failure(damage_reports, &RecordReadError::Damaged { index });
-        self.broken = Some((index.saturating_sub(1), failure.clone()));
+        self.broken = Some(Broken { last_intact: index.saturating_sub(1), failure: failure.clone() });
         if frames.is_empty() { Err(failure) } else { Ok(frames) }
     }
 
     /// The age class of the log segment in which the next read starts.
     fn age(&self) -> Age {
         let reader = self.log.reader.log();
-        self.feed.entry().map_or_else(|| reader.age_at(self.feed.next_offset()), |index| reader.age(index))
+        self.cursor.entry().map_or_else(|| reader.age_at(self.cursor.next_offset()), |index| reader.age(index))
     }
 
     /// Reads the next frames without blocking. `None` unless they are intact and in the page cache.
@@ -233,27 +252,29 @@ impl NodeFeed {
         if self.old.is_some() {
             return None;
         }
-        let mut feed = self.feed.clone();
-        let (frames, broken) = intact(feed.read_in_memory(&self.log.reader, view, max_bytes));
-        (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, feed })
+        let mut cursor = self.cursor.clone();
+        let (frames, broken) = intact(cursor.read_in_memory(&self.log.reader, view, max_bytes));
+        (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, cursor })
     }
 
     /// Reads the next frames on the blocking pool, reusing a read-ahead if one is in progress. The
     /// outer error means that the node is stopping.
-    async fn read_elsewhere(
+    async fn read_in_background(
         &mut self,
         age: Age,
         view: &View,
         max_bytes: usize,
     ) -> Result<Result<Found, RecordReadError>, Failure> {
         loop {
-            let from = self.feed.next_offset();
+            let from = self.cursor.next_offset();
             let begun = self.old.take().filter(|old| old.from == from);
             let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, false, view, max_bytes)));
             // The read stays in `self.old` while it is awaited. If this future is dropped, the next
             // call resumes the same read.
-            let (found, ahead) = (old.reading.result().await, old.ahead);
+            let found = old.reading.result().await;
+            let ahead = old.ahead;
             self.old = None;
+
             let found = found?;
             if !ahead || found.as_ref().is_ok_and(|found| !found.frames.is_empty() && found.broken.is_none()) {
                 return Ok(found);
@@ -265,16 +286,17 @@ impl NodeFeed {
     /// subscriber. Read-ahead is used only in older log segments, and only if a recent read missed
     /// the page cache.
     fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
-        let next = self.feed.next_offset();
+        let next = self.cursor.next_offset();
         // Skip the read-ahead while the cursor is in the archive, where `entry()` is `None`. The
         // cursor does its own read-ahead there.
-        if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.feed.entry().is_some() {
-            let (age, reader) = (self.age(), self.log.reader.log());
-            let is_there = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
+        if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.cursor.entry().is_some() {
+            let age = self.age();
+            let reader = self.log.reader.log();
+            let is_cached = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
             if age != Age::Current {
                 let bytes = self.in_memory + given.iter().map(Frame::encoded_len).sum::<usize>();
-                let there = self.feed.entry().is_some_and(is_there);
-                self.in_memory = if there { bytes.min(ENOUGH_IN_MEMORY) } else { 0 };
+                let is_next_cached = self.cursor.entry().is_some_and(is_cached);
+                self.in_memory = if is_next_cached { bytes.min(ENOUGH_IN_MEMORY) } else { 0 };
                 self.old = (self.in_memory < ENOUGH_IN_MEMORY).then(|| self.begin(age, true, view, max_bytes));
             }
         }
@@ -282,40 +304,44 @@ impl NodeFeed {
 
     fn begin(&self, age: Age, ahead: bool, view: &View, max_bytes: usize) -> OldRead {
         let permits = if age == Age::Old { &self.log.disk_reads.old } else { &self.log.disk_reads.recent };
-        let (reader, feed, view) = (self.log.reader.clone(), self.feed.clone(), *view);
-        let from = feed.next_offset();
-        OldRead { from, ahead, reading: Reading::start(permits, move || read(&reader, feed, &view, max_bytes)) }
+        let reader = self.log.reader.clone();
+        let cursor = self.cursor.clone();
+        let view = *view;
+        let from = cursor.next_offset();
+        OldRead { from, ahead, reading: Reading::start(permits, move || read(&reader, cursor, &view, max_bytes)) }
     }
 }
 
 impl Feed for NodeFeed {
     async fn next(&mut self, max_bytes: usize) -> FeedItem {
         loop {
-            if self.until.is_some_and(|until| self.feed.next_offset() >= until) {
+            if self.until.is_some_and(|until| self.cursor.next_offset() >= until) {
                 return FeedItem::Done;
             }
-            if let Some((_, failure)) = &self.broken {
+            if let Some(Broken { failure, .. }) = &self.broken {
                 return FeedItem::End(failure.clone());
             }
+
             let mut view = self.log.space.unexpired(*self.view.borrow_and_update());
             if let Err(failure) = check_not_diverged(&view) {
                 return FeedItem::End(failure);
             }
-            if self.trimmed_too {
+            if self.includes_trimmed {
                 view.first_offset = 0;
             }
-            match self.feed.step(&view) {
+
+            match self.cursor.step(&view) {
                 Step::Read => match tokio::time::timeout(PROGRESS_EVERY, self.read(&view, max_bytes)).await {
-                    Ok(Ok(frames)) if frames.is_empty() && self.feed.is_at_gap() => continue,
+                    Ok(Ok(frames)) if frames.is_empty() && self.cursor.is_at_gap() => continue,
                     Ok(Ok(frames)) if frames.is_empty() => {}
                     // The log was trimmed during the read, or this node is about to learn of a
                     // trim. In that case, repeat the loop so that the subscriber gets a `Trimmed`
                     // item.
                     Ok(Err(failure))
-                        if !self.trimmed_too
+                        if !self.includes_trimmed
                             && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
                     {
-                        let next = self.feed.next_offset();
+                        let next = self.cursor.next_offset();
                         let trimmed = self.view.wait_for(|view| next < view.first_offset);
                         if tokio::time::timeout(PROGRESS_EVERY, trimmed).await.is_ok_and(|seen| seen.is_ok()) {
                             continue;
@@ -326,7 +352,7 @@ impl Feed for NodeFeed {
                     Ok(Err(failure)) => return FeedItem::End(failure),
                     // The disk is slow, or other reads are queued. Without a progress message the
                     // client would switch to another node.
-                    Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
+                    Err(_) => return FeedItem::Progress { next_offset: self.cursor.next_offset() },
                 },
                 Step::Trimmed { from, to } => {
                     // Drop any read-ahead, because its frames would keep deleted log segments from
@@ -338,7 +364,7 @@ impl Feed for NodeFeed {
                 Step::Wait => {}
             }
 
-            if let Some(item) = wait_for_change(&mut self.view, self.feed.next_offset()).await {
+            if let Some(item) = wait_for_change(&mut self.view, self.cursor.next_offset()).await {
                 return item;
             }
         }

@@ -74,6 +74,7 @@ impl TokenCache {
         if !is_fresh || !cached.callers.contains_key(token) {
             cached = self.tokens_since(node, Instant::now()).await?;
         }
+
         if resource == Resource::Data && cached.confirmed.is_none_or(|at| at.elapsed() > LEADERLESS_MAX) {
             let message = "without a leader this node cannot tell whether the token was revoked; ask another node";
             return Err(Failure::refused(ErrorCode::Unavailable, message));
@@ -116,7 +117,7 @@ impl TokenCache {
         wanted: Instant,
     ) -> BoxFuture<'a, Result<CachedTokens, Failure>> {
         Box::pin(async move {
-            let _one = self.refreshing.lock().await;
+            let _refreshing = self.refreshing.lock().await;
             let before = self.cached().clone();
             if let Some(refreshed) = before.refreshed {
                 if refreshed >= wanted {
@@ -124,6 +125,7 @@ impl TokenCache {
                 }
                 sleep_until(refreshed + REFRESH_PAUSE).await;
             }
+
             let began = Instant::now();
             let is_confirmed = read_index(&node.context.log).await.is_ok();
             let all = |replica: &Replica| -> HashMap<Digest, Caller> {
@@ -135,6 +137,7 @@ impl TokenCache {
                     .collect()
             };
             let callers = Arc::new(look(&node.context.log, all).await?);
+
             let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
             let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
             *self.cached() = cached.clone();

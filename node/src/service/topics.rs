@@ -37,6 +37,7 @@ impl Execute for CreateTopic {
         check_partitions(caller, &name, self.partitions)?;
         check_compaction_lag(&context.local, caller, &Default::default(), &self.settings)?;
         check(&attributes, retention)?;
+
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
         match submit(&context.log, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
@@ -50,11 +51,12 @@ impl Execute for ChangeTopic {
 
     fn change(&self) -> Option<Change> {
         let changes = Some(describe_retention(&self.changes)).filter(|changes| !changes.is_empty());
-        Some(("retention", Target::Stream(self.id, None, changes?)))
+        Some(Change::new("retention", Target::Stream { id: self.id, before: None, suffix: changes? }))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
-        let (id, StreamChanges { keep, keep_bytes, ttl_seconds }) = (self.id, self.changes);
+        let id = self.id;
+        let StreamChanges { keep, keep_bytes, ttl_seconds } = self.changes;
         check_stream_id(&context.log, caller, id, Access::Write).await?;
         if let Some(stream) = look(&context.log, move |replica| replica.streams().get(id).cloned()).await? {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
@@ -62,6 +64,7 @@ impl Execute for ChangeTopic {
                 check_compaction_lag(&context.local, caller, stream.settings(), settings)?;
             }
         }
+
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
         submit(&context.log, caller, TopicCommand::Change(self)).await.map(drop)
@@ -74,9 +77,11 @@ impl Execute for FindPartitions {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
         caller.check_stream(&self.topic, Access::Read)?;
         read_index(&context.log).await?;
+
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
-            let (content_type, count) = (topic.info.attributes.content_type.clone(), topic.partitions());
+            let content_type = topic.info.attributes.content_type.clone();
+            let count = topic.partitions();
             let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
             Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
         };
@@ -202,8 +207,9 @@ impl Admitted {
     /// that the caller may not read.
     pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
         Box::pin(async move {
-            let is_visible =
-                |it: &Arc<Stream>| !it.info.is_dropped && self.caller.check_stream(&it.info.name, Access::Read).is_ok();
+            let is_visible = |stream: &Arc<Stream>| {
+                !stream.info.is_dropped && self.caller.check_stream(&stream.info.name, Access::Read).is_ok()
+            };
             let mut all = Vec::new();
             for page in ids.chunks(PAGE_STREAMS).map(<[u64]>::to_vec) {
                 let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
@@ -219,11 +225,12 @@ impl Admitted {
     /// local state.
     pub fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> BoxFuture<'_, Result<Vec<Arc<Stream>>, Failure>> {
         Box::pin(async move {
-            let (mut found, mut after) = (Vec::new(), String::new());
+            let mut found = Vec::new();
+            let mut after = String::new();
             loop {
                 let scope = self.caller.scope.clone();
                 let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
-                    streams_of(replica, (scope.as_deref(), Access::Read), "", &after)
+                    streams_of(replica, scope.as_deref(), Access::Read, "", &after)
                         .take(PAGE_STREAMS)
                         .cloned()
                         .collect()

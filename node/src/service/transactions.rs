@@ -46,8 +46,11 @@ impl Execute for Transact {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TransactReply, Refused> {
         check_lines(caller, &self.lines)?;
-        let (attempt, lines) = (attempt_of(caller, self.retry)?, Lines::from(self.lines));
-        let (mut lookup, mut has_created) = (Lookup::Cached, false);
+        let attempt = attempt_of(caller, self.retry)?;
+        let lines = Lines::from(self.lines);
+
+        let mut lookup = Lookup::Cached;
+        let mut has_created = false;
         let transacted = loop {
             let steps = match steps(context, caller, &lines, lookup).await {
                 Ok(steps) => steps,
@@ -61,6 +64,7 @@ impl Execute for Transact {
                 // for a duplicate first.
                 Err(failure) => vec![(0, Step::Refuse(failure))],
             };
+
             match submit(context, caller, Transaction::new(steps, attempt)).await {
                 Err(Refused::Rejected(Rejection::Line(_, cause)))
                     if *cause == Rejection::StreamGone && lookup == Lookup::Cached =>
@@ -86,6 +90,7 @@ impl Execute for Transact {
                 answered => break answered?,
             }
         };
+
         Ok(match transacted {
             Transacted::Committed(effects) => TransactReply::Committed(committed(Some(effects))),
             Transacted::Repeated(index) => TransactReply::Repeated(committed(recall(context, index, attempt).await)),
@@ -113,6 +118,7 @@ fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
             Line::Lock(_) => continue,
         };
         allowed.map_err(|failure| failure.at_line(*number))?;
+
         names.insert(name);
         if names.len() > TRANSACTION_NAMES_MAX {
             let message = format!("a transaction names at most {TRANSACTION_NAMES_MAX} streams, keys and cursors");
@@ -152,7 +158,8 @@ async fn steps(
     lines: &Lines,
     lookup: Lookup,
 ) -> Result<Vec<(u32, Step)>, Failure> {
-    let (mut streams, mut bytes) = (HashMap::new(), 0);
+    let mut streams = HashMap::new();
+    let mut bytes = 0;
     for (number, line) in lines.iter() {
         let name = match line {
             Line::Stream { name, records, .. } | Line::Schedule { name, records, .. } => {
@@ -163,14 +170,19 @@ async fn steps(
             Line::Key(_) | Line::Revision { .. } | Line::Lock(_) => continue,
         };
         if !streams.contains_key(name) {
-            streams.insert(name.clone(), find(context, name, lookup).await.map_err(|it| it.at_line(*number))?);
+            streams
+                .insert(name.clone(), find(context, name, lookup).await.map_err(|failure| failure.at_line(*number))?);
         }
     }
+
     if bytes > 0 {
         context.clients.forwarded.check_quota(caller).await?;
     }
-    let (record_bytes, is_admin) = (context.local.config.limits.max_record_bytes, caller.role == Role::Admin);
-    let (builder, lines) = (StepBuilder { streams, record_bytes, is_admin }, Arc::clone(lines));
+
+    let max_record_bytes = context.local.config.limits.max_record_bytes;
+    let is_admin = caller.role == Role::Admin;
+    let builder = StepBuilder { streams, max_record_bytes, is_admin };
+    let lines = Arc::clone(lines);
     if bytes <= INLINE_BYTES {
         return builder.build(&lines);
     }
@@ -190,7 +202,7 @@ async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<Known
 struct StepBuilder {
     /// All streams that the transaction's lines refer to, by name.
     streams: HashMap<String, KnownStream>,
-    record_bytes: usize,
+    max_record_bytes: usize,
     is_admin: bool,
 }
 
@@ -198,7 +210,8 @@ impl StepBuilder {
     /// Builds one step for each line of the transaction, followed by one append step for each
     /// stream that receives records.
     fn build(&self, lines: &[(u32, Line)]) -> Result<Vec<(u32, Step)>, Failure> {
-        let (mut steps, mut appends) = (Vec::new(), BTreeMap::new());
+        let mut steps = Vec::new();
+        let mut appends = BTreeMap::new();
         for (number, line) in lines {
             if let Line::Stream { name, records, expected } = line
                 && records.len_bytes() > 0
@@ -212,6 +225,7 @@ impl StepBuilder {
             }
             steps.push((*number, self.step(line).map_err(|failure| failure.at_line(*number))?));
         }
+
         let mut appends = Vec::from_iter(appends);
         appends.sort_by_key(|(_, (number, _))| *number);
         for (name, (number, mut group)) in appends {
@@ -252,15 +266,22 @@ impl StepBuilder {
                 if group.count() == 0 {
                     return Err(Failure::refused(ErrorCode::Usage, "there is no record to schedule"));
                 }
-                let (target, count, records) = (self.streams[name].id, group.count().into(), records.clone());
-                Step::Schedule(Scheduling { target, placement: *placement, due: *due, records, count })
+
+                Step::Schedule(Scheduling {
+                    target: self.streams[name].id,
+                    placement: *placement,
+                    due: *due,
+                    records: records.clone(),
+                    count: group.count().into(),
+                })
             }
         })
     }
 
     /// Validates `records`, and adds them to `group`, which is the append for the stream `name`.
     fn push(&self, group: &mut GroupBuilder, name: &str, records: &PackedRecords) -> Result<(), Failure> {
-        let (limit, holds_json) = (self.record_bytes, self.streams[name].holds_json);
+        let limit = self.max_record_bytes;
+        let holds_json = self.streams[name].holds_json;
         for record in records.iter() {
             let (meta, payload) = record.ok_or_else(|| Failure::refused(ErrorCode::Usage, "a record is malformed"))?;
             let size = limited_bytes(meta.len(), payload.len());
@@ -272,6 +293,7 @@ impl StepBuilder {
                 let message = format!("a record is not one JSON value, and {name:?} is of type application/json");
                 return Err(Failure::refused(ErrorCode::Conflict, message));
             }
+
             let pushed = if group.count() == 0 {
                 let head = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
                 group.push(&[&head, meta].concat(), payload)
@@ -287,13 +309,15 @@ impl StepBuilder {
 /// Queues a transaction for the replica, and waits for the answer. The transaction counts against
 /// the node's memory budget for appends.
 async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transaction) -> Result<Transacted, Refused> {
-    let (client, by) = (context.clients.forwarded.number(caller)?, submitter(caller));
+    let client = context.clients.forwarded.number(caller)?;
+    let by = submitter(caller);
     let charge = loop {
         match context.clients.budget.try_charge(transaction.len_bytes()) {
             Some(charge) => break charge,
             None => context.clients.budget.room().await,
         }
     };
+
     let context = Arc::clone(context);
     // Wait in a separate task, so that the memory stays reserved if the request is cancelled.
     let answered = task::spawn(async move {
@@ -319,12 +343,14 @@ async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> 
 fn committed(effects: Option<Effects>) -> Committed {
     let mut committed = Committed::default();
     committed.repeated = effects.is_none();
+
     let Effects { mut appended, revision } = effects.unwrap_or_default();
     // Omit scheduled records from the result. They are stored in a hidden stream, and have no
     // offsets in their target stream yet.
     appended.retain(|(name, _)| is_stream_name(name));
     let offsets =
         |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
-    (committed.streams, committed.revision) = (appended.into_iter().map(offsets).collect(), revision);
+    committed.streams = appended.into_iter().map(offsets).collect();
+    committed.revision = revision;
     committed
 }

@@ -49,20 +49,21 @@ impl Admitted {
         producer: ProducerEpoch,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let (context, claim, deadline) = (&self.node.context, self.claim(id)?, Instant::now() + WAIT_MAX);
+            let context = &self.node.context;
+            let claim = self.claim(id)?;
+            let deadline = Instant::now() + WAIT_MAX;
             let progress = || {
                 let id = id.to_owned();
                 look(&context.log, move |replica| replica.progress_of(&id))
             };
             let from = unconstrained(progress()).await?.for_client();
             let begun = from.begun;
+
             // Take one of the caller's request slots. The limit on concurrent requests thus also
             // limits how many transaction parts are in memory.
             let turn = context.clients.forwarded.turn(&self.caller).await?;
-            let part = read(&context.log, &context.storage, Copier::default(), from)
-                .await?
-                .1
-                .map_err(|cause| unread(&context.storage, &cause))?;
+            let (_, part) = read(&context.log, &context.storage, Copier::default(), from).await?;
+            let part = part.map_err(|cause| unread(&context.storage, &cause))?;
             let is_last = part.is_last();
             ask(&context.log, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part))
                 .await?;
@@ -70,6 +71,7 @@ impl Admitted {
             if is_last {
                 return Ok(());
             }
+
             context.staged.decided.notify_one();
             while Instant::now() < deadline {
                 sleep(POLL_EVERY).await;
@@ -129,7 +131,8 @@ pub(crate) fn start(context: &NodeContext) {
 /// remaining batches of committed transactions. On every node, it publishes the state of unfinished
 /// transactions. It ends when the node shuts down.
 async fn keep_copying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, staged: Arc<StagedState>) {
-    let (mut copiers, mut last_warning) = (HashMap::<String, Copier>::new(), String::new());
+    let mut copiers = HashMap::<String, Copier>::new();
+    let mut last_warning = String::new();
     let mut has_copied = false;
     loop {
         if !has_copied {
@@ -142,10 +145,13 @@ async fn keep_copying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, staged: 
         let mut before = std::mem::take(&mut copiers);
         let copy = |from: Progress| copy_next(&log, &storage, before.remove(&from.id).unwrap_or_default(), from);
         let results = join_all(Vec::from_iter(copies.iter().cloned().map(copy))).await;
+
         let mut warning = String::new();
         for (Progress { id, .. }, result) in copies.into_iter().zip(results) {
             match result {
-                Ok(copier) => drop(copiers.insert(id, copier)),
+                Ok(copier) => {
+                    copiers.insert(id, copier);
+                }
                 Err(failure) => {
                     warning = format!("cannot finish the commit of the Kafka transaction {id:?} yet: {failure}")
                 }
@@ -154,7 +160,8 @@ async fn keep_copying(log: Weak<ReplicatedLog>, storage: Weak<Storage>, staged: 
         if !warning.is_empty() && warning != last_warning {
             warn!("{warning}");
         }
-        (has_copied, last_warning) = (!copiers.is_empty(), warning);
+        has_copied = !copiers.is_empty();
+        last_warning = warning;
     }
 }
 
@@ -172,7 +179,8 @@ async fn survey(log: &ReplicatedLog, staged: &StagedState) -> Result<Vec<Progres
 /// Copies the next part of a transaction's staged batches into their streams, starting at the
 /// position `from`.
 async fn copy_next(log: &ReplicatedLog, storage: &Storage, copier: Copier, from: Progress) -> Result<Copier, Failure> {
-    let (id, begun) = (from.id.clone(), from.begun);
+    let id = from.id.clone();
+    let begun = from.begun;
     let (copier, part) = read(log, storage, copier, from).await?;
     match part {
         Ok(part) => ask(log, move |replica, now, request| replica.copy(now, request, None, part)).await?,

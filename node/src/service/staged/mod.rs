@@ -35,9 +35,12 @@ use crate::replica_requests::ReplicaRequest;
 /// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// A pending request to stage Kafka batches: the receiver of the replica's answer, and the number
-/// of records in each batch.
-type Staging = (oneshot::Receiver<Result<Answer, Rejection>>, Vec<u32>);
+/// A pending request to stage Kafka batches.
+struct Staging {
+    answer: oneshot::Receiver<Result<Answer, Rejection>>,
+    /// The number of records in each batch.
+    counts: Vec<u32>,
+}
 
 impl Admitted {
     fn claim(&self, id: &str) -> Result<Claim, Failure> {
@@ -80,18 +83,15 @@ impl Admitted {
     /// Queues the batches in as few replica requests as possible. Each request fits into one log
     /// entry.
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
-        let (context, claim) = (&self.node.context, self.claim(id)?);
+        let context = &self.node.context;
+        let claim = self.claim(id)?;
         if claim.is_restricted {
             self.node.disk_shares.check(context, &self.caller).await?;
         }
+
         let mut requests = Vec::new();
         while !groups.is_empty() {
-            let mut bytes = 0;
-            let is_beyond = |group: &Group| {
-                bytes += group.body().len() + 8;
-                bytes > STAGE_BYTES_MAX
-            };
-            let count = groups.iter().position(is_beyond).map_or(groups.len(), |count| count.max(1));
+            let count = fitting_count(&groups);
             let groups = Vec::from_iter(groups.drain(..count));
             let claim = claim.clone();
             let counts = groups.iter().map(|group| group.header().count).collect();
@@ -100,7 +100,7 @@ impl Admitted {
             });
             // If sending fails, the request is dropped, and its receiver reports the error.
             let _ = context.log.inputs.send(Input::Request(request)).await;
-            requests.push((answer, counts));
+            requests.push(Staging { answer, counts });
         }
         Ok(requests)
     }
@@ -115,10 +115,22 @@ impl Admitted {
     }
 }
 
+/// How many of the first `groups` fit into one log entry. The first group always counts.
+fn fitting_count(groups: &[Group]) -> usize {
+    let mut bytes = 0;
+    for (count, group) in groups.iter().enumerate() {
+        bytes += group.body().len() + 8;
+        if bytes > STAGE_BYTES_MAX {
+            return count.max(1);
+        }
+    }
+    groups.len()
+}
+
 /// The result of each batch of `requests`, in order.
 async fn results(requests: Vec<Staging>) -> AppendResults {
     let mut results = Vec::new();
-    for (answer, counts) in requests {
+    for Staging { answer, counts } in requests {
         let stopping = |_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping; ask another one");
         let answer = answer.await.map_err(stopping).and_then(|answer| answer.map_err(client_error));
         match answer.and_then(|answer| answer.typed::<StagedBatches>()) {
@@ -151,7 +163,8 @@ impl NodeHandle {
         Box::pin(async move {
             let mut awaited = None;
             loop {
-                let (streams, before) = (streams.clone(), awaited.take());
+                let streams = streams.clone();
+                let before = awaited.take();
                 let (left, ends) = look(&self.context.log, move |replica| unsettled(replica, &streams, before)).await?;
                 if left.is_empty() || Instant::now() >= deadline {
                     return Ok(ends);
@@ -175,6 +188,7 @@ fn unsettled(
 ) -> (Awaited, BTreeMap<u64, Option<u64>>) {
     let mut left = replica.transactional_ids().awaited(streams);
     left.retain(|awaited| before.as_ref().is_none_or(|before| before.contains(awaited)));
+
     let end = |&id: &u64| {
         let is_settled = left.range((id, 0)..=(id, u64::MAX)).next().is_none();
         Some((id, Some(replica.streams().get(id)?.info.next_offset).filter(|_| is_settled)))

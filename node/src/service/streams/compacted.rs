@@ -1,4 +1,5 @@
-//! Keeps a read of compacted streams from ending in a table that never existed.
+//! Tells readers what compaction has removed. Otherwise a reader could build a table of keys in a
+//! state that never existed.
 
 use std::sync::Arc;
 
@@ -95,7 +96,7 @@ async fn describe(
             partitions.filter_map(progress).reduce(Progress::max)
         }
         DescribeCompacted::Prefix(prefix) => {
-            streams_of(replica, (scope.as_deref(), Access::Read), prefix, "").filter_map(progress).reduce(Progress::max)
+            streams_of(replica, scope.as_deref(), Access::Read, prefix, "").filter_map(progress).reduce(Progress::max)
         }
     };
     look(log, find).await

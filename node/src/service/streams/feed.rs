@@ -70,13 +70,13 @@ pub struct StreamFeed {
     until: Option<u64>,
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
     /// once per offset.
-    told: Option<u64>,
+    caught_up_at: Option<u64>,
     /// The frames and gap notices from the last read that have not been sent to the subscriber yet.
     unsent: VecDeque<FeedItem>,
     /// Whether the last item sent to the subscriber was a notice of an offset gap left by
     /// compaction.
     is_at_gap: bool,
-    tells_gaps: bool,
+    reports_gaps: bool,
     archive: ArchiveWatch,
 }
 
@@ -90,15 +90,17 @@ struct FinishedRead {
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
     caller: &Caller,
-    (id, start): (u64, StreamStart),
+    id: u64,
+    start: StreamStart,
     request: &SubscribeRequest,
 ) -> Result<Opened<StreamFeed>, Failure> {
     check_stream_id(&context.log, caller, id, Access::Read).await?;
     let mut followed = follow(context, id).await?;
-    if may_be_behind(&followed, start, request.resume) {
+    if needs_read_index(&followed, start, request.resume) {
         read_index(&context.log).await?;
         followed = follow(context, id).await?;
     }
+
     let seen = followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped);
     let stream = seen.ok_or_else(gone)?;
     let end = stream.info.next_offset;
@@ -109,7 +111,9 @@ pub(crate) async fn open(
         let message = format!("offset {offset} is beyond the end of the stream; the next record gets offset {end}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
     }
-    let (reader, first_offset) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
+
+    let reader = context.storage.records.clone();
+    let first_offset = context.log.view.borrow().first_offset;
     let find = move || Waiter::Opening.run(|| StreamCursor::open(&reader, &stream, first_offset, start));
     let found = with_permit(&context.storage.disk_reads.old, find).await?;
     let (cursor, begins) = found.map_err(|error| unread(&context.storage, &error))?;
@@ -118,21 +122,19 @@ pub(crate) async fn open(
         let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
-    let archive = ArchiveWatch::new(context);
-    let (context, view, until) = (Arc::clone(context), context.log.view.clone(), request.until);
-    let (unsent, is_at_gap, tells_gaps) = (VecDeque::new(), false, true);
+
     let feed = StreamFeed {
-        context,
-        view,
+        archive: ArchiveWatch::new(context),
+        context: Arc::clone(context),
+        view: context.log.view.clone(),
         followed,
         cursor,
-        until,
-        told: None,
+        until: request.until,
+        caught_up_at: None,
         reading: None,
-        unsent,
-        is_at_gap,
-        tells_gaps,
-        archive,
+        unsent: VecDeque::new(),
+        is_at_gap: false,
+        reports_gaps: true,
     };
     Ok(Opened { from, feed })
 }
@@ -153,7 +155,8 @@ pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stre
 }
 
 async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result<u64, RecordReadError>, Failure> {
-    let (reader, log_first) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
+    let reader = context.storage.records.clone();
+    let log_first = context.log.view.borrow().first_offset;
     if log_first == 0 {
         return Ok(Ok(stream.first_offset()));
     }
@@ -172,14 +175,18 @@ pub(crate) async fn fork_point(
 ) -> Result<StreamSource, Failure> {
     let followed = follow(context, id).await?;
     let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
-    let (reader, first_offset) = (context.storage.records.clone(), context.log.view.borrow().first_offset);
+    let reader = context.storage.records.clone();
+    let first_offset = context.log.view.borrow().first_offset;
+
     let find = move || -> Result<Option<StreamSource>, RecordReadError> {
         let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
         let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
         if further > 0 {
             let (mut cursor, _) = open(offset)?;
             let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
-            let Some((left, bytes)) = frames.first().and_then(|frame| behind(frame, offset)) else { return Ok(None) };
+            let Some((left, bytes)) = frames.first().and_then(|frame| rest_of_append(frame, offset)) else {
+                return Ok(None);
+            };
             if counts_records && u64::from(further) <= left {
                 source.offset += u64::from(further);
             } else if !counts_records && further < bytes {
@@ -190,6 +197,7 @@ pub(crate) async fn fork_point(
                 return Ok(None);
             }
         }
+
         if let Some(last) = source.next_offset().checked_sub(1) {
             // If all records that the fork would inherit are trimmed, the fork needs no link to the
             // log position of its parent's last append.
@@ -200,6 +208,7 @@ pub(crate) async fn fork_point(
         }
         Ok(Some(source))
     };
+
     let found =
         with_permit(&context.storage.disk_reads.old, find).await?.map_err(|error| unread(&context.storage, &error))?;
     let beyond =
@@ -209,7 +218,7 @@ pub(crate) async fn fork_point(
 
 /// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
 /// append's records from `offset` on, and the size in bytes of the record at `offset`.
-fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
+fn rest_of_append(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     let mut number = frame.header().base_offset;
     for group in frame.groups().map_while(Result::ok) {
         let end = number + u64::from(group.header().count);
@@ -229,7 +238,7 @@ pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, 
 
 /// Whether a new subscription must first wait for a read index. This is needed if a lagging node
 /// could resolve `start` wrongly, or might not know the stream yet.
-fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> bool {
+fn needs_read_index(followed: &Following, start: StreamStart, resumes: bool) -> bool {
     let seen = followed.stream.borrow();
     let Some(stream) = &*seen else { return true };
     match start {
@@ -267,19 +276,24 @@ impl StreamFeed {
     /// Makes the feed skip records removed by compaction, without emitting an item for the gap. The
     /// caller of this method must then inform its own client about the compaction.
     pub fn skip_gaps(&mut self) {
-        self.tells_gaps = false;
+        self.reports_gaps = false;
     }
 
     /// Queues `frames` for the subscriber. Also queues a gap item for each range of offsets between
     /// `from` and `to` that the frames do not cover.
     fn queue(&mut self, frames: Vec<Frame>, mut from: u64, to: u64) {
-        for run in frames.chunk_by(|one, next| !self.tells_gaps || one.next_offset() == next.header().base_offset) {
+        for run in frames.chunk_by(|one, next| !self.reports_gaps || one.next_offset() == next.header().base_offset) {
             let begins = run[0].header().base_offset;
-            self.unsent.extend((self.tells_gaps && from < begins).then_some(FeedItem::Trimmed { from, to: begins }));
+            if self.reports_gaps && from < begins {
+                self.unsent.push_back(FeedItem::Trimmed { from, to: begins });
+            }
             self.unsent.push_back(FeedItem::Frames(run.to_vec()));
             from = run.last().map_or(from, Frame::next_offset);
         }
-        self.unsent.extend((self.tells_gaps && from < to).then_some(FeedItem::Trimmed { from, to }));
+
+        if self.reports_gaps && from < to {
+            self.unsent.push_back(FeedItem::Trimmed { from, to });
+        }
     }
 
     /// Waits until the stream differs from the last state that this feed has seen.
@@ -306,7 +320,8 @@ impl StreamFeed {
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading<FinishedRead> {
         self.reading.get_or_insert_with(|| {
-            let (reader, mut cursor) = (self.context.storage.records.clone(), self.cursor.clone());
+            let reader = self.context.storage.records.clone();
+            let mut cursor = self.cursor.clone();
             let DiskReads { recent, old } = &self.context.storage.disk_reads;
             let permits = if cursor.is_near_end(&reader) { recent } else { old };
             let first_offset = self.view.borrow().first_offset;
@@ -325,6 +340,7 @@ impl StreamFeed {
             let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context.storage, &error));
         }
+
         let read = self.begin_read(stream, max_bytes).result().await;
         self.reading = None;
         let FinishedRead { cursor, step } = read?;
@@ -341,6 +357,7 @@ impl Feed for StreamFeed {
             if let Some(item) = unsent {
                 return item;
             }
+
             let next = self.cursor.next_offset();
             if self.until.is_some_and(|until| next >= until) {
                 return FeedItem::Done;
@@ -371,12 +388,13 @@ impl Feed for StreamFeed {
                     Err(_) => FeedItem::Progress { next_offset: next },
                 };
             }
+
             if stream.info.is_closed && next == end {
                 let message = format!("the stream is closed, and offset {end} is its end");
                 return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end));
             }
-            if next == end && self.told != Some(next) {
-                self.told = Some(next);
+            if next == end && self.caught_up_at != Some(next) {
+                self.caught_up_at = Some(next);
                 return FeedItem::CaughtUp { next_offset: next };
             }
             if let Some(item) = wait_for_change(&mut self.followed.stream, next).await {

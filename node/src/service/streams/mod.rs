@@ -63,6 +63,7 @@ impl Execute for CreateStream {
         let CreateStream { name, attributes, is_closed, source, retention } = self;
         check_create(&context.log, caller, &name, source.map(|source| source.id)).await?;
         check(&attributes, retention)?;
+
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
         match submit(&context.log, caller, StreamCommand::Create(new)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
@@ -75,7 +76,10 @@ impl Execute for SetStream {
     const CHECKS_SCOPE: bool = true;
 
     fn change(&self) -> Option<Change> {
-        Some(("retention", Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes)))))
+        Some(Change::new(
+            "retention",
+            Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes))),
+        ))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
@@ -84,6 +88,7 @@ impl Execute for SetStream {
         let StreamChanges { keep, keep_bytes, ttl_seconds } = changes;
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
+
         let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
         let id = info(&context.log, name).await?.ok_or(missing)?.id;
         submit(&context.log, caller, StreamCommand::Set { id, changes }).await.map(drop)
@@ -94,7 +99,8 @@ impl Execute for TrimStream {
     const CHECKS_SCOPE: bool = true;
 
     fn change(&self) -> Option<Change> {
-        Some(("trim", Target::Stream(self.id, Some(self.before), format!(" before {}", self.before))))
+        let suffix = format!(" before {}", self.before);
+        Some(Change::new("trim", Target::Stream { id: self.id, before: Some(self.before), suffix }))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
@@ -130,7 +136,8 @@ impl Execute for DescribeLocalStream {
         caller.check_stream(&self.0, Access::Read)?;
         let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
-        // Readers without a leader ask this, and must reach new records while the bucket is down.
+        // Readers send this request while there is no leader. They must reach new records even
+        // while the bucket is down.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }
@@ -170,7 +177,7 @@ pub(super) async fn list(
         check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
         let found =
-            streams_of(replica, (scope.as_deref(), Access::Read), &prefix, &after).map(|stream| stream.info.clone());
+            streams_of(replica, scope.as_deref(), Access::Read, &prefix, &after).map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };

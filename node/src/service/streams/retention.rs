@@ -56,7 +56,8 @@ async fn keep_trimmed(
     // These variables track the trims that are not in the audit log yet. `audited_first` is the
     // log's first offset at the last audit event, and `has_trimmed_streams` tells whether streams
     // were trimmed since then.
-    let (mut audited_first, mut has_trimmed_streams) = (None, false);
+    let mut audited_first = None;
+    let mut has_trimmed_streams = false;
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;
         let Some(log) = log.upgrade() else { return };
@@ -71,8 +72,10 @@ async fn keep_trimmed(
             continue;
         }
         if record_retention(&log, &pending_events, seen, has_trimmed_streams).await {
-            (audited_first, has_trimmed_streams) = (Some(first_offset), false);
+            audited_first = Some(first_offset);
+            has_trimmed_streams = false;
         }
+
         // A failed trim is routine: a snapshot still needs the records, or leadership has moved.
         let failed = |failure| debug!("cannot trim now: {failure}");
         if !(checks_front && trim_log(&log, &storage, &streams).await.map_err(failed).unwrap_or(false)) {
@@ -85,8 +88,10 @@ async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut 
     if log.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
         return Ok(());
     }
+
     let due = ask(log, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
-    let (due, reader) = (due.typed::<DueStreams>()?, storage.records.clone());
+    let due = due.typed::<DueStreams>()?;
+    let reader = storage.records.clone();
     for &id in due.expired() {
         let ended = ask(log, move |replica, now, request| replica.submit(now, request, "", StreamCommand::Drop(id)));
         if let Err(failure) = ended.await.map_err(Failure::from) {
@@ -96,6 +101,7 @@ async fn trim_streams(log: &ReplicatedLog, storage: &Storage, has_trimmed: &mut 
     if due.streams.is_empty() {
         return Ok(());
     }
+
     let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
     let plan = move || Waiter::Hurried.run(|| due.plan(&reader));
     let (trims, error) = with_permit(&storage.disk_reads.old, plan).await?;
@@ -114,6 +120,7 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
     if front.offset < view.first_offset {
         front = Front { offset: view.first_offset, append: None };
     }
+
     let searched = advance(log, storage, &mut front, view.next_offset).await;
     let found = front.offset;
     *stored(streams) = front;
@@ -121,6 +128,7 @@ async fn trim_log(log: &ReplicatedLog, storage: &Storage, streams: &StreamsState
     if found <= view.first_offset {
         return Ok(false);
     }
+
     let before = look(log, |replica| replica.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > view.first_offset {
         ask(log, move |replica, now, request| replica.trim(now, request, before)).await?;
@@ -142,6 +150,7 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
     if front.append.is_some() {
         return Ok(());
     }
+
     let mut feed = NodeFeed::new(log, storage, front.offset, Some(end));
     while front.offset < end && front.append.is_none() {
         let frames = match feed.next(READ_BYTES).await {
@@ -154,6 +163,7 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
             FeedItem::Done => break,
             FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => continue,
         };
+
         let (appends, next) = appends_in(&frames, front.offset)?;
         let append = look(log, move |replica| first_needed(replica, appends)).await?;
         *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
@@ -164,7 +174,8 @@ async fn advance(log: &ReplicatedLog, storage: &Storage, front: &mut Front, end:
 /// Lists the appends in `frames` that have records at log offset `from` or later. Also returns the
 /// offset after the last record in `frames`.
 fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure> {
-    let (mut appends, mut next) = (Vec::new(), from);
+    let mut appends = Vec::new();
+    let mut next = from;
     for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
         next = frame.header().base_offset;
         for group in frame.groups() {
@@ -200,7 +211,8 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
     let Some(Append { offset, timestamp_ms, stream }) = stored(&context.streams).append.clone() else {
         return Ok(None);
     };
-    let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.storage.reader.stats().bytes);
+    let age_ms = now_ms().saturating_sub(timestamp_ms);
+    let log_bytes = context.storage.reader.stats().bytes;
     let describe = move |replica: &Replica| {
         let streams = replica.streams();
         let stream = match stream {

@@ -50,7 +50,7 @@ pub struct SetFeed {
     /// The read position in all subscribed streams. This field is empty while the background read
     /// in `reading` has taken the cursor.
     cursor: SetCursor,
-    reading: Option<Reading<Read>>,
+    reading: Option<Reading<FinishedRead>>,
     /// Frames that are held back until the subscriber has been told about all records that were
     /// trimmed before it could read them.
     frames: Vec<Frame>,
@@ -58,7 +58,7 @@ pub struct SetFeed {
     delivered: u64,
     until: u64,
     /// Whether the subscriber was told `CaughtUp` since its last record.
-    is_told: bool,
+    has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred; `None` if that item
     /// reported a trim of the whole log.
     trimmed: Option<String>,
@@ -66,7 +66,12 @@ pub struct SetFeed {
     archive: ArchiveWatch,
 }
 
-type Read = (SetCursor, Result<Vec<Frame>, Failure>);
+/// The result of a read, with the cursor that the read has advanced.
+#[derive(Debug)]
+struct FinishedRead {
+    cursor: SetCursor,
+    frames: Result<Vec<Frame>, Failure>,
+}
 
 /// Selects the streams of a topic or prefix subscription, limited to the streams that the caller
 /// may read.
@@ -117,10 +122,9 @@ impl Members {
     /// pages may follow. For a topic, the page has all partitions.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
-            StreamSet::Prefix(prefix) => {
-                let scope = (self.caller.scope.as_deref(), Access::Read);
-                streams_of(replica, scope, prefix, after).take(PAGE_STREAMS).collect()
-            }
+            StreamSet::Prefix(prefix) => streams_of(replica, self.caller.scope.as_deref(), Access::Read, prefix, after)
+                .take(PAGE_STREAMS)
+                .collect(),
             StreamSet::Topic { .. } => {
                 let topic = self.topic(replica)?;
                 (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number)).collect()
@@ -153,7 +157,8 @@ fn topic_gone() -> Failure {
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
-    (set, start): (StreamSet, StreamStart),
+    set: StreamSet,
+    start: StreamStart,
     request: &'a SubscribeRequest,
 ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
     Box::pin(async move {
@@ -165,9 +170,11 @@ pub(crate) fn open<'a>(
         if let StreamSet::Topic { name, .. } = &set {
             caller.check_stream(name, Access::Read)?;
         }
+
         let members = Arc::new(Members { set, caller: caller.clone() });
         let is_strict = !request.skip_trimmed && !request.resume;
         let mut from = resolve(context, start, request).await?;
+
         let mut changes = context.streams.changes.reader();
         let (horizon, _) = changes.read(|_| false);
         let streams = match members.list(context, misses).await {
@@ -178,10 +185,12 @@ pub(crate) fn open<'a>(
             }
             listed => listed?,
         };
+
         let reads = StreamReads::new(context);
         if let StreamStart::Last(count) = start {
             from = find_last(&reads, LastRecords::new(streams.clone(), count, horizon)).await?;
         }
+
         let mut feed = SetFeed {
             context: Arc::clone(context),
             members,
@@ -193,7 +202,7 @@ pub(crate) fn open<'a>(
             frames: Vec::new(),
             delivered: from,
             until: request.until.unwrap_or(u64::MAX),
-            is_told: false,
+            has_sent_caught_up: false,
             trimmed: None,
             charge: None,
             archive: ArchiveWatch::new(context),
@@ -251,7 +260,8 @@ impl SetFeed {
     /// Charges this subscription's streams with unread records to the node's limit on such streams.
     /// Fails if the limit is reached.
     fn charge(&mut self) -> Result<(), Failure> {
-        let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
+        let streams = self.cursor.pending();
+        let caller = &self.members.caller.name;
         self.charge = None;
         if streams > FREE_STREAMS {
             self.charge = self.context.streams.set_budget.try_charge(caller, streams);
@@ -282,13 +292,16 @@ impl SetFeed {
     }
 
     async fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
-        let (mut changed, mut dropped) = (HashMap::new(), HashSet::new());
+        let mut changed = HashMap::new();
+        let mut dropped = HashSet::new();
         for Change { id, state } in changes {
-            match state {
-                Some(state) => drop(changed.insert(id, state)),
-                None => drop(dropped.insert(id)),
+            if let Some(state) = state {
+                changed.insert(id, state);
+            } else {
+                dropped.insert(id);
             }
         }
+
         if matches!(&self.members.set, StreamSet::Topic { id, .. } if dropped.contains(id)) {
             return Err(topic_gone());
         }
@@ -296,20 +309,25 @@ impl SetFeed {
         if changed.is_empty() {
             return Ok(());
         }
-        let (members, ids) = (Arc::clone(&self.members), changed.keys().copied().collect::<Vec<_>>());
+
+        let members = Arc::clone(&self.members);
+        let ids = changed.keys().copied().collect::<Vec<_>>();
         let find = move |replica: &Replica| -> Result<Vec<Joined>, Failure> {
             let is_prefix = matches!(members.set, StreamSet::Prefix(_));
             if !is_prefix {
                 members.topic(replica)?;
             }
-            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|it| !it.info.is_dropped);
+            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|stream| !stream.info.is_dropped);
             rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
         };
         let streams = look(&self.context.log, find).await??;
+
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             // Keep in `changed` only the streams that are missing from `streams`. Those streams
             // have been dropped, so they are removed from the cursor.
-            streams.iter().for_each(|joined| drop(changed.remove(&joined.stream.info.id)));
+            for joined in &streams {
+                changed.remove(&joined.stream.info.id);
+            }
             self.cursor.remove(|id| changed.contains_key(&id));
             let next = self.cursor.next_offset();
             for state in changed.into_values().filter(|state| state.newest > next) {
@@ -323,8 +341,9 @@ impl SetFeed {
     /// Starts a read of about `max_bytes`. If `max_bytes` is `None`, the read only locates each
     /// stream's next record. The read runs inline if its entries are in memory, otherwise on the
     /// blocking pool.
-    fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
-        let (next, horizon) = (self.cursor.next_offset(), self.horizon);
+    fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<FinishedRead> {
+        let next = self.cursor.next_offset();
+        let horizon = self.horizon;
         let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
         let is_inline = max_bytes.is_some() && (cursor.pending() == 0 || self.reads.is_in_memory(next));
         let read = move |reads: &StreamReads| {
@@ -332,8 +351,9 @@ impl SetFeed {
                 Some(max_bytes) => cursor.read(&mut reads.entries(), horizon, max_bytes),
                 None => Waiter::Opening.run(|| cursor.open(&mut reads.entries(), horizon)).map(|()| Vec::new()),
             };
-            (cursor, frames.map_err(|error| reads.failure(&error)))
+            FinishedRead { cursor, frames: frames.map_err(|error| reads.failure(&error)) }
         };
+
         if is_inline {
             return Some(read(&self.reads));
         }
@@ -347,11 +367,12 @@ impl SetFeed {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let read = reading.result().await;
         self.reading = None;
-        self.take(read?)
+        self.accept(read?)
     }
 
-    fn take(&mut self, (cursor, frames): Read) -> Result<(), Failure> {
-        (self.cursor, self.frames) = (cursor, frames?);
+    fn accept(&mut self, read: FinishedRead) -> Result<(), Failure> {
+        self.frames = read.frames?;
+        self.cursor = read.cursor;
         self.charge()
     }
 
@@ -361,18 +382,22 @@ impl SetFeed {
             self.trimmed = Some(stream);
             return Some(FeedItem::Trimmed { from: 0, to });
         }
-        let (before, next_offset) = (self.delivered, self.cursor.next_offset());
+
+        let before = self.delivered;
+        let next_offset = self.cursor.next_offset();
         self.delivered = next_offset;
         if !self.frames.is_empty() {
-            self.is_told = false;
+            self.has_sent_caught_up = false;
             return Some(FeedItem::Frames(std::mem::take(&mut self.frames)));
         }
         if next_offset < self.until {
             return None;
         }
+
         // Send a progress item with the final log offset before sending `Done`, because the log's
         // last records may belong to streams outside this subscription.
-        let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
+        let is_new = !self.has_sent_caught_up || before < next_offset;
+        self.has_sent_caught_up = true;
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
     }
 
@@ -403,27 +428,34 @@ impl SetFeed {
             };
             read?;
             self.check_tombstones().await?;
+
             if let Some(item) = self.ready() {
                 return Ok(item);
             }
             if Instant::now() >= deadline {
                 return Ok(FeedItem::Progress { next_offset: self.delivered });
             }
+
             self.reads.view.mark_unchanged();
-            let (from, first_offset) = (self.delivered, self.reads.first_offset()?);
+            let from = self.delivered;
+            let first_offset = self.reads.first_offset()?;
             if from < first_offset {
-                (self.cursor, self.delivered, self.trimmed) = (SetCursor::new(first_offset), first_offset, None);
+                self.cursor = SetCursor::new(first_offset);
+                self.delivered = first_offset;
+                self.trimmed = None;
                 self.list_again().await?;
                 return Ok(FeedItem::Trimmed { from, to: first_offset });
             }
+
             self.refresh().await?;
             if from < self.horizon {
                 if let Some(read) = self.begin_read(Some(max_bytes)) {
-                    self.take(read)?;
+                    self.accept(read)?;
                 }
             } else if self.cursor.has_losses() {
                 continue;
-            } else if !std::mem::replace(&mut self.is_told, true) {
+            } else if !self.has_sent_caught_up {
+                self.has_sent_caught_up = true;
                 return Ok(FeedItem::CaughtUp { next_offset: from });
             } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
                 changed.map_err(|_| stopping())?;

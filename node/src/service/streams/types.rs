@@ -48,6 +48,7 @@ impl StreamTypes {
         if !holds_json {
             return Ok(());
         }
+
         let checked = if group.body().len() <= INLINE_BYTES {
             check_json(group)
         } else {
@@ -70,6 +71,7 @@ impl StreamTypes {
             read_index(&context.log).await?;
             found = find().await?;
         }
+
         // An unknown stream needs no JSON check: it was dropped, and the replica will reject the
         // append.
         let Some(holds_json) = found else { return Ok(false) };

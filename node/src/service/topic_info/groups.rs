@@ -54,9 +54,10 @@ impl Execute for DescribeGroups {
         };
         caller.check_stream(&topic, Access::Read)?;
         read_index(&context.log).await?;
+
         let members = Members::load(context, Some(caller), Some(&topic)).await?;
         let scope = caller.scope.clone();
-        let find = move |replica: &Replica| of_topic(replica, scope.as_deref(), &members, (&topic, &names));
+        let find = move |replica: &Replica| of_topic(replica, scope.as_deref(), &members, &topic, &names);
         let mut found = look(&context.log, find).await??;
         let more = found.len() > PAGE;
         found.truncate(PAGE);
@@ -89,7 +90,9 @@ impl Members {
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
         };
         let own = caller.filter(|caller| caller.scope.is_some()).map(|caller| &*caller.name);
-        let (mut groups, split) = (BTreeMap::new(), topic.map(split_partition));
+
+        let mut groups = BTreeMap::new();
+        let split = topic.map(split_partition);
         for (name, stored) in look(&context.log, copy).await? {
             let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
             teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
@@ -131,7 +134,9 @@ enum Names {
 
 /// The cursors of one consumer group in one topic, each with its partition number.
 #[derive(Default)]
-struct Tally<'a>(Vec<(u32, &'a WorkQueue)>);
+struct Tally<'a> {
+    queues: Vec<(u32, &'a WorkQueue)>,
+}
 
 /// A consumer group as found in the replicated state, before its lag is computed.
 struct Found {
@@ -148,7 +153,8 @@ fn of_topic(
     replica: &Replica,
     scope: Option<&Scope>,
     members: &Members,
-    (topic, names): (&str, &Names),
+    topic: &str,
+    names: &Names,
 ) -> Result<Vec<Found>, Failure> {
     let streams: Arc<[_]> = partitions_named(replica, scope, topic)?.into();
     let is_wanted = |name: &str| {
@@ -158,21 +164,26 @@ fn of_topic(
         };
         is_named && scope.is_none_or(|scope| allows(scope, topic, name))
     };
-    let (table, mut tallies) = (replica.stream_cursors(), BTreeMap::<&str, Tally<'_>>::new());
+
+    let table = replica.stream_cursors();
+    let mut tallies = BTreeMap::<&str, Tally<'_>>::new();
     for (partition, stream) in (0..).zip(streams.iter()) {
         let cursors: Vec<(&str, &WorkQueue)> = match names {
-            Names::Only(name) => Vec::from_iter(table.get(&(stream.info.id, name.clone())).map(|it| (&**name, it))),
+            Names::Only(name) => {
+                Vec::from_iter(table.get(&(stream.info.id, name.clone())).map(|queue| (&**name, queue)))
+            }
             Names::After(after) => {
                 table.of_stream(stream.info.id, after).filter(|(name, _)| is_wanted(name)).take(PAGE + 1).collect()
             }
         };
         for (name, queue) in cursors {
-            tallies.entry(name).or_default().0.push((partition, queue));
+            tallies.entry(name).or_default().queues.push((partition, queue));
         }
     }
     for (_, name) in members.subscriptions().filter(|(_, name)| is_wanted(name)) {
         tallies.entry(name).or_default();
     }
+
     let has_details = matches!(names, Names::Only(_));
     let found = tallies.iter().take(PAGE + 1).map(|(name, tally)| {
         let mut found = tally.to_found(replica, members, &streams, name);
@@ -193,7 +204,7 @@ fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) ->
         let Some(stream) = replica.streams().get(*id) else { continue };
         let (first, partition) = topic_of(replica, scope, stream);
         if is_allowed(first, name) && is_allowed(stream, name) {
-            tallies.entry((first.info.id, name)).or_default().0.push((partition, queue));
+            tallies.entry((first.info.id, name)).or_default().queues.push((partition, queue));
         }
     }
     for (topic, name) in members.subscriptions() {
@@ -201,8 +212,10 @@ fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) ->
             tallies.entry((first.info.id, name)).or_default();
         }
     }
+
     let kept = |stream: &Stream| stream.info.next_offset.saturating_sub(stream.first_offset());
-    let (mut topics, mut ranked) = (HashMap::new(), Vec::new());
+    let mut topics = HashMap::new();
+    let mut ranked = Vec::new();
     for ((id, name), tally) in &tallies {
         let (streams, all_kept) = topics.entry(*id).or_insert_with(|| {
             let streams = replica.streams().get(*id).map(|first| partitions_of(replica, scope, first));
@@ -211,12 +224,13 @@ fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) ->
             (streams, all_kept)
         });
         let committed =
-            tally.0.iter().filter_map(|(partition, queue)| Some((streams.get(*partition as usize)?, queue)));
+            tally.queues.iter().filter_map(|(partition, queue)| Some((streams.get(*partition as usize)?, queue)));
         let lag = committed.fold(*all_kept, |lag, (stream, queue)| lag - kept(stream) + lag_of(stream, queue));
         if !streams.is_empty() {
             ranked.push((lag, Arc::clone(streams), *name, tally));
         }
     }
+
     ranked.sort_by_key(|(lag, ..)| Reverse(*lag));
     let page = ranked.into_iter().take(PAGE);
     page.map(|(_, streams, name, tally)| tally.to_found(replica, members, &streams, name)).collect()
@@ -228,49 +242,67 @@ fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
 
 impl Tally<'_> {
     fn to_found(&self, replica: &Replica, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> Found {
-        let (table, topic, now_ms) = (replica.stream_cursors(), &streams[0].info.name, now_ms());
+        let table = replica.stream_cursors();
+        let topic = &streams[0].info.name;
+        let now_ms = now_ms();
         let mut info = GroupInfo { name: name.to_owned(), topic: topic.clone(), ..GroupInfo::default() };
-        let (mut cursors, mut workers) = (HashMap::new(), HashSet::new());
-        let (mut is_queue, mut is_kafka) = (false, self.0.is_empty());
-        for &(partition, queue) in &self.0 {
+
+        let mut cursors = HashMap::new();
+        let mut workers = HashSet::new();
+        let mut is_queue = false;
+        let mut is_kafka = self.queues.is_empty();
+        for &(partition, queue) in &self.queues {
             let Some(stream) = streams.get(partition as usize) else { continue };
             is_queue |= queue.has_workers;
             is_kafka |= table.group_of(stream.info.id, name, queue).is_some();
-            let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
-            workers.extend(held.map(|it| &it.holder));
+            let held = queue
+                .unfinished
+                .values()
+                .filter(|delivery| delivery.state == State::Held && delivery.until_ms > now_ms);
+            workers.extend(held.map(|delivery| &delivery.holder));
             info.unfinished += queue.unfinished.len() as u64;
             info.failed += queue.failed;
             info.full |= table.is_full(queue);
-            let (offset, still_ms) = (Some(queue.offset()), Some(now_ms.saturating_sub(queue.moved_ms)));
+
+            let offset = Some(queue.offset());
+            let still_ms = Some(now_ms.saturating_sub(queue.moved_ms));
             let lag = lag_of(stream, queue);
             cursors.insert(partition, GroupPartition { offset, lag, still_ms, ..GroupPartition::default() });
         }
+
         let consumers: usize = members.of(topic, name).map(|team| team.members.len()).sum();
         info.members = (consumers + workers.len()) as u64;
         info.uncommitted = (streams.len() - cursors.len()) as u32;
-        let kind = match (is_queue, is_kafka || consumers > 0) {
-            (true, _) => "queue",
-            (false, true) => "kafka",
-            (false, false) => "cursor",
+
+        let kind = if is_queue {
+            "queue"
+        } else if is_kafka || consumers > 0 {
+            "kafka"
+        } else {
+            "cursor"
         };
-        let state = match (info.members, members.of(topic, name).any(|team| team.is_rebalancing)) {
-            (0, _) => "Empty",
-            (_, true) => "PreparingRebalance",
-            (_, false) => "Stable",
+        let state = if info.members == 0 {
+            "Empty"
+        } else if members.of(topic, name).any(|team| team.is_rebalancing) {
+            "PreparingRebalance"
+        } else {
+            "Stable"
         };
-        (info.kind, info.state) = (kind.to_owned(), state.to_owned());
+        info.kind = kind.to_owned();
+        info.state = state.to_owned();
         Found { info, streams: Arc::clone(streams), cursors }
     }
 
     fn add_details(&self, members: &Members, Found { info, streams, cursors }: &mut Found) {
-        let busy = self.0.iter().filter(|(_, queue)| !queue.unfinished.is_empty()).count();
-        for (partition, queue) in &self.0 {
+        let busy = self.queues.iter().filter(|(_, queue)| !queue.unfinished.is_empty()).count();
+        for (partition, queue) in &self.queues {
             let Some(cursor) = cursors.get_mut(partition) else { continue };
             let oldest = queue.unfinished.iter().take(UNFINISHED_SHOWN.div_ceil(busy.max(1)));
             cursor.unfinished = oldest.map(unfinished).collect();
             cursor.dead_letters =
                 (queue.failed > 0).then(|| dead_letter_stream(&streams[*partition as usize].info.name));
         }
+
         let assignments = members.of(&info.topic, &info.name).flat_map(|team| &team.members);
         let assignments =
             assignments.map(|(member, own)| Assignment { partitions: own.clone(), ..(**member).clone() }).collect();
@@ -284,11 +316,15 @@ impl Tally<'_> {
 /// removed.
 async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) -> Vec<GroupInfo> {
     let reads = (READS_MAX / found.len().max(1)).max(1);
-    let (mut groups, mut firsts, mut timestamps) = (Vec::new(), HashMap::new(), HashMap::new());
+    let mut groups = Vec::new();
+    let mut firsts = HashMap::new();
+    let mut timestamps = HashMap::new();
+
     for Found { mut info, streams, mut cursors } in found {
         let mut partitions = Vec::new();
         for (partition, stream) in (0..).zip(streams.iter()) {
-            let (id, next_offset) = (stream.info.id, stream.info.next_offset);
+            let id = stream.info.id;
+            let next_offset = stream.info.next_offset;
             let mut position = cursors.remove(&partition).unwrap_or_default();
             if position.offset.is_none() && stream.first_offset() < next_offset {
                 if firsts.len() < seeks_max && !firsts.contains_key(&id) {
@@ -299,10 +335,11 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
             info.lag += position.lag;
             partitions.push(GroupPartition { partition, next_offset, ..position });
         }
+
         // The cursors that have been idle the longest are the most likely to point at the oldest
         // unread record.
-        let mut lagging: Vec<_> = partitions.iter().filter(|it| it.lag > 0).collect();
-        lagging.sort_by_key(|it| Reverse(it.still_ms.unwrap_or(u64::MAX)));
+        let mut lagging: Vec<_> = partitions.iter().filter(|position| position.lag > 0).collect();
+        lagging.sort_by_key(|position| Reverse(position.still_ms.unwrap_or(u64::MAX)));
         for position in lagging.into_iter().take(reads) {
             let stream = &streams[position.partition as usize];
             let oldest = (stream.info.id, position.offset.unwrap_or(position.next_offset - position.lag));
@@ -311,6 +348,7 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
                 None => timestamp_at(context, Arc::clone(stream), oldest.1).await,
             };
             timestamps.insert(oldest, timestamp);
+
             let age_ms = timestamp.map(|timestamp| now_ms().saturating_sub(timestamp));
             // If the oldest unread record is trimmed or unreadable, use the time since the cursor
             // last moved as the record's age.
@@ -318,6 +356,7 @@ async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) ->
             info.lag_ms = info.lag_ms.max(age_ms);
             info.stalled_ms = info.stalled_ms.max(age_ms.min(position.still_ms.unwrap_or(u64::MAX)));
         }
+
         if let Some(details) = &mut info.details {
             details.partitions = partitions;
         }

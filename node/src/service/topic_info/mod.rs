@@ -104,7 +104,7 @@ impl Execute for ListTopics {
 }
 
 fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: &ListTopics) -> (Vec<TopicInfo>, bool) {
-    let streams = streams_of(replica, (scope, Access::Read), prefix, after);
+    let streams = streams_of(replica, scope, Access::Read, prefix, after);
     let topics = streams.filter(|stream| topic_of(replica, scope, stream).1 == 0).map(|first| {
         let partitions = partitions_of(replica, scope, first);
         let sum = |of: fn(&Stream) -> u64| partitions.iter().map(|stream| of(stream)).sum();
@@ -126,7 +126,8 @@ impl NodeHandle {
     /// Returns one page of the topics that retain the most bytes, from this node's local state.
     pub fn largest_topics(&self) -> BoxFuture<'_, Result<Vec<TopicInfo>, Failure>> {
         Box::pin(async move {
-            let (mut largest, mut after) = (Vec::new(), String::new());
+            let mut largest = Vec::new();
+            let mut after = String::new();
             loop {
                 let request = ListTopics { prefix: String::new(), after };
                 let (page, more) = look(&self.context.log, move |replica| list(replica, None, &request)).await?;

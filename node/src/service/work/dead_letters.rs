@@ -76,6 +76,7 @@ async fn keep_moving(
         if log.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }
+
         let failing = look(&log, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
@@ -106,55 +107,78 @@ async fn move_letters(
 ) -> Result<Option<u64>, Failure> {
     let owned = key.clone();
     let find = move |replica: &Replica| {
-        let dead = |(offset, it): (&u64, &Delivery)| match it.state {
-            State::Failed { number, records } => Some((number, *offset, records, it.clone())),
+        let dead = |(offset, delivery): (&u64, &Delivery)| match delivery.state {
+            State::Failed { number, records } => {
+                Some(FailedRecords { number, offset: *offset, records, delivery: delivery.clone() })
+            }
             _ => None,
         };
         let letters: Vec<_> = replica.stream_cursors().get(&owned)?.unfinished.iter().filter_map(dead).collect();
         Some((Arc::clone(replica.streams().get(owned.0)?), letters))
     };
     let Some((stream, mut letters)) = look(log, find).await? else { return Ok(None) };
-    letters.sort_unstable_by_key(|(number, ..)| *number);
+    letters.sort_unstable_by_key(|failed| failed.number);
     if letters.is_empty() {
         return Ok(None);
     }
+
     let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
     let target = open_target(log, &stream).await?;
-    let (mut last, mut stored) = (None, Ok(()));
-    for (number, offset, records, delivery) in letters {
+    let mut last = None;
+    let mut stored = Ok(());
+    for failed in letters {
         let store = async {
             check_dead_letters(log, storage, archive, &stream).await?;
-            let (meta, payload) = letter(log, storage, work, (&stream, &key.1), (offset, records), &delivery).await?;
-            append_once(log, clients, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
+            let letter = letter(log, storage, work, &stream, &key.1, &failed).await?;
+            append_once(log, clients, &node, &target, key, failed.number, &letter).await
         };
         stored = store.await;
         if stored.is_err() {
             break;
         }
-        last = Some(number);
+        last = Some(failed.number);
     }
+
     // Even if one dead letter could not be stored, acknowledge the dead letters that were stored
     // before the failure.
     let Some(last) = last else { return stored.map(|()| None) };
-    let offset = change(log, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
+    let offset = change(log, &node, &stream, &key.1, CursorChange::Moved(last)).await?.offset;
     stored.map(|()| Some(offset))
 }
 
-/// Builds the metadata and the payload of one dead letter. The dead letter stands for `records`
-/// failed records, starting at `offset`.
+/// Consecutive failed records that become one dead letter.
+struct FailedRecords {
+    /// The dead letter's serial number.
+    number: u64,
+    offset: u64,
+    records: u64,
+    delivery: Delivery,
+}
+
+struct Letter {
+    meta: String,
+    payload: Vec<u8>,
+}
+
+/// The stream that receives the dead letters.
+struct Target {
+    id: u64,
+    name: String,
+}
+
+/// Builds the dead letter for the records `failed`.
 async fn letter(
     log: &ReplicatedLog,
     storage: &Storage,
     work: &WorkState,
-    (stream, cursor): (&Arc<Stream>, &str),
-    (offset, records): (u64, u64),
-    delivery: &Delivery,
-) -> Result<(String, Vec<u8>), Failure> {
-    let record = read(log, storage, work, (Arc::clone(stream), None), vec![(offset, 0)], 0)
-        .await?
-        .found
-        .pop()
-        .filter(|_| records == 1);
+    stream: &Arc<Stream>,
+    cursor: &str,
+    failed: &FailedRecords,
+) -> Result<Letter, Failure> {
+    let &FailedRecords { offset, records, ref delivery, .. } = failed;
+    let mut found = read(log, storage, work, Arc::clone(stream), None, vec![(offset, 0)], 0).await?.found;
+    let record = found.pop().filter(|_| records == 1);
+
     let mut meta = json!({"offset": offset, "cursor": cursor, "attempts": delivery.failures, "error": delivery.error});
     match &record {
         Some(WorkRecord { timestamp, meta: own, .. }) => {
@@ -163,10 +187,11 @@ async fn letter(
         }
         None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
     }
+
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
     let takes_large = log.members.borrow().feature_level >= LARGE_META_LEVEL;
     let large_room = if takes_large { MAX_RECORD_BYTES - payload.len() } else { 0 };
-    Ok((with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload))
+    Ok(Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload })
 }
 
 /// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
@@ -180,6 +205,7 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
         #[serde(flatten)]
         fields: JsonFields<'a>,
     }
+
     let mut fields = RecordFields::of(own);
     loop {
         let joined = Joined { letter: &letter, fields: JsonFields::new(&fields, Form::Compact) };
@@ -187,27 +213,29 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
         if json.len() <= room || (fields.key.is_none() && fields.headers.is_empty()) {
             return json;
         }
+
         if fields.headers.is_empty() {
             fields.key = None;
         }
-        (fields.headers, letter["cut"]) = (Headers::default(), true.into());
+        fields.headers = Headers::default();
+        letter["cut"] = true.into();
     }
 }
 
-/// Creates the stream for the dead letters of `source`, unless that stream exists. Returns the
-/// dead-letter stream's id and name.
-async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<(u64, String), Failure> {
+/// Creates the stream for the dead letters of `source`, unless that stream exists.
+async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
+
     // The dead-letter stream outlives its source, so it counts against the quota of the source's
     // creator.
     let by = source.creator();
     match ask(log, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new))).await? {
-        Answer::StreamOpened { id, .. } => Ok((id, name)),
+        Answer::StreamOpened { id, .. } => Ok(Target { id, name }),
         other => Err(Failure::unexpected(&other)),
     }
 }
@@ -218,12 +246,14 @@ async fn append_once(
     log: &ReplicatedLog,
     clients: &ForwardedClients,
     node: &Caller,
-    target: &(u64, String),
-    (key, number): (&CursorKey, u64),
-    letter: (&[u8], &[u8]),
+    target: &Target,
+    key: &CursorKey,
+    number: u64,
+    letter: &Letter,
 ) -> Result<(), Failure> {
+    let (_, cursor) = key;
     for spare in 0..PRODUCER_IDS {
-        let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
+        let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
         let epoch = match append(clients, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
             Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
             // The last append of the dead-letter producer was this dead letter, so the letter is
@@ -231,36 +261,41 @@ async fn append_once(
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
             appended => return appended,
         };
+
         // Dead letters are stored in order. This letter is therefore stored if the producer's epoch
         // is the number of a later letter, or if a concurrent task has already moved this letter.
         // Any other epoch belongs to another writer.
         let key = key.clone();
         let is_stored = move |replica: &Replica| {
-            let unfinished = || replica.stream_cursors().get(&key).into_iter().flat_map(|it| it.unfinished.values());
-            let has =
-                |wanted| unfinished().any(|it| matches!(it.state, State::Failed { number, .. } if number == wanted));
+            let unfinished =
+                || replica.stream_cursors().get(&key).into_iter().flat_map(|queue| queue.unfinished.values());
+            let has = |wanted| {
+                unfinished().any(|delivery| matches!(delivery.state, State::Failed { number, .. } if number == wanted))
+            };
             epoch.is_some_and(has) || !has(number)
         };
         if look(log, is_stored).await? {
             return Ok(());
         }
     }
-    let message = format!("other writers of {:?} use the producer ids that begin with \"cursor {}\"", target.1, key.1);
+
+    let message =
+        format!("other writers of {:?} use the producer ids that begin with \"cursor {cursor}\"", target.name);
     Err(Failure::refused(ErrorCode::Fenced, message))
 }
 
 async fn append(
     clients: &ForwardedClients,
     node: &Caller,
-    (id, name): &(u64, String),
+    target: &Target,
     producer: Producer,
-    (meta, payload): (&[u8], &[u8]),
+    letter: &Letter,
 ) -> Result<(), Failure> {
-    let head = StreamHead { name: name.clone(), producer: Some(producer), ..StreamHead::default() };
+    let head = StreamHead { name: target.name.clone(), producer: Some(producer), ..StreamHead::default() };
     let mut group = GroupBuilder::new();
-    let pushed = group.push(&[&head.encode(), meta].concat(), payload);
+    let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
-    let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
+    let group = group.finish(GroupHeaderSpec { fence: Some(target.id | STREAM_BIT), ..GroupHeaderSpec::default() });
     clients.append(node, &group).await.map(drop).map_err(forward::failure)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
-use graven_protocol::work::{CursorInfo, DescribeCursors, Unfinished};
+use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, Unfinished};
 use graven_replica::Replica;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{Delivery, State, WorkQueue};
@@ -35,7 +35,8 @@ impl Execute for DescribeCursors {
             DescribeCursors::One(cursor) => {
                 let key = (stream_of(&context.log, caller, &cursor).await?.info.id, cursor.name);
                 let find = move |replica: &Replica| {
-                    let (stream, queue) = (replica.streams().get(key.0)?, replica.stream_cursors().get(&key)?);
+                    let stream = replica.streams().get(key.0)?;
+                    let queue = replica.stream_cursors().get(&key)?;
                     let (stream, info) = describe(replica, stream, &key.1, queue);
                     Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
                 };
@@ -46,7 +47,7 @@ impl Execute for DescribeCursors {
                     caller.check_stream(stream, Access::Read)?;
                     named(&context.log, stream).await?;
                 }
-                let after = after.map(|after| (after.stream, after.name)).unwrap_or_default();
+                let after = after.unwrap_or(CursorName { stream: String::new(), name: String::new() });
                 look_linearizable(&context.log, move |replica| {
                     list(replica, scope.as_deref(), stream.as_deref(), &after)
                 })
@@ -54,19 +55,21 @@ impl Execute for DescribeCursors {
             }
             DescribeCursors::Lagging => return Ok((lagging(context, scope).await?, false)),
         };
+
         let more = found.len() > PAGE;
         found.truncate(PAGE);
         Ok((with_ages(context, found).await?, more))
     }
 }
 
-/// Lists the cursors that sort after `after`, which is a pair of stream name and cursor name.
+/// Lists the cursors that sort after `after`, by stream name and then by cursor name.
 /// `only` limits the list to one stream. Returns up to `PAGE + 1` cursors, so that the caller can
 /// tell whether more follow.
-fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(String, String)) -> Found {
-    let current = replica.streams().named(only.unwrap_or(&after.0));
-    let later = streams_of(replica, (scope, Access::Read), "", &after.0).take_while(|_| only.is_none());
-    let streams = current.map(|stream| (stream, after.1.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
+fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &CursorName) -> Found {
+    let current = replica.streams().named(only.unwrap_or(&after.stream));
+    let later = streams_of(replica, scope, Access::Read, "", &after.stream).take_while(|_| only.is_none());
+    let streams =
+        current.map(|stream| (stream, after.name.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
     let cursors = streams.flat_map(|(stream, after)| {
         replica.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
     });
@@ -82,7 +85,7 @@ pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) ->
             .iter()
             .filter_map(|((id, name), queue)| Some((replica.streams().get(*id)?, name, queue)));
         let mut all: Vec<_> = all
-            .filter(|(stream, name, _)| scope.as_ref().is_none_or(|it| allows(it, &stream.info.name, name)))
+            .filter(|(stream, name, _)| scope.as_ref().is_none_or(|scope| allows(scope, &stream.info.name, name)))
             .collect();
         all.sort_by_cached_key(|(stream, _, queue)| {
             std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
@@ -115,31 +118,35 @@ pub(super) fn describe(
 /// The names of the workers that hold an unexpired lease, one item for each leased record.
 pub(super) fn holders(queue: &WorkQueue) -> impl Iterator<Item = &str> {
     let now_ms = now_ms();
-    queue.unfinished.values().filter(move |it| it.state == State::Held && it.until_ms > now_ms).map(|it| &*it.holder)
+    queue
+        .unfinished
+        .values()
+        .filter(move |delivery| delivery.state == State::Held && delivery.until_ms > now_ms)
+        .map(|delivery| &*delivery.holder)
 }
 
-pub(crate) fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
-    let state = match it.state {
-        State::Held if it.until_ms > now_ms() => "held",
+pub(crate) fn unfinished((offset, delivery): (&u64, &Delivery)) -> Unfinished {
+    let state = match delivery.state {
+        State::Held if delivery.until_ms > now_ms() => "held",
         State::Held | State::Waiting => "waiting",
         State::Failed { .. } => "failed",
     };
-    let (holder, error) = (it.holder.clone(), it.error.clone());
+
     Unfinished {
         offset: *offset,
         state: state.to_owned(),
-        attempt: it.failures + 1,
-        holder,
-        since: it.since_ms,
-        until: it.until_ms,
-        error,
+        attempt: delivery.failures + 1,
+        holder: delivery.holder.clone(),
+        since: delivery.since_ms,
+        until: delivery.until_ms,
+        error: delivery.error.clone(),
     }
 }
 
 /// When a record was appended; `None` if the record is trimmed or unreadable.
 pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: u64) -> Option<u64> {
     Some(
-        read(&context.log, &context.storage, &context.work, (stream, None), vec![(offset, 0)], 0)
+        read(&context.log, &context.storage, &context.work, stream, None, vec![(offset, 0)], 0)
             .await
             .ok()?
             .found
@@ -151,7 +158,8 @@ pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, off
 /// Fills in the age of each cursor's oldest unacknowledged record.
 pub(super) async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
     // Cursors that point at the same record share one read of that record's timestamp.
-    let (mut infos, mut timestamps) = (Vec::new(), HashMap::new());
+    let mut infos = Vec::new();
+    let mut timestamps = HashMap::new();
     for (stream, mut info) in found {
         if info.offset < stream.info.next_offset {
             let timestamp = match timestamps.entry((stream.info.id, info.offset)) {

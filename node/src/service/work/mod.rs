@@ -68,10 +68,12 @@ pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &Cursor
 /// node's local state.
 pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>, Failure> {
     let owned = name.to_owned();
-    let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
+    let find =
+        move |replica: &Replica| replica.streams().named(&owned).filter(|stream| !stream.info.is_dropped).cloned();
     if let Some(stream) = look(log, find.clone()).await? {
         return Ok(stream);
     }
+
     let found = look_linearizable(log, find).await?;
     found.ok_or_else(|| {
         Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
@@ -81,7 +83,8 @@ pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>
 pub(super) async fn change(
     log: &ReplicatedLog,
     caller: &Caller,
-    (stream, name): (&Stream, &str),
+    stream: &Stream,
+    name: &str,
     change: CursorChange,
 ) -> Result<Applied, Refused> {
     Ok(submit(log, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
@@ -93,13 +96,16 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
     if let StreamStart::Offset(offset) = start {
         return Ok(offset);
     }
+
     look_linearizable(&context.log, |_| ()).await?;
-    let (stream, reader, first) =
-        (named(&context.log, name).await?, context.storage.records.clone(), context.log.view.borrow().first_offset);
+    let stream = named(&context.log, name).await?;
+    let reader = context.storage.records.clone();
+    let first = context.log.view.borrow().first_offset;
     let found =
         with_permit(&context.storage.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start))
             .await?;
-    Ok(found.map_err(|error| unread(&context.storage, &error))?.1)
+    let (_, offset) = found.map_err(|error| unread(&context.storage, &error))?;
+    Ok(offset)
 }
 
 impl Execute for MoveCursor {
@@ -116,7 +122,8 @@ impl Execute for MoveCursor {
                 CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
             }
         };
-        let applied = change(&context.log, caller, (&stream, &cursor.name), wanted).await?;
+
+        let applied = change(&context.log, caller, &stream, &cursor.name, wanted).await?;
         if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
             let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
             return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
@@ -131,7 +138,7 @@ impl Execute for ManageCursor {
     fn change(&self) -> Option<Change> {
         let ManageCursor(CursorName { stream, name }, management) = self;
         matches!(management, Management::Drop)
-            .then(|| ("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
+            .then(|| Change::new("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
@@ -141,9 +148,9 @@ impl Execute for ManageCursor {
             Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
             Management::Drop => CursorChange::Drop,
             Management::Retry(offsets) => CursorChange::Retry(offsets),
-            Management::Skip(offsets) => return skip(context, caller, (&stream, &cursor.name), offsets).await,
+            Management::Skip(offsets) => return skip(context, caller, &stream, &cursor.name, offsets).await,
         };
-        Ok(change(&context.log, caller, (&stream, &cursor.name), wanted).await?.offset)
+        Ok(change(&context.log, caller, &stream, &cursor.name, wanted).await?.offset)
     }
 }
 
@@ -152,16 +159,19 @@ impl Execute for ManageCursor {
 async fn skip(
     context: &NodeContext,
     caller: &Caller,
-    cursor: (&Stream, &str),
+    stream: &Stream,
+    name: &str,
     mut offsets: Vec<u64>,
 ) -> Result<u64, Refused> {
     offsets.sort_unstable();
-    let (key, end) = ((cursor.0.info.id, cursor.1.to_owned()), cursor.0.info.next_offset);
+    let key = (stream.info.id, name.to_owned());
+    let end = stream.info.next_offset;
     let next = {
         let key = key.clone();
         look_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
             .await?
     };
+
     // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
     // can be skipped only if they are consecutive and start at the cursor's next offset.
     let reach = next
@@ -170,8 +180,9 @@ async fn skip(
         let message = format!("nothing was skipped: the cursor has not reached record {early}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
     }
+
     let error = format!("skipped by {}", caller.name);
-    let skipped = change(&context.log, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
+    let skipped = change(&context.log, caller, stream, name, CursorChange::Skip { offsets, error, end }).await?;
     // Move the skipped records to the dead-letter stream. Best effort: if the move fails, the
     // leader's background task retries it later.
     Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
@@ -183,8 +194,10 @@ impl Execute for FinishWork {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
         let FinishWork { cursor, hold, offsets, report } = self;
         let stream = stream_of(&context.log, caller, &cursor).await?;
-        let (is_failure, report) = (matches!(report, Report::Fail(_)), CursorChange::Report { hold, offsets, report });
-        let finished = change(&context.log, caller, (&stream, &cursor.name), report).await?.finished;
+
+        let is_failure = matches!(report, Report::Fail(_));
+        let report = CursorChange::Report { hold, offsets, report };
+        let finished = change(&context.log, caller, &stream, &cursor.name, report).await?.finished;
         if is_failure {
             // Best effort: on failure, the leader's background task moves the record later.
             let _ = unblock(context, (stream.info.id, cursor.name)).await;
@@ -209,18 +222,16 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
 
 /// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
 /// at the deadline `until`.
-pub(super) async fn wait(
-    context: &NodeContext,
-    (stream, name): (&Stream, &str),
-    until: Instant,
-) -> Result<bool, Failure> {
-    let (key, mut followed) = ((stream.info.id, name.to_owned()), follow(context, stream.info.id).await?);
+pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, until: Instant) -> Result<bool, Failure> {
+    let key = (stream.info.id, name.to_owned());
+    let mut followed = follow(context, stream.info.id).await?;
     while Instant::now() < until {
-        let (key, end) =
-            (key.clone(), followed.stream.borrow_and_update().as_ref().map_or(0, |it| it.info.next_offset));
+        let key = key.clone();
+        let end = followed.stream.borrow_and_update().as_ref().map_or(0, |stream| stream.info.next_offset);
         // A deleted cursor ends the wait too, so that the worker's next request gets the error.
-        let has_work =
-            move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
+        let has_work = move |replica: &Replica| {
+            replica.stream_cursors().get(&key).is_none_or(|queue| queue.has_work(end, now_ms()))
+        };
         if look(&context.log, has_work).await? {
             return Ok(true);
         }
@@ -232,8 +243,10 @@ pub(super) async fn wait(
 /// Whether the work queue has reached its limit of unfinished records, and so delivers no new
 /// records. The answer comes from this node's local state.
 pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool, Failure> {
-    look(log, move |replica| replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it)))
-        .await
+    look(log, move |replica| {
+        replica.stream_cursors().get(&key).is_some_and(|queue| replica.stream_cursors().is_full(queue))
+    })
+    .await
 }
 
 /// Reads the records that were just leased to a worker, and releases the lease if the read fails.
@@ -241,7 +254,8 @@ pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool,
 fn deliver<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
-    (stream, name): (&'a Stream, &'a str),
+    stream: &'a Stream,
+    name: &'a str,
     terms: &'a Terms,
     Applied { hold, taken, .. }: Applied,
 ) -> BoxFuture<'a, Result<Taken, Failure>> {
@@ -250,22 +264,27 @@ fn deliver<'a>(
             let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
             CursorCommand::new(stream.info.id, name.to_owned(), report)
         };
+
         // If this request is cancelled, release the records only if the request has no take number.
         // A worker retries a numbered request under the same number, and so may already have
         // received the records.
         let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
-        let loaded = load(context, caller, (stream, name), (hold, taken)).await;
+        let loaded = load(context, caller, stream, name, hold, taken).await;
         abandoned.release = None;
         let failure = match loaded {
             Ok(records) => return Ok(Taken { hold, records, is_drained: false }),
             Err(failure) => failure,
         };
+
         // Delay the redelivery only if the work queue has other records to deliver. Otherwise
         // workers would be told that the queue is empty.
-        let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
-        let has_more =
-            move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
+        let key = (stream.info.id, name.to_owned());
+        let end = stream.info.next_offset;
+        let has_more = move |replica: &Replica| {
+            replica.stream_cursors().get(&key).is_some_and(|queue| queue.has_work(end, now_ms()))
+        };
         let delay_ms = if look(&context.log, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+
         // No worker has seen the records, so release them without counting an attempt. If the
         // release fails too, the cluster has an outage, and a lease that expires in an outage
         // counts no attempt either.
@@ -286,7 +305,8 @@ struct Undelivered<'a> {
 impl Drop for Undelivered<'_> {
     fn drop(&mut self) {
         if let (Some(release), Ok(_)) = (self.release.take(), tokio::runtime::Handle::try_current()) {
-            let (context, caller) = (Arc::clone(self.context), self.caller.clone());
+            let context = Arc::clone(self.context);
+            let caller = self.caller.clone();
             task::spawn(async move { submit(&context.log, &caller, release).await.is_ok() });
         }
     }
@@ -301,30 +321,36 @@ async fn current(log: &ReplicatedLog, id: u64) -> Result<Arc<Stream>, Failure> {
 async fn load(
     context: &NodeContext,
     caller: &Caller,
-    at: (&Stream, &str),
-    (hold, taken): (u64, Vec<(u64, u32)>),
+    stream: &Stream,
+    name: &str,
+    hold: u64,
+    taken: Vec<(u64, u32)>,
 ) -> Result<Vec<WorkRecord>, Failure> {
-    let stream = current(&context.log, at.0.info.id).await?;
+    let latest = current(&context.log, stream.info.id).await?;
     let Records { mut found, trimmed, mut left } =
-        read(&context.log, &context.storage, &context.work, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
-    let (mut skipped, mut error) = (trimmed, TRIMMED);
+        read(&context.log, &context.storage, &context.work, latest, Some(name), taken, TAKE_BYTES_MAX).await?;
+
+    let mut skipped = trimmed;
+    let mut error = TRIMMED;
     if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
         tracing::warn!(
-            stream = at.0.info.name,
-            cursor = at.1,
+            stream = stream.info.name,
+            cursor = name,
             offset = found[0].offset,
             "a record above {TAKE_BYTES_MAX} bytes is too large for a work queue, and becomes a dead letter"
         );
         left.append(&mut skipped);
-        (skipped, error) = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
+        skipped = found.drain(..).map(|record| record.offset).collect();
+        error = "too large for a work queue";
     }
+
     if !left.is_empty() {
-        change(&context.log, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) })
-            .await?;
+        let release = CursorChange::Report { hold, offsets: left, report: Report::Release(0) };
+        change(&context.log, caller, stream, name, release).await?;
     }
     if !skipped.is_empty() {
-        change(&context.log, caller, at, CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 })
-            .await?;
+        let skip = CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 };
+        change(&context.log, caller, stream, name, skip).await?;
     }
     Ok(found)
 }

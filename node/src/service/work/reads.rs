@@ -34,19 +34,25 @@ pub(super) async fn read(
     log: &ReplicatedLog,
     storage: &Storage,
     work: &WorkState,
-    (stream, queue): (Arc<Stream>, Option<&str>),
+    stream: Arc<Stream>,
+    queue: Option<&str>,
     wanted: Vec<(u64, u32)>,
     max_bytes: usize,
 ) -> Result<Records, Failure> {
-    let (reader, log_first) = (storage.records.clone(), log.view.borrow().first_offset);
+    let reader = storage.records.clone();
+    let log_first = log.view.borrow().first_offset;
     let position = queue.map(|name| work.positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
+
     // Most requests for work find their records in the log entry that the previous request has
     // cached, and need no blocking read.
     let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
     let is_in_memory = in_memory.is_some();
     let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));
+
     let read = move || -> Result<Records, RecordReadError> {
-        let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
+        let mut records = Records::default();
+        let mut bytes = 0;
+        let mut wanted = wanted.into_iter().peekable();
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
             let frame_at = |position: &mut Position| position.frame(&reader, &stream, log_first, first);
             let frame = match Waiter::Port.run(|| frame_at(&mut lock(&position))) {
@@ -55,6 +61,7 @@ pub(super) async fn read(
                 Err(RecordReadError::Bucket(_)) => Waiter::Hurried.run(|| frame_at(&mut Position::default()))?,
                 frame => frame?,
             };
+
             let timestamp = frame.as_ref().map_or(0, |frame| frame.header().timestamp_ms);
             let mut offset = frame.as_ref().map_or(0, |frame| frame.header().base_offset);
             for group in frame.iter().flat_map(Frame::groups).map_while(Result::ok) {
@@ -81,13 +88,16 @@ pub(super) async fn read(
                     break;
                 }
             }
+
             if wanted.next_if(|(at, _)| *at == first).is_some() {
                 records.trimmed.push(first);
             }
         }
+
         records.left.extend(wanted.map(|(offset, _)| offset));
         Ok(records)
     };
+
     let records = if is_in_memory { read() } else { with_permit(&storage.disk_reads.old, read).await? };
     records.map_err(|error| unread(storage, &error))
 }

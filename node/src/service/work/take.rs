@@ -114,7 +114,7 @@ impl Worker<'_> {
                 return Ok(TakenFromTopic { partition: 0, taken: Taken { is_drained, ..Taken::default() }, is_full });
             };
 
-            let taken = deliver(self.context, self.caller, (&stream, self.cursor), &self.terms, applied).await?;
+            let taken = deliver(self.context, self.caller, &stream, self.cursor, &self.terms, applied).await?;
             if !taken.records.is_empty() {
                 return Ok(TakenFromTopic { partition, taken, is_full });
             }
@@ -147,9 +147,7 @@ impl Worker<'_> {
     /// Waits until the queue has records to give out. Returns `None` at the deadline `until`.
     async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
         match &self.source {
-            Source::Stream(stream) => {
-                Ok(wait(self.context, (stream, self.cursor), until).await?.then(WorkTurn::default))
-            }
+            Source::Stream(stream) => Ok(wait(self.context, stream, self.cursor, until).await?.then(WorkTurn::default)),
             Source::Topic(topic) => topic.wait(until).await,
         }
     }

@@ -50,7 +50,8 @@ impl<'a> TopicCursor<'a> {
         caller: &'a Caller,
         cursor: &CursorName,
     ) -> Result<TopicCursor<'a>, Failure> {
-        let (topic, CursorName { stream, name }) = (stream_of(&context.log, caller, cursor).await?, cursor);
+        let topic = stream_of(&context.log, caller, cursor).await?;
+        let CursorName { stream, name } = cursor;
         let partitions_max = partitions_max(caller.scope.as_deref(), stream, name);
         let what = || format!("use the cursor {name:?} in all partitions of {stream:?}");
         caller.check_scope(|_| topic.partitions() <= partitions_max, what)?;
@@ -75,6 +76,7 @@ impl<'a> TopicCursor<'a> {
         if Instant::now() >= until {
             return Ok(None);
         }
+
         let line = self.context.work.topic_waiters.line(&self.key);
         let wait = async {
             let mut first = Arc::clone(&line).lock_owned().await;
@@ -94,12 +96,19 @@ impl<'a> TopicCursor<'a> {
     /// records.
     async fn available(&self, line: &mut Line) -> Result<u64, Failure> {
         loop {
-            line.followed.iter_mut().for_each(|partition| partition.stream.mark_unchanged());
-            let ((id, name), known) = (self.key.clone(), line.followed.len());
+            for partition in &mut line.followed {
+                partition.stream.mark_unchanged();
+            }
+
+            let (id, name) = self.key.clone();
+            let known = line.followed.len();
             let followers = Arc::clone(&self.context.streams.followers);
             let search = move |replica: &Replica| {
                 let partitions = partitions_of(replica.streams(), id);
-                let added = partitions.iter().skip(known).map(|it| followers.follow(it.info.id, Some(Arc::clone(it))));
+                let added = partitions
+                    .iter()
+                    .skip(known)
+                    .map(|stream| followers.follow(stream.info.id, Some(Arc::clone(stream))));
                 (added.collect::<Vec<_>>(), replica.stream_cursors().available(&partitions, &name, now_ms()))
             };
             let (added, records) = look(&self.context.log, search).await?;
@@ -110,6 +119,7 @@ impl<'a> TopicCursor<'a> {
                 // error.
                 records => return Ok(records.unwrap_or(1)),
             }
+
             let changes = line.followed.iter_mut().map(|partition| partition.stream.changed().boxed());
             // Without `unconstrained`, Tokio would yield before it has polled all partitions.
             let _ = timeout(CHECK_EVERY, tokio::task::unconstrained(select_all(changes))).await;
@@ -167,7 +177,7 @@ impl Execute for ManageTopicCursor {
     fn change(&self) -> Option<Change> {
         let ManageTopicCursor(CursorName { stream, name }, management) = self;
         (*management == TopicManagement::Drop)
-            .then(|| ("drop", Target::Other(format!("cursor {name} of topic {stream}"))))
+            .then(|| Change::new("drop", Target::Other(format!("cursor {name} of topic {stream}"))))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
@@ -212,13 +222,14 @@ impl Admitted {
                 if queues.iter().all(Option::is_none) {
                     return Err(Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {name:?}")));
                 }
+
                 let first = |test: &dyn Fn(&WorkQueue) -> bool| {
                     queues.iter().take(partitions_max as usize).position(|queue| queue.is_some_and(test))
                 };
-                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|it| it.hold == hold);
+                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|delivery| delivery.hold == hold);
                 let has_retaken = |queue: &WorkQueue| {
                     let mut named = offsets.iter().filter_map(|offset| queue.unfinished.get(offset));
-                    named.any(|it| it.hold > hold && !it.error.is_empty())
+                    named.any(|delivery| delivery.hold > hold && !delivery.error.is_empty())
                 };
                 Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
             };

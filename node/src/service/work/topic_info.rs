@@ -33,12 +33,14 @@ impl Execute for DescribeTopicCursor {
             }
             DescribeTopicCursor::After(CursorName { stream, name }) => {
                 caller.check_stream(&stream, Access::Read)?;
-                let (id, scope) = (named(&context.log, &stream).await?.info.id, caller.scope.clone());
+                let id = named(&context.log, &stream).await?.info.id;
+                let scope = caller.scope.clone();
                 let next =
                     move |replica: &Replica| summary(replica, id, after(replica, scope.as_deref(), id, &name)?, 0);
                 look(&context.log, next).await?
             }
         };
+
         let Some((info, partitions)) = found else { return Ok(None) };
         Ok(Some(with_lag(context, info, partitions).await?))
     }
@@ -66,7 +68,8 @@ fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(T
     let partitions = partitions_of(replica.streams(), id);
     let queues = replica.stream_cursors().in_each(&partitions, &name);
     let numbered = || (0..).zip(&queues).filter_map(|(number, queue)| Some((number, (*queue)?)));
-    let records = || numbered().flat_map(|(number, queue)| queue.unfinished.iter().map(move |it| (number, it)));
+    let records = || numbered().flat_map(|(number, queue)| queue.unfinished.iter().map(move |record| (number, record)));
+
     let describe = |(stream, queue): (&&Arc<Stream>, &Option<&WorkQueue>)| match queue {
         Some(queue) => describe(replica, stream, &name, queue),
         None => (Arc::clone(stream), CursorInfo::default()),
@@ -76,6 +79,7 @@ fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(T
         let CursorInfo { offset, failed, .. } = found[partition as usize].1;
         PartitionCursor { partition, offset: queue.map(|_| offset), failed, ..PartitionCursor::default() }
     };
+
     let is_ordered = queues.iter().flatten().any(|queue| queue.is_ordered());
     let info = TopicCursorInfo {
         still_ms: numbered().map(|(number, _): (u32, _)| found[number as usize].1.still_ms).min()?,
@@ -104,9 +108,12 @@ async fn with_lag(
         cursor.offset = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
         cursor.lag = stream.info.next_offset.saturating_sub(cursor.offset);
     }
+
     for (row, cursor) in info.partitions.iter_mut().zip(with_ages(context, found).await?) {
-        (row.lag, row.lag_ms) = (cursor.lag, cursor.lag_ms);
-        (info.lag, info.lag_ms) = (info.lag + cursor.lag, info.lag_ms.max(cursor.lag_ms));
+        row.lag = cursor.lag;
+        row.lag_ms = cursor.lag_ms;
+        info.lag += cursor.lag;
+        info.lag_ms = info.lag_ms.max(cursor.lag_ms);
     }
     Ok(info)
 }

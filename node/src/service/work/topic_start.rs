@@ -46,20 +46,27 @@ fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
 /// Uses binary search to find the log offset at which the last `count` records of the partitions
 /// begin.
 async fn last(context: &NodeContext, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
-    let (mut low, mut high) = (0, context.log.view.borrow().next_offset);
-    let (mut at_low, mut at_high) = (resolve(context, partitions, StreamStart::Beginning).await?, ends(partitions));
+    let mut low = 0;
+    let mut high = context.log.view.borrow().next_offset;
+    let mut at_low = resolve(context, partitions, StreamStart::Beginning).await?;
+    let mut at_high = ends(partitions);
+
     while high - low > 1 {
-        let (middle, mut at_middle) = (low.midpoint(high), at_low.clone());
+        let middle = low.midpoint(high);
+        let mut at_middle = at_low.clone();
         for ((stream, offset), upper) in partitions.iter().zip(&mut at_middle).zip(&at_high) {
             if *offset < *upper {
                 *offset = search(context, stream, StreamStart::Offset(middle)).await?;
             }
         }
+
         let records: u64 = partitions.iter().zip(&at_middle).map(|(stream, at)| stream.info.next_offset - at).sum();
         if records >= count {
-            (low, at_low) = (middle, at_middle);
+            low = middle;
+            at_low = at_middle;
         } else {
-            (high, at_high) = (middle, at_middle);
+            high = middle;
+            at_high = at_middle;
         }
     }
     Ok(at_low)
@@ -69,8 +76,10 @@ async fn search(context: &NodeContext, stream: &Arc<Stream>, start: StreamStart)
     if stream.first_offset() == stream.info.next_offset {
         return Ok(stream.info.next_offset);
     }
-    let (stream, reader, first) =
-        (Arc::clone(stream), context.storage.records.clone(), context.log.view.borrow().first_offset);
+
+    let stream = Arc::clone(stream);
+    let reader = context.storage.records.clone();
+    let first = context.log.view.borrow().first_offset;
     let search = move || match start {
         StreamStart::Offset(offset) => StreamCursor::offset_at(&reader, &stream, first, offset),
         start => Ok(StreamCursor::open(&reader, &stream, first, start)?.1),
