@@ -14,27 +14,24 @@
 //!   has completed;
 //! - received frames are checked against the log's hash chain before the core processes them;
 //! - readers see an entry once it is committed and durable on this node.
+//!
+//! The folder `features` has what is built on the replicated log, such as [`streams`], [`locks`]
+//! and the [`archive`]. Everything beside that folder is the replicated log itself.
 
 pub(crate) mod alarm;
 pub mod append;
-pub mod archive;
-pub mod audit;
-pub mod bucket;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;
 pub(crate) mod context;
-pub mod cursors;
 pub mod disk;
 pub mod effect;
 pub(crate) mod entry;
-pub mod groups;
+mod features;
 pub mod histories;
 pub mod id_map;
 pub(crate) mod idle_time;
 pub(crate) mod journal;
-pub mod keys;
-pub mod locks;
 pub mod log_reader;
 pub mod log_view;
 pub mod membership;
@@ -42,21 +39,13 @@ pub(crate) mod propose;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
-pub mod scheduled;
 pub mod shares;
-pub mod snapshots;
 pub mod space;
-pub mod staged;
 pub(crate) mod status;
-pub mod streams;
 pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
-pub mod tokens;
-pub mod topics;
-pub mod transactions;
 pub mod trims;
-pub mod work;
 
 pub use append::stage_times::Stages;
 pub use commands::queue::Command;
@@ -67,6 +56,10 @@ pub use disk::checkpoint::state_again;
 pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
+};
+pub use features::{
+    archive, audit, bucket, cursors, groups, keys, locks, scheduled, snapshots, staged, streams, tokens, topics,
+    transactions, work,
 };
 pub use idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use replica::{RING_BYTES, Replica};

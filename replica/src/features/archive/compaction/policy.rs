@@ -39,7 +39,7 @@ pub(crate) struct Policies<'a> {
 }
 
 impl<'a> Policies<'a> {
-    pub(in crate::archive) fn of(input: &'a PlanInput) -> Policies<'a> {
+    pub(in crate::features::archive) fn of(input: &'a PlanInput) -> Policies<'a> {
         let compacted = || input.streams.iter().filter(|stream| stream.is_compacted() && !stream.info.is_dropped);
         let topics: HashMap<&str, &Stream> = compacted()
             .filter(|stream| stream.partitions() > 1)

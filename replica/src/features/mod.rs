@@ -1,0 +1,21 @@
+//! The features on the replicated log. The crate's root re-exports each of them.
+//!
+//! Most have a replicated table in `table.rs`, which changes only through log entries, and the
+//! leader's checks of requests in `commands.rs`. [`crate::tables`] and [`crate::commands`] list
+//! them for the log.
+
+pub mod archive;
+pub mod audit;
+pub mod bucket;
+pub mod cursors;
+pub mod groups;
+pub mod keys;
+pub mod locks;
+pub mod scheduled;
+pub mod snapshots;
+pub mod staged;
+pub mod streams;
+pub mod tokens;
+pub mod topics;
+pub mod transactions;
+pub mod work;
