@@ -14,7 +14,7 @@ use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
-use crate::scheduled::judge::Fence;
+use crate::scheduled::leader::Watermark;
 use crate::space::account::{Account, Demand};
 use crate::space::reserve::ReserveBudget;
 
@@ -46,7 +46,7 @@ pub(crate) struct Context {
     pub(crate) last_round: u64,
     /// The latest due time up to which this leader has decided to deliver scheduled records; `None`
     /// if it has made no such decision.
-    pub(crate) schedule_fence: Option<Fence>,
+    pub(crate) schedule_watermark: Option<Watermark>,
 }
 
 /// A log entry that carries no client records, such as a trim or a membership change.
@@ -157,22 +157,22 @@ impl Context {
         }
     }
 
-    /// Delays the answers in `judged` until the log is committed up to `index` and a new heartbeat
-    /// round has confirmed that this node still leads.
+    /// Delays the answers in `unlogged` until the log is committed up to `index` and a new
+    /// heartbeat round has confirmed that this node still leads.
     ///
     /// The commit alone is not enough: delayed acknowledgements can complete the commit even after
     /// another leader was elected.
-    pub(crate) fn hold(&mut self, now: Now, index: u64, judged: Vec<Ready>) {
-        if judged.is_empty() {
+    pub(crate) fn hold(&mut self, now: Now, index: u64, unlogged: Vec<Ready>) {
+        if unlogged.is_empty() {
             return;
         }
 
         let round = self.next_round();
         if self.core.read(now.tick, round).is_err() {
             let rejection = Rejection::LostLeadership { leader: self.core.leader() };
-            return self.replies.refuse(judged.into_iter().map(|(request, _)| request), &rejection);
+            return self.replies.refuse(unlogged.into_iter().map(|(request, _)| request), &rejection);
         }
-        for ready in judged {
+        for ready in unlogged {
             self.replies.hold_for_round(round, index, ready);
         }
     }

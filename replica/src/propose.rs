@@ -97,7 +97,7 @@ impl Replica {
 
         let last = self.ctx.log.last();
         if draft.replies.is_empty() {
-            self.ctx.hold(now, last.index, draft.judged);
+            self.ctx.hold(now, last.index, draft.unlogged);
             return 0;
         }
 
@@ -108,7 +108,7 @@ impl Replica {
             Err(error) => {
                 self.sessions.truncate(draft.spec.index);
                 self.tables.streams.truncate(draft.spec.index);
-                self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.judged);
+                self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.unlogged);
                 return 0;
             }
         };
@@ -118,7 +118,7 @@ impl Replica {
         for (request, answer) in draft.replies {
             self.ctx.replies.on_commit(index, request, answer);
         }
-        self.ctx.hold(now, index, draft.judged);
+        self.ctx.hold(now, index, draft.unlogged);
         bytes
     }
 
@@ -153,7 +153,7 @@ impl Replica {
     /// Proposes the commands of one table. Returns the index of the entry with the draft's
     /// body; `None` if there is no body, or the Raft core refused it.
     fn propose_draft(&mut self, now: Now, draft: Draft) -> Option<u64> {
-        let Draft { body, sequel, uses_reserve, replies, deferred, judged } = draft;
+        let Draft { body, sequel, uses_reserve, replies, deferred, unlogged } = draft;
         let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
 
         let mut body_index = None;
@@ -161,7 +161,7 @@ impl Replica {
             match self.propose(now, ControlEntry::new(kind, body)) {
                 Ok(index) => body_index = Some(index),
                 Err(error) => {
-                    self.refuse_all(&error, replies.into_iter().map(|(request, _)| request).chain(deferred), judged);
+                    self.refuse_all(&error, replies.into_iter().map(|(request, _)| request).chain(deferred), unlogged);
                     return None;
                 }
             }
@@ -176,7 +176,7 @@ impl Replica {
         for (request, answer) in replies {
             self.ctx.replies.on_commit(last_index, request, answer);
         }
-        self.ctx.hold(now, last_index, judged);
+        self.ctx.hold(now, last_index, unlogged);
         body_index
     }
 
@@ -247,11 +247,11 @@ impl Replica {
         bytes
     }
 
-    /// Refuses the client requests in a log entry that the Raft core did not accept. `judged` holds
-    /// the answers to requests that were checked at the same time but added nothing to the entry.
-    /// Those answers become refusals too, because they may depend on the refused entry.
-    fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, judged: Vec<Ready>) {
+    /// Refuses the client requests in a log entry that the Raft core did not accept. `unlogged`
+    /// holds the answers to requests that were checked at the same time but added nothing to the
+    /// entry. Those answers become refusals too, because they may depend on the refused entry.
+    fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, unlogged: Vec<Ready>) {
         let rejection = self.ctx.not_proposed(error);
-        self.ctx.replies.refuse(requests.chain(judged.into_iter().map(|(request, _)| request)), &rejection);
+        self.ctx.replies.refuse(requests.chain(unlogged.into_iter().map(|(request, _)| request)), &rejection);
     }
 }

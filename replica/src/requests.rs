@@ -22,7 +22,7 @@ use crate::idle_time::OUTAGE_LEVEL;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
-use crate::scheduled::judge::trim_refusal;
+use crate::scheduled::leader::trim_refusal;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
 use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
@@ -345,7 +345,7 @@ impl Replica {
         );
     }
 
-    /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).
+    /// Handles the result of [`Archiver::round`](crate::archive::Archiver::round).
     pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
         self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);

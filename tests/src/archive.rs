@@ -11,7 +11,7 @@ use graven_replica::archive::file::{is_intact, read_range};
 use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
 use graven_replica::archive::{
-    ArchiveKeeper, ArchiveReport, ArchiveTask, Demand, Peers, Placement, RecordReadError, RecordReader, Timing,
+    ArchiveReport, ArchiveTask, Archiver, Demand, Peers, Placement, RecordReadError, RecordReader, Timing,
 };
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::Members;
@@ -36,7 +36,7 @@ const LOCAL_BYTES: [u64; 4] = [0, 0, STEP_BYTES / 2, u64::MAX];
 /// The archive thread of a process.
 #[derive(Debug)]
 pub(crate) struct ArchiveThread {
-    keeper: ArchiveKeeper<SimDisk>,
+    keeper: Archiver<SimDisk>,
     task: Option<ArchiveTask>,
     report: Option<ArchiveReport>,
     /// The list whose files were all verified in a round after the faults had ended.
@@ -51,7 +51,7 @@ pub(crate) struct ArchiveThread {
 impl ArchiveThread {
     pub(crate) fn new(disk: SimDisk, records: RecordReader, profile: &Profile) -> ArchiveThread {
         let step_bytes = if profile.has_small_disks() { 4 * STEP_BYTES } else { STEP_BYTES };
-        let keeper = ArchiveKeeper::new(disk, records, step_bytes);
+        let keeper = Archiver::new(disk, records, step_bytes);
         ArchiveThread {
             keeper,
             task: None,

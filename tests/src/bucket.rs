@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 
 use graven_replica::bucket::restore::LogWalk;
 use graven_replica::bucket::{
-    Base, BaseName, BucketCommand, BucketKeeper, FilesLane, Listing, MendLane, Name, Settings, Store as _, Time,
+    Base, BaseName, BucketCommand, BucketUploader, FileUploads, Listing, Name, Repairs, Settings, Store as _, Time,
 };
 use graven_replica::disk::replay::ReplayedState;
 use graven_wal::LogReader;
@@ -39,14 +39,14 @@ type Round<T> = Option<Pin<Box<dyn Future<Output = T>>>>;
 
 /// The bucket thread of a process.
 pub(crate) struct BucketThread {
-    keeper: Rc<BucketKeeper<SimDisk>>,
+    keeper: Rc<BucketUploader<SimDisk>>,
     log: Round<bool>,
     /// The lane while no round has it.
-    lane: Option<FilesLane>,
-    files: Round<(FilesLane, u64, Option<BucketCommand>)>,
+    lane: Option<FileUploads>,
+    files: Round<(FileUploads, u64, Option<BucketCommand>)>,
     /// The lane that mends, while no round has it.
-    mender: Option<MendLane>,
-    mending: Round<MendLane>,
+    mender: Option<Repairs>,
+    mending: Round<Repairs>,
 }
 
 impl std::fmt::Debug for BucketThread {
@@ -57,13 +57,13 @@ impl std::fmt::Debug for BucketThread {
 
 impl BucketThread {
     pub(crate) fn new(disk: SimDisk, log: LogReader) -> BucketThread {
-        let keeper = Rc::new(BucketKeeper::new(disk, log, SETTINGS));
+        let keeper = Rc::new(BucketUploader::new(disk, log, SETTINGS));
         BucketThread {
             keeper,
             log: None,
-            lane: Some(FilesLane::default()),
+            lane: Some(FileUploads::default()),
             files: None,
-            mender: Some(MendLane::default()),
+            mender: Some(Repairs::default()),
             mending: None,
         }
     }
@@ -111,10 +111,10 @@ impl Cluster {
         if let Some(mut lane) = thread.mender.take() {
             let keeper = Rc::clone(&thread.keeper);
             let bucket = bucket.clone();
-            let task = process.replica.mend_task();
+            let task = process.replica.repair_task();
             lane.suspect(process.records.take_suspects());
             thread.mending = Some(Box::pin(async move {
-                keeper.mend_round(&mut lane, &bucket, &task, time).await;
+                keeper.repair_round(&mut lane, &bucket, &task, time).await;
                 lane
             }));
         }

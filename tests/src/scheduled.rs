@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::topics::Settings;
 use graven_protocol::transactions::PackedRecords;
-use graven_replica::scheduled::judge::{CreateHidden, Move, Scheduling, Survey};
+use graven_replica::scheduled::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
 use graven_replica::streams::table::NewStream;
 use graven_replica::topics::commands::TopicCommand;
 use graven_replica::transactions::{Step, Transaction};
@@ -35,7 +35,7 @@ pub(crate) enum ScheduleRequest {
     Create(CreateHidden),
     Survey,
     /// A survey that the process with this number has yet to plan.
-    Plan(u64, Survey),
+    Plan(u64, DeliveryInput),
     Move(Arc<Mutex<Option<Move>>>),
 }
 
@@ -110,7 +110,7 @@ impl Cluster {
         }
     }
 
-    fn plan_moves(&mut self, node: u64, survey: Survey) -> Checked {
+    fn plan_moves(&mut self, node: u64, survey: DeliveryInput) -> Checked {
         let times = 1 + self.rng.below(10) / 9;
         let Some(process) = self.node_mut(node).process.as_mut() else { return Ok(()) };
         process.is_surveying = false;

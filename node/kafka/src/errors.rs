@@ -111,8 +111,8 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// Maps a failed append to a Kafka error. `replica/src/features/topics/producers.rs` lists the reasons
-    /// for which a batch is refused.
+    /// Maps a failed append to a Kafka error. `replica/src/features/topics/producers.rs` lists the
+    /// reasons for which a batch is refused.
     pub(crate) fn of_append(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,

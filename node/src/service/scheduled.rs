@@ -11,7 +11,7 @@ use graven_net::task;
 use graven_raft::Role;
 use graven_replica::archive::RecordReadError;
 use graven_replica::archive::remote::ObjectFault;
-use graven_replica::scheduled::judge::Survey;
+use graven_replica::scheduled::leader::DeliveryInput;
 use graven_replica::scheduled::mover::{Mover, Plan};
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -64,7 +64,7 @@ impl Rounds {
     /// Runs one round of delivering due scheduled records. Returns the pause before the next round.
     async fn run(&mut self, log: &ReplicatedLog, storage: &Storage) -> Result<Duration, Failure> {
         let survey = ask(log, |replica, now, request| replica.survey_schedules(now, request)).await?;
-        let survey = survey.typed::<Survey>()?;
+        let survey = survey.typed::<DeliveryInput>()?;
         if survey.is_empty() {
             *self = Rounds::default();
             return Ok(IDLE_PAUSE);

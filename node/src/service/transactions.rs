@@ -18,7 +18,7 @@ use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
-use graven_replica::scheduled::judge::{CreateHidden, Scheduling};
+use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
 use graven_replica::transactions::entry::{Attempt, effects_of};
 use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use ring::digest::{SHA256, digest};

@@ -1,5 +1,5 @@
-//! The archive thread: runs the [keeper](graven_replica::archive::keeper) of this node's archive
-//! files, and decides how often the keeper scans the log and verifies the archive files.
+//! The archive thread: runs the [archiver](graven_replica::archive::archiver) of this node's
+//! archive files, and decides how often the archiver scans the log and verifies the archive files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
 use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{ArchiveKeeper, Demand, Peers, Placement, Round, Timing};
+use graven_replica::archive::{Archiver, Demand, Peers, Placement, Round, Timing};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -102,7 +102,7 @@ fn run(context: &ArchiveContext, stopped: watch::Receiver<bool>) {
 }
 
 struct ArchiveThread<'a> {
-    keeper: ArchiveKeeper<RealDisk>,
+    archiver: Archiver<RealDisk>,
     nodes: Nodes<'a>,
     /// Serial number of the last archiving step that this thread has seen.
     serial: u64,
@@ -138,14 +138,13 @@ impl<'a> ArchiveThread<'a> {
     fn new(context: &'a ArchiveContext, runtime: &'a Runtime, stopped: watch::Receiver<bool>) -> ArchiveThread<'a> {
         let disk = RealDisk::open(&context.local.config.data_dir);
         let now = Instant::now();
-        let mut keeper =
-            ArchiveKeeper::new(disk, context.storage.records.clone(), context.local.config.wal.segment_bytes);
+        let mut archiver = Archiver::new(disk, context.storage.records.clone(), context.local.config.wal.segment_bytes);
         if context.local.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.local.is_embedded {
-            keeper.reserve_permanently();
+            archiver.reserve_permanently();
         }
         if let Some(objects) = &context.objects {
             let local_bytes = context.local.config.archive.local_bytes.unwrap_or(u64::MAX);
-            keeper.use_bucket(
+            archiver.use_bucket(
                 Arc::clone(objects) as _,
                 Placement { cluster: context.local.identity.cluster, local_bytes },
             );
@@ -153,7 +152,7 @@ impl<'a> ArchiveThread<'a> {
         }
 
         ArchiveThread {
-            keeper,
+            archiver,
             nodes: Nodes {
                 context,
                 runtime,
@@ -217,7 +216,7 @@ impl<'a> ArchiveThread<'a> {
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
 
-        let mut round = self.keeper.round(&task, &mut self.nodes);
+        let mut round = self.archiver.round(&task, &mut self.nodes);
         let list = task.archive.list();
         let now = Instant::now();
         if !round.trims.is_empty() {
@@ -294,7 +293,7 @@ impl<'a> ArchiveThread<'a> {
         let context = self.nodes.context;
         self.min_log_bytes = self.min_log_bytes.min(context.storage.reader.stats().bytes);
         let backlog = if context.local.config.archive.local_bytes.is_some() { 0 } else { self.min_log_bytes };
-        self.keeper.is_behind(Timing { log_bytes: timing.log_bytes.max(backlog), ..timing })
+        self.archiver.is_behind(Timing { log_bytes: timing.log_bytes.max(backlog), ..timing })
     }
 
     fn publish(&self, list: &FileList, round: &Round) {
@@ -311,7 +310,7 @@ impl<'a> ArchiveThread<'a> {
             front: list.front,
             step: round.step_in_use,
             used_percent: list.used_percent(),
-            is_compacting: self.keeper.is_compacting(),
+            is_compacting: self.archiver.is_compacting(),
             restore_earliest_ms: self.reach.as_ref().map(|known| known.earliest_ms),
             served,
             problem: round.problem.clone(),
@@ -348,7 +347,7 @@ impl<'a> ArchiveThread<'a> {
         self.next_scrub = self.next_scrub.max(now.checked_sub(IDLE).unwrap_or(now));
 
         while rate > 0 && self.next_scrub <= now && now.elapsed() < IDLE {
-            match self.keeper.scrub(self.scrub_index) {
+            match self.archiver.scrub(self.scrub_index) {
                 Some(bytes) => {
                     self.scrub_index += 1;
                     self.next_scrub += Duration::from_secs_f64(bytes as f64 / rate as f64);
@@ -371,7 +370,7 @@ fn timing(config: &NodeConfig, demand: Option<Demand>) -> Timing {
     Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() }
 }
 
-/// The archive keeper's connections to the other nodes, and its I/O pacing.
+/// The archive archiver's connections to the other nodes, and its I/O pacing.
 struct Nodes<'a> {
     context: &'a ArchiveContext,
     runtime: &'a Runtime,

@@ -1,4 +1,4 @@
-//! The bucket thread: runs the lanes of the [keeper](graven_replica::bucket), the verification on
+//! The bucket thread: runs the lanes of the [uploader](graven_replica::bucket), the verification on
 //! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
@@ -14,7 +14,7 @@ use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_replica::bucket::restore::{Verified, verify_without};
 use graven_replica::bucket::{
-    BucketError, BucketKeeper, BucketTask, FilesLane, Findings, Listing, MendLane, Progress, Settings, Time, folder,
+    BucketError, BucketTask, BucketUploader, FileUploads, Findings, Listing, Progress, Repairs, Settings, Time, folder,
 };
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
@@ -102,14 +102,14 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
     };
 
     let settings = settings(&context.local.config, section);
-    let keeper =
-        BucketKeeper::new(RealDisk::open(&context.local.config.data_dir), context.storage.reader.clone(), settings);
+    let uploader =
+        BucketUploader::new(RealDisk::open(&context.local.config.data_dir), context.storage.reader.clone(), settings);
     let folder_url = format!("{}/{}", bucket.url(), folder(context.local.identity.cluster));
     let extent_file = RefCell::new(ExtentFile::open(&context.local.config.data_dir, folder_url));
     let thread = BucketThread {
         context,
         bucket,
-        keeper,
+        uploader,
         has_idle_leader: Cell::default(),
         findings: RefCell::default(),
         extent_file,
@@ -173,13 +173,13 @@ impl Ages {
         Ages { unneeded: open("bucket-unneeded"), ahead: open("bucket-ahead") }
     }
 
-    fn resume(&self, time: Time) -> FilesLane {
-        let mut lane = FilesLane::resuming(self.unneeded.load(time.steady_ms));
+    fn resume(&self, time: Time) -> FileUploads {
+        let mut lane = FileUploads::resuming(self.unneeded.load(time.steady_ms));
         lane.resume_ahead(self.ahead.load(time.steady_ms));
         lane
     }
 
-    fn save(&mut self, lane: &FilesLane, time: Time) {
+    fn save(&mut self, lane: &FileUploads, time: Time) {
         self.unneeded.save(lane.unneeded(), time.steady_ms, GRACE_MS);
         self.ahead.save(lane.ahead(), time.steady_ms, u64::MAX);
     }
@@ -189,7 +189,7 @@ impl Ages {
 struct BucketThread<'a> {
     context: &'a BucketContext,
     bucket: Bucket,
-    keeper: BucketKeeper<RealDisk>,
+    uploader: BucketUploader<RealDisk>,
     /// Whether another node leads, and has no bucket.
     has_idle_leader: Cell<bool>,
     /// The committed findings.
@@ -220,8 +220,8 @@ impl BucketThread<'_> {
     async fn upload_log(&self) -> Option<()> {
         loop {
             let (task, time) = self.task().await?;
-            let is_busy = self.keeper.log_round(&self.bucket, &task, time).await;
-            sleep(pause(is_busy, self.keeper.progress(task.term()).log_problem.is_some())).await;
+            let is_busy = self.uploader.log_round(&self.bucket, &task, time).await;
+            sleep(pause(is_busy, self.uploader.progress(task.term()).log_problem.is_some())).await;
         }
     }
 
@@ -239,7 +239,7 @@ impl BucketThread<'_> {
             return Err("this node knows no recovery point".to_owned());
         }
 
-        let upload = self.keeper.upload_rest(&self.bucket, self.context.local.identity.cluster, uploaded, committed);
+        let upload = self.uploader.upload_rest(&self.bucket, self.context.local.identity.cluster, uploaded, committed);
         match timeout(LAST_UPLOAD_MAX, upload).await {
             Ok(done) => done.map_err(|cause| cause.to_string()),
             Err(_) => Err(format!("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())),
@@ -247,17 +247,17 @@ impl BucketThread<'_> {
     }
 
     async fn mend(&self) -> Option<()> {
-        let mut lane = MendLane::default();
+        let mut lane = Repairs::default();
         loop {
             let time = self.time();
-            let task = look(&self.context.log, Replica::mend_task).await.ok()?;
+            let task = look(&self.context.log, Replica::repair_task).await.ok()?;
             lane.suspect(self.context.storage.records.take_suspects());
-            let is_busy = self.keeper.mend_round(&mut lane, &self.bucket, &task, time).await;
+            let is_busy = self.uploader.repair_round(&mut lane, &self.bucket, &task, time).await;
             sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
         }
     }
 
-    async fn upload_files(&self, lane: &mut FilesLane, ages: &mut Ages) -> Option<()> {
+    async fn upload_files(&self, lane: &mut FileUploads, ages: &mut Ages) -> Option<()> {
         let mut saved = Instant::now();
         loop {
             if saved.elapsed() >= SAVE_EVERY {
@@ -268,7 +268,7 @@ impl BucketThread<'_> {
             let Ok(task) = timeout(SAVE_EVERY, self.task()).await else { continue };
             let (task, time) = task?;
             let term = task.term();
-            if let Some(command) = self.keeper.files_round(lane, &self.bucket, &task, time).await {
+            if let Some(command) = self.uploader.files_round(lane, &self.bucket, &task, time).await {
                 self.change(move |replica, now| replica.bucket_kept(now, term, command)).await?;
             }
             sleep(if lane.is_busy { BUSY } else { IDLE }).await;
@@ -289,7 +289,7 @@ impl BucketThread<'_> {
         let mut warned_at: Option<Instant> = None;
         let mut held = None;
         loop {
-            self.findings.replace(look(&self.context.log, Replica::mend_task).await.ok()?.findings());
+            self.findings.replace(look(&self.context.log, Replica::repair_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
 
@@ -348,7 +348,7 @@ impl BucketThread<'_> {
             return None;
         }
 
-        let mut progress = term.map(|term| self.keeper.progress(term)).unwrap_or_default();
+        let mut progress = term.map(|term| self.uploader.progress(term)).unwrap_or_default();
         if let Progress { uploaded: Some(uploaded), recovery_point_ms, earliest_ms, .. } = progress {
             uploads.extent.send_replace(Some(Extent { recovery_point_ms, uploaded, earliest_ms }));
         } else {
@@ -365,7 +365,7 @@ impl BucketThread<'_> {
                 progress.earliest_ms = Some(saved.earliest_ms);
             }
 
-            progress.waiting_log_bytes = self.keeper.bytes_from(self.known_uploaded() + 1).max(1);
+            progress.waiting_log_bytes = self.uploader.bytes_from(self.known_uploaded() + 1).max(1);
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
@@ -392,7 +392,7 @@ impl BucketThread<'_> {
             let mut has_idle_leader = false;
             match view.leader.map(|leader| leader.0) {
                 Some(leader) if leader != me => has_idle_leader = self.ask(leader).await == Some(false),
-                Some(_) if self.keeper.progress(view.term.0).uploaded.is_none() => {
+                Some(_) if self.uploader.progress(view.term.0).uploaded.is_none() => {
                     let ids: Vec<u64> = self.context.log.members.borrow().present().map(|member| member.id).collect();
                     for id in ids.into_iter().filter(|id| *id != me) {
                         self.ask(id).await;
@@ -456,10 +456,11 @@ impl BucketThread<'_> {
     /// Records a verification's losses as findings, and waits a limited time for their commit.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
         let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
-        self.keeper.on_verified(&task, losses);
+        self.uploader.on_verified(&task, losses);
 
         let began = Instant::now();
-        while self.keeper.progress(task.term()).findings != *self.findings.borrow() && began.elapsed() < COMMIT_WAIT_MAX
+        while self.uploader.progress(task.term()).findings != *self.findings.borrow()
+            && began.elapsed() < COMMIT_WAIT_MAX
         {
             sleep(BUSY).await;
         }
@@ -470,8 +471,8 @@ impl BucketThread<'_> {
     /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
         let cluster = self.context.local.identity.cluster;
-        let progress = self.keeper.progress(term);
-        let mut found = verify_without(&self.bucket, cluster, &self.keeper.unneeded_bases()).await?;
+        let progress = self.uploader.progress(term);
+        let mut found = verify_without(&self.bucket, cluster, &self.uploader.unneeded_bases()).await?;
 
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {

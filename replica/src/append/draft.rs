@@ -38,7 +38,7 @@ pub(crate) struct Draft {
     pub(crate) replies: Vec<(RequestId, Answer)>,
     /// Answers to requests that were checked but add nothing to the entry: duplicates and
     /// rejections.
-    pub(crate) judged: Vec<Ready>,
+    pub(crate) unlogged: Vec<Ready>,
 }
 
 impl Draft {
@@ -61,7 +61,7 @@ impl Draft {
             crc: 0,
             features: 0,
             replies: Vec::new(),
-            judged: Vec::new(),
+            unlogged: Vec::new(),
         }
     }
 

@@ -17,7 +17,7 @@ use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, RequestId};
 use crate::staged;
-use crate::transactions::judge::Queued;
+use crate::transactions::validate::Queued;
 
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
 /// flight to a follower, so that several entries can be pipelined.
@@ -45,7 +45,7 @@ pub(crate) enum Proposal {
     /// session id.
     Session(RequestId, u32),
     Transaction(RequestId, Box<Queued>),
-    Staged(RequestId, Box<staged::judge::Queued>),
+    Staged(RequestId, Box<staged::validate::Queued>),
 }
 
 impl Proposal {
@@ -201,8 +201,8 @@ impl ProposalQueue {
 
             match draft.add(ctx, tables, &mut self.key_shares, client, &group) {
                 Ok(Added::New(placed)) => draft.replies.push((request, Answer::Appended(placed))),
-                Ok(Added::Duplicate(placed)) => draft.judged.push((request, Ok(Answer::Appended(placed)))),
-                Err(rejection) => draft.judged.push((request, Err(rejection))),
+                Ok(Added::Duplicate(placed)) => draft.unlogged.push((request, Ok(Answer::Appended(placed)))),
+                Err(rejection) => draft.unlogged.push((request, Err(rejection))),
             }
         }
     }

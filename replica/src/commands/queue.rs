@@ -102,13 +102,13 @@ pub(crate) struct Draft {
     /// entry is applied. [`Queue::finish`] answers these requests.
     pub(crate) deferred: Vec<RequestId>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
-    pub(crate) judged: Vec<Ready>,
+    pub(crate) unlogged: Vec<Ready>,
 }
 
 impl Draft {
     /// Whether the draft has no commands to log and no requests to answer. This is the usual case.
     pub(crate) fn is_empty(&self) -> bool {
-        self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.judged.is_empty()
+        self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.unlogged.is_empty()
     }
 }
 

@@ -131,7 +131,7 @@ impl Replica {
                 effects: VecDeque::new(),
                 last_token: 0,
                 last_round: 0,
-                schedule_fence: None,
+                schedule_watermark: None,
                 log,
                 config,
             },

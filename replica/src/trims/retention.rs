@@ -34,7 +34,7 @@ use graven_wal::{FreeSpace, Waypoint};
 
 use super::expiry::encode_expiry;
 use super::table::encode_trim;
-use crate::archive::table::{ArchiveFile, FileList, Lane};
+use crate::archive::table::{ArchiveFile, FileClass, FileList};
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
@@ -227,7 +227,7 @@ impl RetentionMarks {
         let old = |files: &[ArchiveFile]| {
             Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
         };
-        let in_files = old(archive.lane(Lane::Main)).max(old(archive.lane(Lane::Compacted)));
+        let in_files = old(archive.lane(FileClass::Main)).max(old(archive.lane(FileClass::Compacted)));
         self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
     }
 

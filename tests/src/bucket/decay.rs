@@ -73,7 +73,7 @@ impl Cluster {
         let leader = self.leader().and_then(|leader| self.node(leader).process.as_ref()).ok_or("no node leads")?;
         let progress = leader.bucket.keeper.progress(leader.replica.view().term.0);
         let uploaded = progress.uploaded.ok_or("the leader has not listed the bucket")?;
-        let findings = leader.replica.mend_task().findings();
+        let findings = leader.replica.repair_task().findings();
 
         for name in self.listed_files() {
             let is_sound = at_once(bucket.get(name.key(cluster))).is_ok_and(|bytes| name.matches(&bytes));

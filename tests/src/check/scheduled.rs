@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use graven_frame::Frame;
 use graven_replica::append::idempotency_keys::KEY_BIT;
-use graven_replica::scheduled::judge::Scheduling;
+use graven_replica::scheduled::leader::Scheduling;
 use graven_replica::transactions::entry::{Attempt, Stamp};
 
 use super::{Checked, violated};

@@ -11,7 +11,7 @@ use graven_protocol::transactions::PackedRecords;
 use graven_replica::groups::table::{GroupChange, GroupCommand};
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
-use graven_replica::scheduled::judge::{CreateHidden, Scheduling};
+use graven_replica::scheduled::leader::{CreateHidden, Scheduling};
 use graven_replica::staged::copy::Copier;
 use graven_replica::staged::{Action, Claim, ProducerEpoch, StagedBatches};
 use graven_replica::streams::table::{NewStream, StreamCommand};

@@ -25,7 +25,7 @@ use crate::streams::removals::Removals;
 use crate::streams::table::{Stream, StreamCommand, encode_commands};
 use crate::tables::Tables;
 
-/// The input of [`ArchiveKeeper::round`](super::ArchiveKeeper::round): committed state of a
+/// The input of [`Archiver::round`](super::Archiver::round): committed state of a
 /// replica.
 #[derive(Debug)]
 pub struct ArchiveTask {
@@ -70,7 +70,7 @@ pub(super) struct PlanInput {
     pub(super) slowest: IdMap<u64>,
 }
 
-/// The report that the [`ArchiveKeeper`](super::ArchiveKeeper) sends to its replica after a round.
+/// The report that the [`Archiver`](super::Archiver) sends to its replica after a round.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
     /// Fingerprints that tell the leader which archive files this node has.

@@ -7,7 +7,7 @@
 //! 1. The leader finds that enough records are dead ([`plan`]), that the log is old or large
 //!    (`steps`), or that a file needs `compaction`. It copies the live records of a range into
 //!    a new [`mod@file`] (`packer`), and announces the step in the log.
-//! 2. Every node fetches the file ([`keeper`]), and reports to the leader which files it has.
+//! 2. Every node fetches the file ([`archiver`]), and reports to the leader which files it has.
 //! 3. When a majority of the voters has all files, the leader completes the step in the log
 //!    (`holders`).
 //! 4. Each node that has all files deletes its segments before the front, and the replaced files.
@@ -22,11 +22,11 @@
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
 
+pub mod archiver;
 mod compaction;
 pub(crate) mod encoding;
 pub mod file;
 pub(crate) mod holders;
-pub mod keeper;
 pub mod live;
 mod lost;
 pub(crate) mod packed;
@@ -40,7 +40,12 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 
+pub use archiver::{Archiver, Peers, Placement, Round};
 pub use holders::{ArchiveReport, ArchiveTask};
-pub use keeper::{ArchiveKeeper, Peers, Placement, Round};
 pub use reader::{RecordReadError, RecordReader};
 pub use steps::{Demand, Timing};
+
+// Re-exports that keep older import paths working.
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use archiver::{self as keeper, ArchiveKeeper};

@@ -9,10 +9,10 @@ use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
 use super::file::{assemble, frames_in};
-use super::packed::{Builder, PLAIN, PackedFile, Piece, Row};
+use super::packed::{ArchivedBatch, Builder, PLAIN, PackedFile, Row};
 use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
 use super::reader::RecordReadError;
-use super::table::{ArchiveFile, FileId, Lane, PackedStep, Step};
+use super::table::{ArchiveFile, FileClass, FileId, PackedStep, Step};
 use crate::id_map::IdMap;
 
 /// Limit on a file's uncompressed size, as a multiple of its size limit. It bounds the work of a
@@ -33,7 +33,7 @@ pub(super) struct Packer<'a, D> {
 }
 
 /// A transformation of an append during a rewrite; returns `None` to drop the append.
-pub(super) type Edit<'a> = &'a mut dyn FnMut(Piece) -> Option<Piece>;
+pub(super) type Edit<'a> = &'a mut dyn FnMut(ArchivedBatch) -> Option<ArchivedBatch>;
 /// A new file with its bytes.
 type NewFile = (ArchiveFile, Vec<u8>);
 
@@ -117,8 +117,8 @@ impl<D: Disk> Packer<'_, D> {
         }
 
         let [main, compacted] = builders;
-        let main = self.finish(main, Lane::Main);
-        let compacted = self.finish(compacted, Lane::Compacted);
+        let main = self.finish(main, FileClass::Main);
+        let compacted = self.finish(compacted, FileClass::Compacted);
 
         // The new files of both file classes together must fit into the space that is reserved for
         // a full disk.
@@ -141,7 +141,7 @@ impl<D: Disk> Packer<'_, D> {
         let mut reached = header.base_offset;
         for (log_offset, group) in live.appends(entry) {
             self.omit(reached..log_offset);
-            let batch = Piece::of(header, log_offset, live.place_in_stream(&group), &group);
+            let batch = ArchivedBatch::of(header, log_offset, live.place_in_stream(&group), &group);
             reached = batch.log_end();
             builders[builder_of(batch.stream)].add(Row::of(&batch), &[batch], &|_| header.chain);
         }
@@ -209,7 +209,7 @@ impl<D: Disk> Packer<'_, D> {
             && file.bytes <= 2 * bytes
             && bytes + file.bytes <= room
             && raw_bytes + file.raw_bytes() <= RAW_FACTOR * file_bytes
-            && (file.lane() == Lane::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
+            && (file.lane() == FileClass::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
         {
             first -= 1;
             bytes += file.bytes;
@@ -270,9 +270,9 @@ impl<D: Disk> Packer<'_, D> {
 
     /// Removes the dead appends at both ends of an index row. Dead appends in the middle are rare,
     /// and are kept.
-    fn without_dead_ends(&self, mut row: Row, mut batches: Vec<Piece>) -> (Row, Vec<Piece>) {
+    fn without_dead_ends(&self, mut row: Row, mut batches: Vec<ArchivedBatch>) -> (Row, Vec<ArchivedBatch>) {
         let is_live =
-            |batch: &Piece| self.planner.live.has_any(batch.stream, batch.number..batch.end(), batch.log_end());
+            |batch: &ArchivedBatch| self.planner.live.has_any(batch.stream, batch.number..batch.end(), batch.log_end());
 
         // Dead appends follow live ones only in a stream that has been forked, and such a stream is
         // never compacted.
@@ -293,7 +293,7 @@ impl<D: Disk> Packer<'_, D> {
             let next = batches.get(first).filter(|next| next.number == dead.end() || row.stream == PLAIN);
             row.offsets.start = dead.end();
             row.previous = dead.place();
-            row.first = next.map_or(dead.log_end() + 1, Piece::place);
+            row.first = next.map_or(dead.log_end() + 1, ArchivedBatch::place);
             assert!(!batches[..first].iter().any(is_live), "a rewrite would lose a live append");
             batches.drain(..first);
         }
@@ -304,7 +304,7 @@ impl<D: Disk> Packer<'_, D> {
         Builder::new(self.planner.file_bytes)
     }
 
-    fn finish(&self, builder: Builder, class: Lane) -> Option<NewFile> {
+    fn finish(&self, builder: Builder, class: FileClass) -> Option<NewFile> {
         builder.finish(self.planner.list.serial + 1, class)
     }
 

@@ -12,7 +12,7 @@ use super::file::MappedFile;
 use super::packed::window::{self, Room, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
 use super::remote::{ObjectFault, Objects, Remote, take_fault};
-use super::table::{ArchiveFile, FileId, FileList, Lane};
+use super::table::{ArchiveFile, FileClass, FileId, FileList};
 use crate::streams::directory::Directories;
 
 /// Maximum number of open files. Each takes a file descriptor, or up to 200 KB for its index.
@@ -298,7 +298,7 @@ impl RecordReader {
 
         let list = self.list();
         let mut found = Vec::new();
-        for files in [Lane::Main, Lane::Compacted].map(|class| list.lane(class)) {
+        for files in [FileClass::Main, FileClass::Compacted].map(|class| list.lane(class)) {
             // Compaction may have removed the last records of a file.
             let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
             found.extend(later.map(|file| self.time_in(file, ms)).find_map(Result::transpose).transpose()?);
@@ -386,7 +386,7 @@ impl RecordReader {
         Ok(frames.ok_or_else(|| self.damaged(file.id, file.first_offset))?.pop())
     }
 
-    /// Opens a packed archive file for the `ArchiveKeeper`.
+    /// Opens a packed archive file for the `Archiver`.
     pub(super) fn packed(&self, file: &ArchiveFile) -> Result<Arc<PackedFile>, RecordReadError> {
         let opened = self.open(&mut self.file_table(), file);
         let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset)) };
@@ -481,7 +481,7 @@ impl RecordReader {
 
 /// For each of the archive's two file classes, the first file that ends after `offset`.
 fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
-    let classes = [Lane::Main, Lane::Compacted].map(|class| list.lane(class));
+    let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.lane(class));
     classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
 }
 

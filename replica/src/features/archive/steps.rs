@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use graven_wal::Disk;
 
+use super::archiver::Round;
 use super::compaction::{Compaction, KEYS_MAX, Policies, RoundContext};
 use super::holders::PlanInput;
-use super::keeper::Round;
 use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
 use super::reader::RecordReadError;

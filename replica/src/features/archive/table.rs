@@ -78,7 +78,7 @@ pub struct ArchiveFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Packed {
-    pub lane: Lane,
+    pub lane: FileClass,
     /// Whether any record in the file belongs to no stream.
     pub has_plain: bool,
     /// Size of the appends without compression.
@@ -97,7 +97,7 @@ pub struct Packed {
 /// the same log offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Lane {
+pub enum FileClass {
     /// Records outside of streams, and records of streams that never enabled compaction.
     Main,
     /// Records of compacted streams. They are kept apart, so that compaction rewrites only these
@@ -128,8 +128,8 @@ impl ArchiveFile {
 
     /// The file's class. Format 1 files are always in the main class.
     #[must_use]
-    pub fn lane(&self) -> Lane {
-        self.packed.map_or(Lane::Main, |packed| packed.lane)
+    pub fn lane(&self) -> FileClass {
+        self.packed.map_or(FileClass::Main, |packed| packed.lane)
     }
 
     /// Size of the file's appends without compression.
@@ -217,14 +217,14 @@ impl FileList {
 
     /// The files of one class, ascending by offset.
     #[must_use]
-    pub fn lane(&self, class: Lane) -> &[ArchiveFile] {
-        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == Lane::Main));
-        if class == Lane::Main { main } else { compacted }
+    pub fn lane(&self, class: FileClass) -> &[ArchiveFile] {
+        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == FileClass::Main));
+        if class == FileClass::Main { main } else { compacted }
     }
 
     /// The files of both file classes, by descending end offset.
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
-        let mut classes = [Lane::Main, Lane::Compacted].map(|class| self.lane(class));
+        let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.lane(class));
         std::iter::from_fn(move || {
             classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
         })
@@ -254,9 +254,10 @@ impl FileList {
     pub fn after(&self, step: &Step) -> FileList {
         let compacted = step.packed.clone().unwrap_or_default();
         let mut files = Vec::with_capacity(self.files.len() + 2);
-        for (class, replaces, new) in
-            [(Lane::Main, &step.replaces, &step.file), (Lane::Compacted, &compacted.replaces, &compacted.file)]
-        {
+        for (class, replaces, new) in [
+            (FileClass::Main, &step.replaces, &step.file),
+            (FileClass::Compacted, &compacted.replaces, &compacted.file),
+        ] {
             let before = self.lane(class).iter().filter(|file| file.first_offset < replaces.start);
             let after = self.lane(class).iter().filter(|file| file.first_offset >= replaces.end);
             files.extend(before.chain(new).chain(after).cloned());
@@ -273,8 +274,8 @@ impl FileList {
         let splits = |class, range: &Range<u64>| {
             self.lane(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };
-        splits(Lane::Main, &step.replaces)
-            || step.packed.as_ref().is_some_and(|packed| splits(Lane::Compacted, &packed.replaces))
+        splits(FileClass::Main, &step.replaces)
+            || step.packed.as_ref().is_some_and(|packed| splits(FileClass::Compacted, &packed.replaces))
     }
 
     /// A hash of the file names. A node reports this hash to tell the leader that it has all these
@@ -488,7 +489,7 @@ impl Archive {
 
     fn trim(&mut self, before: u64, index: u64) {
         let is_trimmed = |class| self.list.lane(class).first().is_some_and(|file| file.next_offset <= before);
-        if is_trimmed(Lane::Main) || is_trimmed(Lane::Compacted) {
+        if is_trimmed(FileClass::Main) || is_trimmed(FileClass::Compacted) {
             let list = Arc::make_mut(&mut self.list);
             list.files.retain(|file| file.next_offset > before);
             list.as_of = index;
@@ -562,6 +563,10 @@ impl Table for Archive {
         (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)
     }
 }
+
+/// The former name of [`FileClass`].
+#[deprecated = "renamed to `FileClass`"]
+pub type Lane = FileClass;
 
 #[cfg(test)]
 mod tests {

@@ -16,8 +16,8 @@ use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 
 use super::file::{assemble, frames_at};
-use super::table::{FileId, Lane};
-use super::{ArchiveKeeper, Demand, Peers, RecordReadError, RecordReader, Timing};
+use super::table::{FileClass, FileId};
+use super::{Archiver, Demand, Peers, RecordReadError, RecordReader, Timing};
 use crate::commands::queue::Command;
 use crate::effect::RequestId;
 use crate::streams::directory::Entries;
@@ -46,7 +46,7 @@ struct Fixture {
     disk: SimDisk,
     node: TestNode,
     reader: RecordReader,
-    keeper: ArchiveKeeper<SimDisk>,
+    keeper: Archiver<SimDisk>,
     timing: Timing,
 }
 
@@ -55,7 +55,7 @@ impl Fixture {
         let disk = SimDisk::new(1);
         let node = TestNode::start_at_level(&disk, 1, START, level);
         let reader = node.replica.record_reader(node.wal.reader(), disk.clone());
-        let keeper = ArchiveKeeper::new(disk.clone(), reader.clone(), 4 << 20);
+        let keeper = Archiver::new(disk.clone(), reader.clone(), 4 << 20);
         Fixture { disk, node, reader, keeper, timing: Timing::default() }
     }
 
@@ -292,8 +292,8 @@ fn a_topic_from_before_the_upgrade_is_compacted_only_when_asked() {
     assert!(fixture.submit(TopicCommand::Compact(1, true)) && fixture.row("a/1").is_compacted());
     fixture.append("a=3");
     fixture.archive_now();
-    let lanes: Vec<Lane> = fixture.node.replica.archive().files.iter().map(|file| file.lane()).collect();
-    assert_eq!((fixture.offsets(), lanes), (vec![2], vec![Lane::Main, Lane::Compacted]));
+    let lanes: Vec<FileClass> = fixture.node.replica.archive().files.iter().map(|file| file.lane()).collect();
+    assert_eq!((fixture.offsets(), lanes), (vec![2], vec![FileClass::Main, FileClass::Compacted]));
     assert!(fixture.submit(TopicCommand::Compact(1, false)));
     fixture.append("a=4");
     fixture.archive_now();

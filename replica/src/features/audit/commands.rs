@@ -47,7 +47,7 @@ impl Queue for AuditQueue {
             && let Some((request, command)) = self.0.pop()
         {
             if leader.tables.audit.latest().has(&command) {
-                draft.judged.push((request, Ok(Answer::of(()))));
+                draft.unlogged.push((request, Ok(Answer::of(()))));
             } else {
                 let command = match command {
                     AuditCommand::Event(event) if leader.ctx.feature_level() >= FAIR_EVENTS_LEVEL => {

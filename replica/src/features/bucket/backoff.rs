@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::keeper::Settings;
+use super::uploader::Settings;
 
 /// Upper limit of a job's first pause, which is otherwise an eighth of the upload interval.
 const FIRST_PAUSE_MS_MAX: u64 = 1000;

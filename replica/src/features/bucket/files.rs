@@ -10,13 +10,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::backoff::Backoff;
 use super::findings::Problem;
-use super::keeper::{BucketKeeper, Inventory, Settings, Time};
 use super::names::{BaseName, Name, folder};
 use super::objects::{Base, BaseCheckpoint, read_file};
 use super::store::{BucketError, Store, put_verified};
 use super::sweep::Sweeps;
 use super::table::BucketCommand;
 use super::task::BucketTask;
+use super::uploader::{BucketUploader, Inventory, Settings, Time};
 use crate::archive::file::assemble;
 use crate::archive::table::{ArchiveFile, FileId, FileList};
 use crate::log_view::Mark;
@@ -52,7 +52,7 @@ impl Job {
 
 /// The state of the task that uploads everything but the log.
 #[derive(Debug, Default)]
-pub struct FilesLane {
+pub struct FileUploads {
     term: u64,
     pub(super) sweeps: Sweeps,
     /// The files that were read back in this term, and whose `Uploaded` is not committed.
@@ -75,7 +75,7 @@ pub struct FilesLane {
     pub is_busy: bool,
 }
 
-impl FilesLane {
+impl FileUploads {
     fn is_due(&self, job: Job, time: Time) -> bool {
         self.backoff.due_ms(&job) <= time.steady_ms && !self.just_failed.contains(&job)
     }
@@ -163,18 +163,19 @@ async fn copy_inherited(store: &dyn Store, home: u128, cluster: u128, file: &Arc
     Err(cause)
 }
 
-impl<D: Disk> BucketKeeper<D> {
+impl<D: Disk> BucketUploader<D> {
     /// Runs one job. `task` must have been created after the previous call ended. Returns a command
     /// for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
     pub async fn files_round(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
     ) -> Option<BucketCommand> {
         if uploads.term != task.term() {
-            *uploads = FilesLane { term: task.term(), sweeps: uploads.sweeps.for_new_term(), ..FilesLane::default() };
+            *uploads =
+                FileUploads { term: task.term(), sweeps: uploads.sweeps.for_new_term(), ..FileUploads::default() };
         }
         uploads.pause_failed_jobs(time, &self.settings);
         if let Some(mut inventory) = self.inventory(task) {
@@ -197,7 +198,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// Updates the progress after a round, and chooses the command to propose.
-    fn conclude(&self, uploads: &mut FilesLane, task: &BucketTask, time: Time) -> Option<BucketCommand> {
+    fn conclude(&self, uploads: &mut FileUploads, task: &BucketTask, time: Time) -> Option<BucketCommand> {
         let mut shared = self.shared(task)?;
         shared.progress.files_problem = uploads.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
         shared.progress.failing = uploads.failed.iter().map(|(job, cause)| (job.task(), cause.clone())).collect();
@@ -236,7 +237,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// Deletes some objects, and uploads one. Returns whether either has succeeded.
-    async fn upload(&self, uploads: &mut FilesLane, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
+    async fn upload(&self, uploads: &mut FileUploads, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
         // Deletions go first, because a full bucket refuses the uploads.
         let mut has_deleted = false;
         if uploads.is_due(Job::Deletion, time) {
@@ -275,7 +276,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Chooses the next upload, and forgets the failures of jobs that are no longer wanted.
     fn next_work<'a>(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         inventory: &Inventory,
         task: &'a BucketTask,
         time: Time,
@@ -419,7 +420,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Uploads the checkpoint of the next base, and describes that base.
     async fn plan_base(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<(), BucketError> {
@@ -478,7 +479,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Writes the planned base, once its claim is committed and its entries are uploaded.
     async fn maybe_write_base(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<bool, BucketError> {
@@ -522,7 +523,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 }
 
-impl FilesLane {
+impl FileUploads {
     /// The base that is not written yet, whose objects a sweep must keep.
     pub(super) fn planned(&self) -> Option<&Base> {
         self.planned.as_ref().map(|planned| &planned.base)

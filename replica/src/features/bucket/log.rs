@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use graven_wal::Disk;
 
-use super::keeper::{BucketKeeper, Shared, Time};
 use super::names::{LogName, Name};
 use super::objects::{LOG_OBJECT_BYTES, build_log};
 use super::store::{BucketError, Store, put_verified};
 use super::task::BucketTask;
+use super::uploader::{BucketUploader, Shared, Time};
 
-impl<D: Disk> BucketKeeper<D> {
+impl<D: Disk> BucketUploader<D> {
     /// Uploads one log object, if one is due. Returns whether it did.
     pub async fn log_round(&self, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
         let sent = match self.next_object(task, time) {

@@ -1,6 +1,6 @@
 //! The bucket: a continuous backup, and a home for the [archive](crate::archive)'s files.
 //!
-//! The leader's [`BucketKeeper`] uploads the committed log, the archive's files, named snapshots
+//! The leader's [`BucketUploader`] uploads the committed log, the archive's files, named snapshots
 //! and backup manifests (*bases*). Its *sweeps* delete the objects that are no longer needed. The
 //! uploader reaches the bucket only through a [`Store`], so the simulator runs the same code as the
 //! daemon. Invariants:
@@ -18,13 +18,12 @@
 mod backoff;
 mod files;
 mod findings;
-mod keeper;
 mod listing;
 mod log;
-mod mend;
 mod missing;
 mod names;
 mod objects;
+mod repair;
 pub mod restore;
 mod store;
 mod sweep;
@@ -32,16 +31,25 @@ pub(crate) mod table;
 mod task;
 #[cfg(test)]
 mod tests;
+mod uploader;
 
-pub use files::FilesLane;
+pub use files::FileUploads;
 pub use findings::{Findings, Problem};
-pub use keeper::{BucketKeeper, Progress, Settings, Time};
 pub use listing::Listing;
-pub use mend::MendLane;
 pub use missing::{Coverage, MissingRecords, missing_since};
 pub use names::{BaseName, LogName, Name, folder};
 pub use objects::Base;
+pub use repair::Repairs;
 pub use store::{BucketError, Pending, Store};
 pub use table::BucketCommand;
 pub(crate) use task::LogHold;
-pub use task::{BucketTask, MendTask};
+pub use task::{BucketTask, RepairTask};
+pub use uploader::{BucketUploader, Progress, Settings, Time};
+
+/// The former name of [`BucketUploader`].
+#[deprecated = "renamed to `BucketUploader`"]
+pub type BucketKeeper<D> = BucketUploader<D>;
+
+/// The former name of [`FileUploads`].
+#[deprecated = "renamed to `FileUploads`"]
+pub type FilesLane = FileUploads;

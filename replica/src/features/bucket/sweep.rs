@@ -19,14 +19,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use graven_wal::Disk;
 
-use super::files::FilesLane;
+use super::files::FileUploads;
 use super::findings::{Problem, inspect};
-use super::keeper::{BucketKeeper, Inventory, Settings, Time};
 use super::listing::{Listing, Runs};
 use super::names::{BaseName, LogName, Name};
 use super::objects::{Base, read_log};
 use super::store::{BucketError, Store};
 use super::task::BucketTask;
+use super::uploader::{BucketUploader, Inventory, Settings, Time};
 
 /// Maximum number of objects that one round deletes.
 const DELETES_MAX: usize = 16;
@@ -63,17 +63,17 @@ pub(super) struct Sweeps {
     to_delete: VecDeque<Name>,
 }
 
-impl FilesLane {
+impl FileUploads {
     /// Creates a state that continues the grace periods of an earlier process; see
-    /// [`FilesLane::unneeded`].
+    /// [`FileUploads::unneeded`].
     #[must_use]
-    pub fn resuming(unneeded: BTreeMap<Name, u64>) -> FilesLane {
-        let mut uploads = FilesLane::default();
+    pub fn resuming(unneeded: BTreeMap<Name, u64>) -> FileUploads {
+        let mut uploads = FileUploads::default();
         uploads.sweeps.unneeded = unneeded;
         uploads
     }
 
-    /// Continues the ages that an earlier process has counted; see [`FilesLane::ahead`].
+    /// Continues the ages that an earlier process has counted; see [`FileUploads::ahead`].
     pub fn resume_ahead(&mut self, ahead: BTreeMap<Name, u64>) {
         self.sweeps.ahead = ahead;
     }
@@ -213,12 +213,12 @@ impl Needs {
     }
 }
 
-impl<D: Disk> BucketKeeper<D> {
+impl<D: Disk> BucketUploader<D> {
     /// Lists the bucket if due, or evaluates the last round's listing. Returns whether it did
     /// either.
     pub(super) async fn list_or_evaluate(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
@@ -253,7 +253,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Checks that `listing` is consistent with the log, updates the inventory, and sweeps if due.
     async fn evaluate(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         listing: &Listing,
         store: &dyn Store,
         task: &BucketTask,
@@ -344,7 +344,7 @@ impl<D: Disk> BucketKeeper<D> {
 
     async fn sweep(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         listing: &Listing,
         store: &dyn Store,
         task: &BucketTask,
@@ -411,7 +411,7 @@ impl<D: Disk> BucketKeeper<D> {
     /// Deletes some objects whose grace period has expired. Returns whether there were any.
     pub(super) async fn delete_some(
         &self,
-        uploads: &mut FilesLane,
+        uploads: &mut FileUploads,
         store: &dyn Store,
         task: &BucketTask,
     ) -> Result<bool, BucketError> {

@@ -13,7 +13,7 @@ use crate::log_view::Mark;
 use crate::snapshots::table::SnapshotMeta;
 use crate::tables::Tables;
 
-/// The input of the [`BucketKeeper`](super::BucketKeeper)'s rounds: a leader's committed state.
+/// The input of the [`BucketUploader`](super::BucketUploader)'s rounds: a leader's committed state.
 #[derive(Debug)]
 pub struct BucketTask {
     pub(super) cluster: u128,
@@ -72,10 +72,10 @@ impl BucketTask {
     }
 }
 
-/// The input of [`BucketKeeper::mend_round`](super::BucketKeeper::mend_round): the committed state
-/// of any node.
+/// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): the
+/// committed state of any node.
 #[derive(Debug)]
-pub struct MendTask {
+pub struct RepairTask {
     pub(super) cluster: u128,
     /// The last entry that is committed and durable here.
     pub(super) committed: u64,
@@ -84,7 +84,7 @@ pub struct MendTask {
     pub(super) leading: Option<BucketTask>,
 }
 
-impl MendTask {
+impl RepairTask {
     /// The committed findings about this cluster's folder.
     #[must_use]
     pub fn findings(&self) -> Findings {
@@ -95,8 +95,8 @@ impl MendTask {
 impl Replica {
     /// The work for the task that scrubs and repairs the bucket.
     #[must_use]
-    pub fn mend_task(&self) -> MendTask {
-        MendTask {
+    pub fn repair_task(&self) -> RepairTask {
+        RepairTask {
             cluster: self.ctx.config.cluster,
             committed: self.ctx.log.readable().index,
             archive: self.tables.archive.visible().clone(),

@@ -16,7 +16,7 @@ use super::restore::verify;
 use super::*;
 use crate::archive::file::assemble;
 use crate::archive::table::{FileId, FileList};
-use crate::archive::{ArchiveKeeper, Demand, Peers};
+use crate::archive::{Archiver, Demand, Peers};
 use crate::effect::RequestId;
 use crate::snapshots::table::SnapshotMeta;
 use crate::testing::{START, TestNode};
@@ -131,9 +131,9 @@ impl Peers for Alone {
 
 struct Leader {
     node: TestNode,
-    keeper: BucketKeeper<SimDisk>,
-    uploads: FilesLane,
-    repairs: MendLane,
+    keeper: BucketUploader<SimDisk>,
+    uploads: FileUploads,
+    repairs: Repairs,
     /// Named snapshots that each task gets, and that have no files.
     snapshots: Vec<SnapshotMeta>,
 }
@@ -146,15 +146,15 @@ impl Leader {
     fn with(settings: Settings) -> Leader {
         let disk = SimDisk::new(1);
         let node = TestNode::start(&disk, 1, START);
-        let keeper = BucketKeeper::new(disk, node.wal.reader(), settings);
-        Leader { node, keeper, uploads: FilesLane::default(), repairs: MendLane::default(), snapshots: Vec::new() }
+        let keeper = BucketUploader::new(disk, node.wal.reader(), settings);
+        Leader { node, keeper, uploads: FileUploads::default(), repairs: Repairs::default(), snapshots: Vec::new() }
     }
 
     /// Forgets what a new leader does not know.
     fn restart_keeper(&mut self) {
-        self.keeper = BucketKeeper::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
-        self.uploads = FilesLane::default();
-        self.repairs = MendLane::default();
+        self.keeper = BucketUploader::new(self.keeper.disk.clone(), self.node.wal.reader(), self.keeper.settings);
+        self.uploads = FileUploads::default();
+        self.repairs = Repairs::default();
     }
 
     fn task(&self) -> (BucketTask, Time) {
@@ -168,7 +168,7 @@ impl Leader {
             self.node.pass(10);
             let (task, time) = self.task();
             at_once(self.keeper.log_round(bucket, &task, time));
-            at_once(self.keeper.mend_round(&mut self.repairs, bucket, &self.node.replica.mend_task(), time));
+            at_once(self.keeper.repair_round(&mut self.repairs, bucket, &self.node.replica.repair_task(), time));
             if let Some(command) = at_once(self.keeper.files_round(&mut self.uploads, bucket, &task, time)) {
                 self.node.replica.bucket_kept(self.node.now, task.term(), command);
                 self.node.settle();
@@ -195,7 +195,7 @@ impl Leader {
         (0..40).for_each(|_| assert!(self.node.append()));
         let (node, disk) = (&mut self.node, &self.keeper.disk);
         let records = node.replica.record_reader(node.wal.reader(), disk.clone());
-        let mut keeper = ArchiveKeeper::new(disk.clone(), records, 16 << 10);
+        let mut keeper = Archiver::new(disk.clone(), records, 16 << 10);
         let demand = Some(Demand { until: node.replica.view().next_offset, since_ms: 0 });
         for _ in 0..100 {
             let mut task = node.replica.archive_task(Some(u64::MAX));

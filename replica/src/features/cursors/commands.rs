@@ -72,19 +72,19 @@ impl CursorQueue {
             let answer = after.map_or(Answer::CursorDropped { offset: before }, |offset| Answer::CursorAt { offset });
 
             if wanted.offset().is_some_and(|offset| offset > next_offset) {
-                draft.judged.push((request, Err(Rejection::Beyond { next_offset })));
+                draft.unlogged.push((request, Err(Rejection::Beyond { next_offset })));
             } else if after == before {
-                draft.judged.push((request, Ok(answer)));
+                draft.unlogged.push((request, Ok(answer)));
             } else if before.is_none() && count >= CURSORS_MAX {
                 let message = format!(
                     "the limit of {CURSORS_MAX} cursors is reached; drop one that nobody needs: `graven cursor list`"
                 );
-                draft.judged.push((request, Err(Rejection::refused(ErrorCode::Conflict, message))));
+                draft.unlogged.push((request, Err(Rejection::refused(ErrorCode::Conflict, message))));
             } else if before.is_none()
                 && let own = latest.owned_by(by.owner) + owners.iter().filter(|owner| **owner == by.owner).count()
                 && let Err(failure) = CAPACITY.admit(&by, count + 1, own + 1)
             {
-                draft.judged.push((request, Err(failure.into())));
+                draft.unlogged.push((request, Err(failure.into())));
             } else {
                 owners.push(if before.is_none() { by.owner } else { Default::default() });
                 count = count + usize::from(after.is_some()) - usize::from(before.is_some());
@@ -140,13 +140,13 @@ mod tests {
         let waiting =
             [(RequestId(2), at(12)), (RequestId(4), Answer::CursorDropped { offset: Some(5) }), (RequestId(6), at(1))];
         assert_eq!(draft.replies, waiting);
-        let judged = [
+        let unlogged = [
             (RequestId(1), Ok(at(10))),
             (RequestId(3), Ok(at(12))),
             (RequestId(5), Ok(Answer::CursorDropped { offset: None })),
             (RequestId(7), Err(Rejection::Beyond { next_offset: 100 })),
         ];
-        assert_eq!(draft.judged, judged);
+        assert_eq!(draft.unlogged, unlogged);
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         let full = (0..CURSORS_MAX).map(|at| (format!("n{at}"), 1)).collect();
         let draft = draft(full, [advance("new", 1), gone("n0"), advance("new", 1), advance("newer", 1)]);
         assert_eq!(draft.body, Some(encode_moves(&[gone("n0"), advance("new", 1)])));
-        let refused: Vec<_> = draft.judged.iter().map(|(request, answer)| (request.0, answer.is_err())).collect();
+        let refused: Vec<_> = draft.unlogged.iter().map(|(request, answer)| (request.0, answer.is_err())).collect();
         assert_eq!(refused, [(1, true), (4, true)]);
     }
 }

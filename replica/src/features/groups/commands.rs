@@ -119,18 +119,18 @@ impl Queue for GroupQueue {
                 match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {
                     Ok(growth) => growth,
                     Err(rejection) => {
-                        draft.judged.push((request, Err(rejection)));
+                        draft.unlogged.push((request, Err(rejection)));
                         continue;
                     }
                 };
             if growth.is_none() && is_recent && !changed.contains(&command.name) && !has_staged(&command.name) {
-                draft.judged.push((request, Ok(Answer::of(()))));
+                draft.unlogged.push((request, Ok(Answer::of(()))));
                 continue;
             }
 
             let owner = group.map_or(by.owner, |group| group.owner);
             if let Err(rejection) = room.take(&by, owner, growth.unwrap_or(0)) {
-                draft.judged.push((request, Err(rejection)));
+                draft.unlogged.push((request, Err(rejection)));
                 continue;
             }
 

@@ -168,9 +168,9 @@ impl KeyQueue {
         {
             self.bytes -= wanted.len_bytes();
             match space.admit(wanted.demand_after(entry.bytes)).and_then(|()| entry.add_batch(locks, &by, wanted)) {
-                Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
+                Ok(0) => draft.unlogged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
                 Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
-                Err(rejection) => draft.judged.push((request, Err(rejection))),
+                Err(rejection) => draft.unlogged.push((request, Err(rejection))),
             }
         }
         draft.body = (!entry.changes.is_empty()).then(|| encode_changes(&entry.changes));
@@ -306,7 +306,7 @@ impl Entry<'_> {
 
 /// Validates the key changes of a transaction. Returns the revision of the last change, and the
 /// encoded command for the transaction's log entry. Returns 0 and `None` if no key is changed.
-pub(crate) fn judge_alone(
+pub(crate) fn validate_alone(
     tables: &Tables,
     by: &Submitter,
     requests: Vec<KeyRequest>,
@@ -386,7 +386,7 @@ mod tests {
         assert_eq!(draft.replies, [changed(1, 2), changed(3, 3), changed(6, 4), changed(7, 5)]);
         let refused = |at, revision| (RequestId(at), Err(Rejection::KeyConflict { revision }));
         assert_eq!(
-            draft.judged,
+            draft.unlogged,
             [refused(2, 2), refused(4, 3), (RequestId(5), Ok(Answer::KeyChanged { revision: 0 }))]
         );
     }
@@ -397,7 +397,7 @@ mod tests {
             KeyBatch([(put("a", "2"), None), (delete("b"), Some(b_at)), (delete("c"), None)].map(request).into())
         };
         let (draft, after) = draft(&keys(&[put("a", "1"), put("b", "1")]), [batch(1), batch(2)]);
-        assert_eq!(draft.judged, [(RequestId(1), Err(conflict("b", 2).into()))]);
+        assert_eq!(draft.unlogged, [(RequestId(1), Err(conflict("b", 2).into()))]);
         assert_eq!(draft.replies, [(RequestId(2), Answer::KeyChanged { revision: 4 })]);
         assert_eq!(after.list("", "").map(|(key, it)| (key, it.revision)).collect::<Vec<_>>(), [("a", 3)]);
     }
@@ -407,7 +407,7 @@ mod tests {
         let on = |lease, key| KeyChange { lease: Some(lease), ..put(key, "") };
         let latest = keys(&[on(1, "a"), on(1, "b"), on(2, "c"), on(1, "d"), put("d", "kept")]);
         let (draft, after) = draft(&latest, [(on(1, "e"), None), (put("a", "new"), Some(0))].map(request));
-        assert_eq!(draft.judged, [(RequestId(1), Err(Rejection::LeaseEnded))]);
+        assert_eq!(draft.unlogged, [(RequestId(1), Err(Rejection::LeaseEnded))]);
         assert_eq!(after.list("", "").map(|(key, _)| key).collect::<Vec<_>>(), ["a", "d"]);
     }
 
@@ -415,10 +415,10 @@ mod tests {
     fn there_is_a_bound_for_all_keys_together() {
         let large = "x".repeat(VALUE_BYTES_MAX);
         let latest = keys(&(0..31).map(|at| put(&at.to_string(), &large)).collect::<Vec<_>>());
-        let judged = |change| draft(&latest, [request((change, None))]).0.judged.pop().map(|(_, answer)| answer);
-        let Some(Err(Rejection::Failed(full))) = judged(put("more", &large)) else { panic!("the table took it") };
+        let unlogged = |change| draft(&latest, [request((change, None))]).0.unlogged.pop().map(|(_, answer)| answer);
+        let Some(Err(Rejection::Failed(full))) = unlogged(put("more", &large)) else { panic!("the table took it") };
         assert_eq!(full.number("limit"), Some(TOTAL_BYTES_MAX as u64));
-        assert_eq!((judged(put("7", "smaller")), judged(delete("7"))), (None, None));
+        assert_eq!((unlogged(put("7", "smaller")), unlogged(delete("7"))), (None, None));
         assert!(check(&put("a", &(large.clone() + "x"))).is_err());
     }
 }

@@ -45,7 +45,7 @@ struct LockDraft {
     /// expired lease.
     requests: Vec<Option<RequestId>>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
-    judged: Vec<Ready>,
+    unlogged: Vec<Ready>,
     /// Lock requests that are retries of a claim that is already in the log.
     known: Vec<(RequestId, ClaimId)>,
     /// Size of the lock table once `commands` are applied.
@@ -94,9 +94,9 @@ impl Queue for LockQueue {
 
         let body = (!draft.commands.is_empty()).then(|| encode_commands(&draft.commands));
         let deferred = draft.requests.iter().flatten().copied().collect();
-        let judged = std::mem::take(&mut draft.judged);
+        let unlogged = std::mem::take(&mut draft.unlogged);
         self.drafted = draft;
-        Draft { body, deferred, judged, ..Draft::default() }
+        Draft { body, deferred, unlogged, ..Draft::default() }
     }
 
     fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
@@ -124,22 +124,22 @@ impl LockDraft {
             LockCommand::Claim(claim) => (claim.lease, Err(Rejection::LeaseEnded)),
             LockCommand::Release { lease, .. } => (*lease, Ok(Answer::LockReleased)),
         };
-        let Some(lease) = locks.lease(id) else { return self.judged.push((request, ended)) };
+        let Some(lease) = locks.lease(id) else { return self.unlogged.push((request, ended)) };
         if *lease.owner != *by.name {
-            return self.judged.push((request, Err(foreign_lease(&lease.owner))));
+            return self.unlogged.push((request, Err(foreign_lease(&lease.owner))));
         }
 
         match &command {
             LockCommand::Claim(LockClaim { number, .. }) if *number <= lease.last_claim => {
                 match locks.claim(id, *number) {
                     Some(_) => self.known.push((request, ClaimId { lease: id, number: *number })),
-                    None => self.judged.push((request, Err(Rejection::ClaimGivenUp))),
+                    None => self.unlogged.push((request, Err(Rejection::ClaimGivenUp))),
                 }
             }
             LockCommand::Release { number, .. }
                 if *number <= lease.last_claim && locks.claim(id, *number).is_none() =>
             {
-                self.judged.push((request, Ok(Answer::LockReleased)));
+                self.unlogged.push((request, Ok(Answer::LockReleased)));
             }
             _ => self.add(locks, request, by, command),
         }
@@ -153,14 +153,14 @@ impl LockDraft {
                 LOCKS_BYTES_MAX >> 20
             );
             let full = Failure::refused(ErrorCode::Conflict, message).with("limit", LOCKS_BYTES_MAX as u64);
-            return self.judged.push((request, Err(full.into())));
+            return self.unlogged.push((request, Err(full.into())));
         }
 
         let own = locks.usage.of(by.owner) + self.added.of(by.owner) + bytes;
         if bytes > 0
             && let Err(failure) = CAPACITY.admit(by, self.bytes + bytes, own)
         {
-            return self.judged.push((request, Err(failure.into())));
+            return self.unlogged.push((request, Err(failure.into())));
         }
 
         self.added.add(by.owner, bytes);

@@ -10,7 +10,7 @@
 //! The leader works in rounds. Each round takes a snapshot of the hidden streams (the *plan input*)
 //! and sets a *watermark*, a time that a majority of the clocks has reached. The batches up to the
 //! watermark are then moved in the order of their keys, by transactions that also change the
-//! schedule and trim the hidden stream ([`judge`]).
+//! schedule and trim the hidden stream ([`leader`]).
 //!
 //! Invariants:
 //!
@@ -21,15 +21,19 @@
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
 
-pub mod judge;
+pub(crate) mod batch;
+pub mod leader;
 pub mod mover;
-pub(crate) mod parcel;
 #[cfg(test)]
 mod tests;
 
 use graven_protocol::scheduled::HIDDEN_PREFIX;
 
 use crate::codec::{Fields, put_varint};
+
+// Keeps the older import path working.
+#[doc(hidden)]
+pub use leader as judge;
 
 /// The name of the hidden stream of the stream with the id `target`.
 pub(crate) fn hidden_name(target: u64) -> String {
@@ -56,7 +60,7 @@ pub(crate) struct Key {
 pub struct Schedule {
     /// The number of waiting records.
     pub(crate) records: u64,
-    /// The total [size on disk](parcel::ScheduledBatch::cost) of the undelivered batches.
+    /// The total [size on disk](batch::ScheduledBatch::cost) of the undelivered batches.
     pub(crate) bytes: u64,
     /// The earliest due time of any waiting record. If records were scheduled while a delivery was
     /// in progress, this time may be too early until the next round of deliveries.

@@ -1,9 +1,9 @@
 //! Plans the delivery of scheduled records, from a min-heap of the waiting batches of each hidden
 //! stream.
 //!
-//! The replica does no I/O, so its host passes each [`Survey`] to a [`Mover`], on a thread that may
-//! block, and submits the moves. Followers also update their heaps, without planning moves, so that
-//! they are ready when elected. A heap reflects only committed state.
+//! The replica does no I/O, so its host passes each [`DeliveryInput`] to a [`Mover`], on a thread
+//! that may block, and submits the moves. Followers also update their heaps, without planning
+//! moves, so that they are ready when elected. A heap reflects only committed state.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use graven_frame::RECORD_HEADER_BYTES;
 use graven_protocol::streams::StreamStart;
 
-use super::judge::{Move, Survey, Task};
-use super::parcel::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
+use super::batch::{Deliveries, OVERHEAD_BYTES, ScheduledBatch};
+use super::leader::{DeliveryInput, Move, Task};
 use super::{Key, Schedule};
 use crate::archive::{RecordReadError, RecordReader};
 use crate::streams::directory::Entries;
@@ -67,7 +67,7 @@ impl Mover {
 
     /// Updates the heaps to the state in `input`, and plans the deliveries that are due. Blocks on
     /// the disk.
-    pub fn plan(&mut self, reader: &RecordReader, input: &Survey) -> Plan {
+    pub fn plan(&mut self, reader: &RecordReader, input: &DeliveryInput) -> Plan {
         let mut plan = Plan::default();
         let mut entries = Entries::new(reader, input.log_first);
         self.update_heaps(&mut entries, input, &mut plan);
@@ -75,7 +75,7 @@ impl Mover {
         plan
     }
 
-    fn update_heaps(&mut self, entries: &mut Entries<'_>, input: &Survey, plan: &mut Plan) {
+    fn update_heaps(&mut self, entries: &mut Entries<'_>, input: &DeliveryInput, plan: &mut Plan) {
         let ids: HashSet<u64> = input.hidden.iter().map(|hidden| hidden.info.id).collect();
         self.heaps.retain(|id, _| ids.contains(id));
 
@@ -92,7 +92,7 @@ impl Mover {
         }
     }
 
-    fn plan_moves(&mut self, entries: &mut Entries<'_>, input: &Survey, plan: &mut Plan) {
+    fn plan_moves(&mut self, entries: &mut Entries<'_>, input: &DeliveryInput, plan: &mut Plan) {
         let mut budget = MOVES_PER_ROUND * self.move_bytes;
         for task in &input.tasks {
             let Some(heap) = self.heaps.get_mut(&task.hidden.info.id).filter(|heap| heap.is_complete(&task.hidden))
@@ -250,9 +250,12 @@ impl Planner<'_, '_> {
             record_bytes: 0,
         });
 
-        assert!(self.taken.iter().all(|batch| batch.key.due_ms <= watermark.time_ms), "a parcel would be early");
+        assert!(
+            self.taken.iter().all(|batch| batch.key.due_ms <= watermark.time_ms),
+            "a scheduled batch would be early"
+        );
         let passed = self.heap.waiting.iter().filter(|Reverse(batch)| batch.place < trim_to.place).count();
-        assert!(passed <= copies.len() + self.lost, "the trim would pass a parcel that still waits");
+        assert!(passed <= copies.len() + self.lost, "the trim would pass a scheduled batch that still waits");
         Ok(Move {
             watermark: *watermark,
             from: Arc::clone(hidden),

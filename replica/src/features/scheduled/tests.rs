@@ -10,7 +10,7 @@ use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_protocol::transactions::PackedRecords;
 use graven_wal::sim::SimDisk;
 
-use super::judge::{CreateHidden, Move, Scheduling, Survey};
+use super::leader::{CreateHidden, DeliveryInput, Move, Scheduling};
 use super::mover::Mover;
 use super::*;
 use crate::archive::RecordReader;
@@ -71,7 +71,8 @@ impl Office {
 
     fn plan(&mut self, times: usize) -> Vec<Move> {
         self.node.replica.survey_schedules(self.node.now, RequestId(1));
-        let (survey, reader) = (self.answer().expect("surveyed").typed::<Survey>().expect("a survey"), self.reader());
+        let (survey, reader) =
+            (self.answer().expect("surveyed").typed::<DeliveryInput>().expect("a survey"), self.reader());
         let plans = (0..times).map(|_| self.mover.plan(&reader, &survey));
         plans.inspect(|plan| assert!(plan.error.is_none(), "{plan:?}")).flat_map(|plan| plan.moves).collect()
     }

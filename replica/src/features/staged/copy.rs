@@ -12,8 +12,8 @@ use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_wal::{LogReader, ReadError};
 
 use super::entry::{Change, Changes, Staged};
-use super::judge::{flow_id, row_to_end};
 use super::row::{Open, Row, State};
+use super::validate::{flow_id, row_to_end};
 use super::{Claim, ProducerEpoch, Refusal};
 use crate::commands::queue::Leader;
 use crate::effect::{Now, Rejection, RequestId};

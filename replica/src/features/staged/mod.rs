@@ -3,7 +3,7 @@
 //!
 //! A `Staged` entry takes no offsets, so no reader sees it. The [`table`] has a row for each
 //! transactional id, which links to the staged entries of its open transaction. The leader
-//! validates each request against that row (`judge`), and aborts a transaction at its deadline
+//! validates each request against that row (`validate`), and aborts a transaction at its deadline
 //! (`deadlines`). The commit is a [transaction](crate::transactions) with the staged records and
 //! the offsets of consumer groups; a large commit takes several entries ([`copy`]).
 //!
@@ -19,11 +19,11 @@
 pub mod copy;
 pub(crate) mod deadlines;
 pub(crate) mod entry;
-pub(crate) mod judge;
 pub(crate) mod row;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub(crate) mod validate;
 
 use graven_frame::{Group, MAX_BODY_BYTES};
 use graven_protocol::{ErrorCode, Failure};

@@ -12,7 +12,7 @@ use super::directory::Entries;
 use super::part::{Append, Before, Found, Part, Reach, Records, Start, up_to};
 use super::table::Limit;
 use crate::archive::RecordReadError;
-use crate::archive::packed::{PackedFile, Piece, Row};
+use crate::archive::packed::{ArchivedBatch, PackedFile, Row};
 use crate::archive::table::FileId;
 
 /// An index row of the archive. If a fork inherits the row from its source stream, the row is cut
@@ -27,7 +27,7 @@ pub(super) struct RowPart {
 /// An index row that a cursor is reading, with its decoded block.
 #[derive(Debug, Clone)]
 pub(super) struct OpenRow {
-    block: Arc<Vec<Piece>>,
+    block: Arc<Vec<ArchivedBatch>>,
     /// The index range of the unread appends in `block`.
     unread: Range<usize>,
     /// The stream offset after the index row's last record.
@@ -103,7 +103,7 @@ impl RowPart {
 
     /// The index row's decoded block, and the range of the row's appends in that block. For a fork,
     /// the range ends with the last inherited append.
-    fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<Piece>>, Range<usize>), RecordReadError> {
+    fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<ArchivedBatch>>, Range<usize>), RecordReadError> {
         if self.row.records == 0 {
             return Ok((Arc::default(), 0..0));
         }
@@ -121,7 +121,7 @@ impl RowPart {
     pub(super) fn group_at(&self, entries: &Entries<'_>, place: u64) -> Result<Option<(u64, Group)>, RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
-        let Ok(at) = pieces.binary_search_by_key(&place, Piece::place) else { return Ok(None) };
+        let Ok(at) = pieces.binary_search_by_key(&place, ArchivedBatch::place) else { return Ok(None) };
         let Some((offset, bytes)) = pieces[at].groups().into_iter().next() else { return Ok(None) };
         let group = Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file.id, place - 1))?;
         Ok(Some((offset, group)))
@@ -150,9 +150,9 @@ impl RowPart {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
         let least = from.offset.max(part.begins);
-        let is_found = |piece: &Piece| piece.end() > least && is_wanted(&reach_of(piece, part.offsets.end));
+        let is_found = |piece: &ArchivedBatch| piece.end() > least && is_wanted(&reach_of(piece, part.offsets.end));
         let at = pieces.iter().position(is_found).unwrap_or(pieces.len());
-        let gap_begins = pieces[..at].last().map_or(part.offsets.start, Piece::end).max(least);
+        let gap_begins = pieces[..at].last().map_or(part.offsets.start, ArchivedBatch::end).max(least);
 
         let Some(piece) = pieces.get(at) else {
             return Ok(Found {
@@ -213,7 +213,7 @@ pub(super) struct Run {
 }
 
 /// The [`Reach`] of an archived append, ignoring records at or after the stream offset `end`.
-fn reach_of(piece: &Piece, end: u64) -> Reach {
+fn reach_of(piece: &ArchivedBatch, end: u64) -> Reach {
     let end = end.min(piece.end());
     let log_end = piece.log_offset + end.saturating_sub(piece.number);
     Reach { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
@@ -223,7 +223,7 @@ impl OpenRow {
     /// The log position of the next unread append; `None` if compaction removed all further appends
     /// of the index row.
     pub(super) fn next_place(&self) -> Option<u64> {
-        self.block[self.unread.clone()].first().map(Piece::place)
+        self.block[self.unread.clone()].first().map(ArchivedBatch::place)
     }
 
     /// Reads the index row's next appends, those of one log entry, into `out`. Advances past these

@@ -20,7 +20,7 @@ use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::scheduled::judge::check_close;
+use crate::scheduled::leader::check_close;
 use crate::scheduled::target_of;
 use crate::shares::{Submitter, Usage};
 use crate::space::Demand;
@@ -178,14 +178,14 @@ impl StreamQueue {
                 validator.validate(&by, &command)
             };
             if let Some(answer) = verdict.transpose() {
-                draft.judged.push((request, answer));
+                draft.unlogged.push((request, answer));
                 continue;
             }
 
             if draft.uses_reserve
                 && let Err(failure) = spend_reserve(ctx, &tables.streams, &by, &command)
             {
-                draft.judged.push((request, Err(failure.into())));
+                draft.unlogged.push((request, Err(failure.into())));
                 continue;
             }
 
@@ -222,19 +222,19 @@ impl StreamQueue {
                     _ => Err(Rejection::DiskFull),
                 };
                 if let Err(rejection) = spent {
-                    draft.judged.push((request, Err(rejection)));
+                    draft.unlogged.push((request, Err(rejection)));
                     continue;
                 }
             }
 
             let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
             if let Some(answer) = created.as_ref().and_then(|name| validator.existing(name).transpose()) {
-                draft.judged.push((request, answer));
+                draft.unlogged.push((request, answer));
                 continue;
             }
 
             match (validator.topic(&by, command, commands), created) {
-                (Err(rejection), _) => draft.judged.push((request, Err(rejection))),
+                (Err(rejection), _) => draft.unlogged.push((request, Err(rejection))),
                 (Ok(()), None) => draft.replies.push((request, Answer::StreamChanged)),
                 (Ok(()), Some(name)) => {
                     self.creating.push((request, name));
@@ -268,7 +268,7 @@ impl StreamQueue {
         }
 
         if commands.is_empty() {
-            draft.judged.push((request, Ok(Answer::StreamChanged)));
+            draft.unlogged.push((request, Ok(Answer::StreamChanged)));
         } else {
             draft.replies.push((request, Answer::StreamChanged));
         }
@@ -317,7 +317,7 @@ impl Queue for StreamQueue {
 
         self.draft_streams(ctx, tables, &mut validator, &mut draft, &mut commands);
         if ctx.config.state_machine {
-            draft.judged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
+            draft.unlogged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
         } else {
             self.draft_topics(ctx, &mut validator, &mut draft, &mut commands);
         }

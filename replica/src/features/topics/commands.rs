@@ -14,7 +14,7 @@ use graven_protocol::topics::{
 };
 
 use crate::effect::Rejection;
-use crate::scheduled::judge::has_waiting;
+use crate::scheduled::leader::has_waiting;
 use crate::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
 
 /// A request about a topic; see [`Replica::submit`](crate::Replica::submit).

@@ -273,18 +273,19 @@ impl ProducerValidator<'_> {
         ProducerValidator { table, changed: HashMap::new() }
     }
 
-    /// Checks a batch's sequence number; see [`judge_sequence`].
+    /// Checks a batch's sequence number; see [`validate_sequence`].
     ///
     /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
     /// after a restore leaves a gap, the producer is treated as unknown.
     pub(crate) fn validate(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
-        let verdict = judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
+        let verdict =
+            validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
 
         let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
         match verdict {
             Err(gap) if gap.number("limit").is_some() && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
-                judge_sequence(None, batch, true)
+                validate_sequence(None, batch, true)
             }
             verdict => verdict,
         }
@@ -313,7 +314,7 @@ impl ProducerValidator<'_> {
 /// | stored, but not among the last five | `conflict` | `next_offset` |
 /// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
 #[inline]
-pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bool) -> Result<Option<u64>, Failure> {
+pub(crate) fn validate_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bool) -> Result<Option<u64>, Failure> {
     let Span { sequence, count, .. } = batch.span;
     if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
         let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);

@@ -3,12 +3,12 @@
 //! Two adjacent log entries are not atomic, because a new leader may have only the first entry. So
 //! a transaction is a single entry, which holds its appends and then its commands ([`entry`]). A
 //! transaction waits in the same fair queue as appends. The leader validates every step against the
-//! tables, including uncommitted changes, and logs either all steps or none (`judge`).
+//! tables, including uncommitted changes, and logs either all steps or none (`validate`).
 
 pub mod entry;
-pub(crate) mod judge;
 #[cfg(test)]
 mod tests;
+pub(crate) mod validate;
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use self::entry::Attempt;
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::keys::commands::KeyRequest;
-use crate::scheduled::judge::Scheduling;
+use crate::scheduled::leader::Scheduling;
 use crate::space::Demand;
 use crate::work::table::CursorKey;
 

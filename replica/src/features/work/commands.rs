@@ -274,7 +274,7 @@ impl<'a> Trial<'a> {
                 Ok(answer) if commands[own].iter().any(|command| changed.contains(&command.key)) => {
                     draft.replies.push((request, answer));
                 }
-                answer => draft.judged.push((request, answer)),
+                answer => draft.unlogged.push((request, answer)),
             }
         }
 

@@ -28,14 +28,14 @@ pub(super) use self::keys::KEYS_MAX;
 use self::keys::Keys;
 pub(super) use self::policy::Policies;
 use self::policy::Policy;
+use super::archiver::Round;
 use super::holders::PlanInput;
-use super::keeper::Round;
-use super::packed::{CLEAN, DIRTY, Piece, Record, Row};
+use super::packed::{ArchivedBatch, CLEAN, DIRTY, Record, Row};
 use super::packer::{Paced, Packer};
 use super::plan::{Built, DAY_MS, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::steps::{Demand, Timing};
-use super::table::{ArchiveFile, FileId, FileList, Lane};
+use super::table::{ArchiveFile, FileClass, FileId, FileList};
 use crate::id_map::IdMap;
 use crate::streams::removals::Removals;
 use crate::streams::trim::PlannedTrims;
@@ -93,12 +93,12 @@ struct Pass {
 /// A position in the file list, which is sorted by file class and then by offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
-    class: Lane,
+    class: FileClass,
     offset: u64,
 }
 
 impl Position {
-    const START: Position = Position { class: Lane::Main, offset: 0 };
+    const START: Position = Position { class: FileClass::Main, offset: 0 };
 
     fn after(file: &ArchiveFile) -> Position {
         Position { class: file.lane(), offset: file.next_offset }
@@ -261,7 +261,7 @@ impl Pass {
                     self.map_keys(&read_batches(records, file, row, pace)?, policy, timing.keys_max);
                 } else if self.phase == Phase::Rewriting {
                     bytes += row.stored_bytes;
-                    let changes = |batch: &Piece| {
+                    let changes = |batch: &ArchivedBatch| {
                         self.compact(batch, policy, timing.time_ms, &mut Removals::default()).as_ref() != Some(batch)
                     };
                     if read_batches(records, file, row, pace)?.iter().any(changes) {
@@ -281,12 +281,12 @@ impl Pass {
             return None;
         }
 
-        let next = |class: Lane, end: u64| {
+        let next = |class: FileClass, end: u64| {
             let files = list.lane(class);
             let done = files.partition_point(|file| Position::after(file) <= self.position);
             files.get(done).filter(|file| file.first_offset < end)
         };
-        next(Lane::Main, main_class_end.min(self.limit)).or_else(|| next(Lane::Compacted, self.limit))
+        next(FileClass::Main, main_class_end.min(self.limit)).or_else(|| next(FileClass::Compacted, self.limit))
     }
 
     /// Takes some streams out of the pass, and plans the updates of their sizes.
@@ -342,7 +342,7 @@ impl Pass {
 
     /// Adds the keys of an index row's uncompacted appends to the key map. Stops at the first
     /// append that is too new, or when the map is full.
-    fn map_keys(&mut self, batches: &[Piece], policy: &Policy<'_>, keys_max: usize) {
+    fn map_keys(&mut self, batches: &[ArchivedBatch], policy: &Policy<'_>, keys_max: usize) {
         for batch in batches.iter().filter(|batch| batch.cleaned_ms == DIRTY) {
             let member = self.members.entry(batch.stream).or_default();
             member.is_mapped |= batch.log_end() > self.limit || !policy.is_old_enough(batch.timestamp_ms, self.time_ms);
@@ -373,7 +373,7 @@ impl Pass {
         removals: &mut BTreeMap<u64, Removals>,
     ) -> Result<Built, RecordReadError> {
         let RoundContext { input, timing, policies } = context;
-        let mut edit = |batch: Piece| {
+        let mut edit = |batch: ArchivedBatch| {
             let Some(policy) = policies.by_stream.get(&batch.stream) else { return Some(batch) };
             let mut removed = Removals::default();
             let left = self.compact(&batch, policy, timing.time_ms, &mut removed);
@@ -398,7 +398,13 @@ impl Pass {
 
     /// Compacts one append; `None` if no record remains. If tombstones remain in an append that is
     /// compacted for the first time, their retention period starts at `now_ms`.
-    fn compact(&self, batch: &Piece, policy: &Policy<'_>, now_ms: u64, removed: &mut Removals) -> Option<Piece> {
+    fn compact(
+        &self,
+        batch: &ArchivedBatch,
+        policy: &Policy<'_>,
+        now_ms: u64,
+        removed: &mut Removals,
+    ) -> Option<ArchivedBatch> {
         let is_in_pass = |member: &&Member| batch.cleaned_ms != DIRTY || batch.number < member.horizon;
         let Some(member) = self.members.get(&batch.stream).filter(is_in_pass).filter(|_| batch.log_end() <= self.limit)
         else {
@@ -456,7 +462,7 @@ fn read_batches(
     file: &ArchiveFile,
     row: &Row,
     pace: &mut Paced<'_>,
-) -> Result<Vec<Piece>, RecordReadError> {
+) -> Result<Vec<ArchivedBatch>, RecordReadError> {
     pace.spend(row.stored_bytes)?;
     records.packed(file)?.batches(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset))
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use graven_frame::Chain;
 
+use super::batch::{ArchivedBatch, PLAIN};
 use super::numbers::{Extent, put_numbers};
-use super::piece::{PLAIN, Piece};
 use super::row::Row;
 use super::{Entry, EntryBlock, HEAD, Page, Root};
-use crate::archive::table::{ArchiveFile, FileId, Lane, Packed};
+use crate::archive::table::{ArchiveFile, FileClass, FileId, Packed};
 use crate::codec::put_varint;
 
 /// Target size of a block before compression. Blocks four times as large would compress only 5 %
@@ -95,7 +95,7 @@ impl Builder {
 
     /// Adds a stream's next index row with the row's appends. `chain_of` returns the hash chain
     /// value of the log entry with a given index.
-    pub(crate) fn add(&mut self, row: Row, batches: &[Piece], chain_of: &dyn Fn(u64) -> Chain) {
+    pub(crate) fn add(&mut self, row: Row, batches: &[ArchivedBatch], chain_of: &dyn Fn(u64) -> Chain) {
         let row = row.summing(batches);
         let section = self.streams.entry(row.stream).or_default();
 
@@ -116,7 +116,7 @@ impl Builder {
             section.count += 1;
             section.index = batch.index;
 
-            let Piece { index, log_offset, timestamp_ms, .. } = *batch;
+            let ArchivedBatch { index, log_offset, timestamp_ms, .. } = *batch;
             let new = || Entry { index, log_offset, timestamp_ms, chain: chain_of(index) };
             let entry = self.entries.entry(index).or_insert_with(new);
             entry.log_offset = entry.log_offset.min(log_offset);
@@ -138,7 +138,7 @@ impl Builder {
 
     /// Completes the packed file, and returns its metadata and contents; `None` if nothing was
     /// added.
-    pub(crate) fn finish(mut self, serial: u64, class: Lane) -> Option<(ArchiveFile, Vec<u8>)> {
+    pub(crate) fn finish(mut self, serial: u64, class: FileClass) -> Option<(ArchiveFile, Vec<u8>)> {
         let mut out = HEAD.to_vec();
         let rows = self.write_blocks(&mut out);
         let first_offset = rows.iter().map(|row| row.first - 1).min()?;

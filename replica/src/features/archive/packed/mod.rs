@@ -1,16 +1,16 @@
 //! Packed files, the archive's format 2: appends sorted by stream, in compressed blocks.
 //!
-//! A file has blocks of appends (each a *batch*, see [`Piece`]), blocks with the chain values of
-//! their entries, the pages of an index of [`Row`]s, and a root. The file list stores the root's
-//! checksum, the root stores each page's checksum, and a row stores its block's checksum. So any
-//! part can be verified alone.
+//! A file has blocks of appends (each a *batch*, see [`ArchivedBatch`]), blocks with the chain
+//! values of their entries, the pages of an index of [`Row`]s, and a root. The file list stores the
+//! root's checksum, the root stores each page's checksum, and a row stores its block's checksum. So
+//! any part can be verified alone.
 //!
 //! Format: `snapshot/FORMAT.md`.
 
+mod batch;
 mod builder;
 mod cache;
 pub(crate) mod numbers;
-mod piece;
 mod row;
 #[cfg(test)]
 mod tests;
@@ -23,10 +23,10 @@ use bytes::Bytes;
 use graven_frame::Chain;
 use graven_wal::{Disk, DiskFile};
 
+pub(crate) use self::batch::{ArchivedBatch, CLEAN, DIRTY, PLAIN, Record};
 pub(crate) use self::builder::Builder;
 pub(crate) use self::cache::Cache;
 use self::numbers::{Extent, put_numbers, read_numbers};
-pub(crate) use self::piece::{CLEAN, DIRTY, PLAIN, Piece, Record};
 pub(crate) use self::row::Row;
 use super::table::{ArchiveFile, FileId};
 use crate::codec::{Fields, put_varint};
@@ -207,12 +207,12 @@ impl PackedFile {
     }
 
     /// The appends in a block, sorted by stream and log position.
-    pub(crate) fn block(&self, cache: &Cache, block: &Extent) -> Option<Arc<Vec<Piece>>> {
-        cache.items((self.id, block.at), block.raw_bytes, || piece::batches_in(&self.load(block)?))
+    pub(crate) fn block(&self, cache: &Cache, block: &Extent) -> Option<Arc<Vec<ArchivedBatch>>> {
+        cache.items((self.id, block.at), block.raw_bytes, || batch::batches_in(&self.load(block)?))
     }
 
     /// The appends that an index row describes, without those that compaction has removed.
-    pub(crate) fn batches(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
+    pub(crate) fn batches(&self, cache: &Cache, row: &Row) -> Option<Vec<ArchivedBatch>> {
         if row.records == 0 {
             return Some(Vec::new());
         }

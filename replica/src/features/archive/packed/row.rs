@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use super::batch::{ArchivedBatch, CLEAN, DIRTY, PLAIN};
 use super::numbers::{Extent, put_numbers, read_numbers};
-use super::piece::{CLEAN, DIRTY, PLAIN, Piece};
 use crate::codec::Fields;
 
 /// An index row: describes consecutive appends of one stream that are stored in one block.
@@ -27,7 +27,7 @@ pub(crate) struct Row {
     pub(crate) previous: u64,
     pub(crate) jump: u64,
     /// The timestamp of the log entry with the row's last append, and that append's
-    /// [`Piece::highest_ms`].
+    /// [`ArchivedBatch::highest_ms`].
     pub(crate) last_ms: u64,
     pub(crate) highest_ms: i64,
     /// The number of records that compaction has not removed, and the size of their metadata and
@@ -40,14 +40,14 @@ pub(crate) struct Row {
     pub(crate) dirty_bytes: u64,
     /// The timestamp of the row's first uncompacted append, if there is one.
     pub(crate) dirty_ms: u64,
-    /// The lowest [`Piece::cleaned_ms`] of an append with tombstones; 0 if there is none.
+    /// The lowest [`ArchivedBatch::cleaned_ms`] of an append with tombstones; 0 if there is none.
     pub(crate) tombstones_ms: u64,
     pub(crate) block: Extent,
 }
 
 impl Row {
     /// Creates the row for a single append. [`Row::summing`] fills in the counts and sizes later.
-    pub(crate) fn of(batch: &Piece) -> Row {
+    pub(crate) fn of(batch: &ArchivedBatch) -> Row {
         let (previous, jump) = batch.head().map_or((0, 0), |head| (head.previous, head.jump));
         Row {
             stream: batch.stream,
@@ -69,17 +69,17 @@ impl Row {
     }
 
     /// The index range of this row's appends in its decoded `block`.
-    pub(crate) fn within(&self, block: &[Piece]) -> Range<usize> {
+    pub(crate) fn within(&self, block: &[ArchivedBatch]) -> Range<usize> {
         let position = |place: u64| block.partition_point(|batch| (batch.stream, batch.place()) < (self.stream, place));
         position(self.first)..position(self.last.saturating_add(1))
     }
 
     /// Returns this row with its counts and sizes computed from `batches`.
-    pub(super) fn summing(self, batches: &[Piece]) -> Row {
+    pub(super) fn summing(self, batches: &[ArchivedBatch]) -> Row {
         let dirty = || batches.iter().filter(|batch| batch.cleaned_ms == DIRTY);
         let mut records = 0;
         let mut record_bytes = 0;
-        for (count, bytes) in batches.iter().map(Piece::remaining) {
+        for (count, bytes) in batches.iter().map(ArchivedBatch::remaining) {
             records += count;
             record_bytes += bytes;
         }
@@ -87,8 +87,8 @@ impl Row {
         Row {
             records,
             record_bytes,
-            stored_bytes: batches.iter().map(Piece::stored_bytes).sum(),
-            dirty_bytes: dirty().map(Piece::stored_bytes).sum(),
+            stored_bytes: batches.iter().map(ArchivedBatch::stored_bytes).sum(),
+            dirty_bytes: dirty().map(ArchivedBatch::stored_bytes).sum(),
             dirty_ms: dirty().next().map_or(self.last_ms, |batch| batch.timestamp_ms),
             tombstones_ms: batches.iter().map(|batch| batch.cleaned_ms).filter(|ms| *ms > CLEAN).min().unwrap_or(0),
             ..self

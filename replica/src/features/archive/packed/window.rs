@@ -15,7 +15,7 @@ use graven_frame::{
 };
 
 use super::numbers::Extent;
-use super::{Cache, PackedFile, Piece};
+use super::{ArchivedBatch, Cache, PackedFile};
 
 /// The optional feature bit that marks a frame whose append lost records to compaction.
 pub const FEATURE_COMPACTED: u32 = 1;
@@ -114,8 +114,8 @@ pub(crate) fn read<'a>(
 
 /// Builds one frame for each run of consecutive records from the same log entry. `batches` must be
 /// in log order. An error identifies the damaged file.
-fn frames_of<'a>(batches: &[(Piece, &'a PackedFile)], cache: &Cache) -> Result<Vec<Frame>, &'a PackedFile> {
-    let adjoin = |one: &Piece, next: &Piece| {
+fn frames_of<'a>(batches: &[(ArchivedBatch, &'a PackedFile)], cache: &Cache) -> Result<Vec<Frame>, &'a PackedFile> {
+    let adjoin = |one: &ArchivedBatch, next: &ArchivedBatch| {
         one.index == next.index && one.log_end() == next.log_offset && !one.is_partial() && !next.is_partial()
     };
 
@@ -146,13 +146,13 @@ fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
     Some(spans.into_iter().map(|(block, offsets)| Span { block, offsets }).collect())
 }
 
-fn cost(batch: &Piece) -> usize {
-    batch.bytes.len() + size_of::<Piece>()
+fn cost(batch: &ArchivedBatch) -> usize {
+    batch.bytes.len() + size_of::<ArchivedBatch>()
 }
 
 /// Sorts `batches` by log offset and truncates them to about `target` bytes, keeping at least one
 /// batch. Lowers the window's `end` offset to match, and returns the size of the remaining batches.
-fn shorten(batches: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
+fn shorten(batches: &mut Vec<(ArchivedBatch, &PackedFile)>, end: &mut u64, target: usize) -> usize {
     batches.sort_by_key(|(batch, _)| batch.log_offset);
     let mut kept = 0;
     let mut bytes = 0;
@@ -168,8 +168,8 @@ fn shorten(batches: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize
 
 /// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
 /// append's first record.
-fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
-    let &Piece { term, index, timestamp_ms, .. } = first;
+fn frame_of(first: &ArchivedBatch, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
+    let &ArchivedBatch { term, index, timestamp_ms, .. } = first;
     let body = Body::from_chunks(groups);
     let base_offset = first.log_offset + offsets.start;
     let count = u32::try_from(offsets.end - offsets.start).ok()?;

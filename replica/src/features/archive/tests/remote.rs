@@ -61,7 +61,7 @@ impl Tiered {
     fn restart(&mut self, local_bytes: u64) {
         let Fixture { disk, node, reader, keeper, .. } = &mut self.fixture;
         *reader = node.replica.record_reader(node.wal.reader(), disk.clone());
-        *keeper = ArchiveKeeper::new(disk.clone(), reader.clone(), 4096);
+        *keeper = Archiver::new(disk.clone(), reader.clone(), 4096);
         keeper.use_bucket(Arc::clone(&self.bucket) as _, Placement { cluster: CLUSTER, local_bytes });
     }
 

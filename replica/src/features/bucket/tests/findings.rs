@@ -45,7 +45,7 @@ impl Memory {
 
 impl Leader {
     fn findings(&self) -> Vec<(String, Problem)> {
-        self.node.replica.mend_task().findings().keys().collect()
+        self.node.replica.repair_task().findings().keys().collect()
     }
 }
 
@@ -139,10 +139,10 @@ fn a_follower_uploads_its_copy_of_a_file_whose_object_it_has_found_damaged() {
     bucket.spoil(&Name::Archive(file).key(CLUSTER), Problem::Damaged);
     assert_eq!(bucket.losses().len(), 1);
 
-    let mut repairs = MendLane::default();
+    let mut repairs = Repairs::default();
     repairs.suspect([file].into());
-    let task = MendTask { leading: None, ..node.node.replica.mend_task() };
-    at_once(node.keeper.mend_round(&mut repairs, &bucket, &task, node.task().1));
+    let task = RepairTask { leading: None, ..node.node.replica.repair_task() };
+    at_once(node.keeper.repair_round(&mut repairs, &bucket, &task, node.task().1));
     assert_eq!(bucket.losses(), []);
 }
 
@@ -181,7 +181,7 @@ fn a_trimmed_record_leaves_the_bucket_of_a_silent_cluster_that_restarts_every_ho
         assert!(hour > 48 || first.iter().all(|key| bucket.keys().contains(key)), "hour {hour}");
         let unneeded = leader.uploads.unneeded().clone();
         leader.restart_keeper();
-        leader.uploads = FilesLane::resuming(unneeded);
+        leader.uploads = FileUploads::resuming(unneeded);
         leader.node.now.wall_ms += HOUR_MS;
         leader.run(&bucket, 150);
     }

@@ -11,7 +11,7 @@ use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef}
 use super::{Change, STREAM_BYTES, Streams, stream_of, streams_full};
 use crate::effect::Rejection;
 use crate::locks::table::Locks;
-use crate::scheduled::judge::check_close;
+use crate::scheduled::leader::check_close;
 use crate::streams::row::AppendSize;
 use crate::topics::commands as topics;
 

@@ -10,7 +10,7 @@ use graven_protocol::transactions::PackedRecords;
 use graven_protocol::{ErrorCode, Failure};
 use graven_raft::Tick;
 
-use super::parcel::{OVERHEAD_BYTES, ScheduledBatch};
+use super::batch::{OVERHEAD_BYTES, ScheduledBatch};
 use super::{Key, Schedule, hidden_name, target_of};
 use crate::commands::queue::{Command, Leader};
 use crate::context::Context;
@@ -94,7 +94,7 @@ impl Command for CreateHidden {
 /// records. It is not replicated, because only the same leader accepts the deliveries of that
 /// round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fence {
+pub(crate) struct Watermark {
     pub(super) time_ms: u64,
     term: u64,
     /// Identifies the round that set this watermark, among the rounds of one Raft term.
@@ -102,8 +102,8 @@ pub(crate) struct Fence {
     until: Tick,
 }
 
-fn watermark_in_force(ctx: &Context, now: Now) -> Option<Fence> {
-    ctx.schedule_fence.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
+fn watermark_in_force(ctx: &Context, now: Now) -> Option<Watermark> {
+    ctx.schedule_watermark.filter(|watermark| watermark.term == ctx.core.term().0 && now.tick < watermark.until)
 }
 
 /// Validates a request to schedule records. Returns the append that stores the records in the
@@ -203,7 +203,7 @@ pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> 
 
 /// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
 #[derive(Debug, Clone)]
-pub struct Survey {
+pub struct DeliveryInput {
     /// The log must be readable up to this index before deliveries are planned from this input.
     pub index: u64,
     /// The log's first offset, and the offset after entry `index`.
@@ -214,7 +214,7 @@ pub struct Survey {
     pub(super) tasks: Vec<Task>,
 }
 
-impl Survey {
+impl DeliveryInput {
     /// Whether no scheduled record is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -228,7 +228,7 @@ pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
     /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
-    pub(super) watermark: Fence,
+    pub(super) watermark: Watermark,
     /// Whether to compact the hidden stream. Compaction copies the oldest undelivered batches to
     /// the stream's end, so that the start of the stream can be trimmed.
     pub(super) compacts: bool,
@@ -238,7 +238,7 @@ pub(super) struct Task {
 /// stream, and may copy the oldest undelivered batches to the hidden stream's end.
 #[derive(Debug)]
 pub struct Move {
-    pub(super) watermark: Fence,
+    pub(super) watermark: Watermark,
     /// The hidden stream's state when the move was planned.
     pub(super) from: Arc<Stream>,
     pub(super) appends: Vec<Group>,
@@ -252,9 +252,9 @@ pub struct Move {
 }
 
 impl Replica {
-    /// Begins a round of deliveries. The answer is a [`Survey`]. If this node is the leader and has
-    /// records to move, it fixes the due time up to which records are delivered (the watermark). It
-    /// then answers once its whole log is committed.
+    /// Begins a round of deliveries. The answer is a [`DeliveryInput`]. If this node is the leader
+    /// and has records to move, it fixes the due time up to which records are delivered (the
+    /// watermark). It then answers once its whole log is committed.
     pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
         let streams = &self.tables.streams;
         let log_first = self.tables.trims.visible().first_offset;
@@ -262,14 +262,14 @@ impl Replica {
         let Some(Task { watermark, .. }) = tasks.first() else {
             let hidden = streams.waiting().filter_map(|hidden| streams.committed(hidden.info.id)).cloned().collect();
             let end = self.ctx.log.readable();
-            let input = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+            let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
             return self.ctx.answer(request, Ok(Answer::of(input)));
         };
 
-        self.ctx.schedule_fence = Some(*watermark);
+        self.ctx.schedule_watermark = Some(*watermark);
         let end = self.ctx.log.last();
         let hidden = streams.waiting().cloned().collect();
-        let input = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+        let input = DeliveryInput { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
         self.ctx.hold_one(now, request, Ok(Answer::of(input)));
         self.settle(now);
     }
@@ -280,8 +280,8 @@ impl Replica {
         let Some(time_ms) = cluster_time(ctx, &self.reports, now).filter(|_| ctx.refusal().is_none()) else {
             return Vec::new();
         };
-        let token = ctx.schedule_fence.map_or(0, |last| last.token + 1);
-        let watermark = Fence { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
+        let token = ctx.schedule_watermark.map_or(0, |last| last.token + 1);
+        let watermark = Watermark { time_ms, term: ctx.core.term().0, token, until: now.tick.after(WATERMARK_US) };
 
         let mut tasks = Vec::new();
         let mut targets = 0;
@@ -366,3 +366,7 @@ impl Extension for Move {
         Ok(vec![encode_commands(&commands)])
     }
 }
+
+/// The former name of [`DeliveryInput`].
+#[deprecated = "renamed to `DeliveryInput`"]
+pub type Survey = DeliveryInput;

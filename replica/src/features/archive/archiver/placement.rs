@@ -12,7 +12,7 @@ use std::sync::Arc;
 use graven_snapshot::body::Pace;
 use graven_wal::Disk;
 
-use super::{ArchiveKeeper, FETCHES_MAX, Round, is_full};
+use super::{Archiver, FETCHES_MAX, Round, is_full};
 use crate::archive::file::assemble;
 use crate::archive::holders::ArchiveTask;
 use crate::archive::remote::{ObjectFault, Objects};
@@ -35,7 +35,7 @@ pub(super) enum Unfetched {
     Disk(io::Error),
 }
 
-impl<D: Disk> ArchiveKeeper<D> {
+impl<D: Disk> Archiver<D> {
     /// Makes the archiver and its readers use a bucket.
     pub fn use_bucket(&mut self, objects: Arc<dyn Objects>, placement: Placement) {
         self.records.use_bucket(objects);

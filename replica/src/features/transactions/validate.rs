@@ -20,7 +20,7 @@ use crate::commands::queue::Leader;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::keys::commands as keys;
 use crate::replica::Replica;
-use crate::scheduled::judge as scheduled;
+use crate::scheduled::leader as scheduled;
 use crate::shares::Submitter;
 use crate::streams::table::{StreamAppend, stream_of};
 use crate::tables::Tables;
@@ -289,7 +289,7 @@ fn validate(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Re
         checked.map_err(|cause| cause.at_line(line))?;
     }
 
-    let (revision, changed) = keys::judge_alone(tables, by, changes)?;
+    let (revision, changed) = keys::validate_alone(tables, by, changes)?;
     let commands = changed.into_iter().chain(cursors.into_command()).chain(extra_commands).collect();
     Ok(Validated { appends, commands, revision })
 }

@@ -24,7 +24,7 @@ use crate::space::Demand;
 use crate::space::reserve::Purpose;
 use crate::streams::table::{Stream, StreamAppend, StreamRefusal};
 use crate::tables::Tables;
-use crate::topics::producers::{self, Batch, judge_sequence};
+use crate::topics::producers::{self, Batch, validate_sequence};
 use crate::trims::retention::{cluster_time, timestamp};
 
 const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
@@ -342,7 +342,7 @@ impl Validator<'_> {
             row.sequences.get(&id).map(|sequences| (*sequences, count))
         };
         let known = accepted.streams.get(&id).copied().or_else(logged);
-        let verdict = judge_sequence(known.as_ref().map(|(sequences, _)| sequences), &batch, false);
+        let verdict = validate_sequence(known.as_ref().map(|(sequences, _)| sequences), &batch, false);
         if let Ok(Some(offset)) = verdict {
             return Ok(offset);
         }

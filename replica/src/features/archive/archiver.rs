@@ -22,7 +22,7 @@ use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::remote::{ObjectFault, has_intact_index};
 use super::steps::{Demand, Steps, Timing, log_bytes_max};
-use super::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
+use super::table::{Archive, ArchiveFile, FILE_BYTES_MAX, FileClass, FileId, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
 /// Placeholder files that are deleted to make room on a full disk, each as large as one archive
@@ -48,7 +48,7 @@ pub trait Peers: Pace {
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>>;
 }
 
-/// The result of [`ArchiveKeeper::round`].
+/// The result of [`Archiver::round`].
 #[derive(Debug, Default)]
 pub struct Round {
     /// The report to pass to [`Replica::archive_kept`](crate::Replica::archive_kept).
@@ -80,7 +80,7 @@ pub struct Round {
 
 /// The state of a node's archive files.
 #[derive(Debug)]
-pub struct ArchiveKeeper<D> {
+pub struct Archiver<D> {
     disk: D,
     records: RecordReader,
     segment_bytes: u64,
@@ -182,11 +182,11 @@ impl Sampling {
     }
 }
 
-impl<D: Disk> ArchiveKeeper<D> {
+impl<D: Disk> Archiver<D> {
     /// Creates an archiver for the archive files on `disk`. `records` is the reader that uses those
     /// files.
-    pub fn new(disk: D, records: RecordReader, segment_bytes: u64) -> ArchiveKeeper<D> {
-        ArchiveKeeper {
+    pub fn new(disk: D, records: RecordReader, segment_bytes: u64) -> Archiver<D> {
+        Archiver {
             disk,
             records,
             segment_bytes,
@@ -338,8 +338,8 @@ impl<D: Disk> ArchiveKeeper<D> {
                 let step = Step { serial: list.serial + 1, as_of: input.as_of, ..Step::default() };
                 let replaces = file.first_offset..file.next_offset;
                 round.report.step = Some(match file.lane() {
-                    Lane::Main => Step { replaces, ..step },
-                    Lane::Compacted => {
+                    FileClass::Main => Step { replaces, ..step },
+                    FileClass::Compacted => {
                         Step { packed: Some(PackedStep { omits_before: replaces.end, replaces, file: None }), ..step }
                     }
                 });
@@ -639,6 +639,10 @@ fn is_full(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// The former name of [`Archiver`].
+#[deprecated = "renamed to `Archiver`"]
+pub type ArchiveKeeper<D> = Archiver<D>;
+
 #[cfg(test)]
 mod tests {
     use graven_wal::sim::SimDisk;
@@ -675,7 +679,7 @@ mod tests {
                 has_streams: true,
                 plan_input: None,
             };
-            let mut keeper = ArchiveKeeper::new(disk, records, 4096);
+            let mut keeper = Archiver::new(disk, records, 4096);
             keeper.keep_reserve(&task).expect("no fault");
             keeper.reserve.len()
         };

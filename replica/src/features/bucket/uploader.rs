@@ -1,6 +1,6 @@
 //! The state that the uploader's three tasks share. One task uploads the [log](super::log). A
 //! second uploads everything else, so that large files do not delay the recovery point. A third
-//! [repairs](super::mend) objects.
+//! [repairs](super::repair) objects.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +71,7 @@ pub struct Progress {
 
 /// Uploads a leader's data. Its rounds block on the disk, so the daemon gives it a thread.
 #[derive(Debug)]
-pub struct BucketKeeper<D> {
+pub struct BucketUploader<D> {
     pub(super) disk: D,
     pub(super) log: LogReader,
     pub(super) settings: Settings,
@@ -197,10 +197,10 @@ impl Inventory {
     }
 }
 
-impl<D: Disk> BucketKeeper<D> {
+impl<D: Disk> BucketUploader<D> {
     /// Creates an uploader for `log` and the files on `disk`.
-    pub fn new(disk: D, log: LogReader, settings: Settings) -> BucketKeeper<D> {
-        BucketKeeper { disk, log, settings, shared: RefCell::default() }
+    pub fn new(disk: D, log: LogReader, settings: Settings) -> BucketUploader<D> {
+        BucketUploader { disk, log, settings, shared: RefCell::default() }
     }
 
     /// The state of the uploads in `term`.

@@ -15,13 +15,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::backoff::Backoff;
 use super::findings::{Problem, inspect};
-use super::keeper::{BucketKeeper, Time};
 use super::listing::Listing;
 use super::names::Name;
 use super::objects::{build_log, read_object};
 use super::restore::read_snapshot;
 use super::store::{BucketError, Store, put_verified};
-use super::task::{BucketTask, MendTask};
+use super::task::{BucketTask, RepairTask};
+use super::uploader::{BucketUploader, Time};
 use crate::archive::file::assemble;
 use crate::archive::table::FileId;
 
@@ -30,7 +30,7 @@ const SCRUB_STEPS: u64 = 1024;
 
 /// The state of the task that scrubs and repairs.
 #[derive(Debug, Default)]
-pub struct MendLane {
+pub struct Repairs {
     /// The objects in which this node's own reads have met damage.
     suspects: BTreeSet<Name>,
     uploads: Backoff<Name>,
@@ -39,7 +39,7 @@ pub struct MendLane {
     due: BTreeSet<Name>,
 }
 
-impl MendLane {
+impl Repairs {
     /// Schedules the objects of these files to be checked next; see
     /// [`RecordReader::take_suspects`](crate::archive::RecordReader::take_suspects).
     pub fn suspect(&mut self, files: BTreeSet<FileId>) {
@@ -47,10 +47,10 @@ impl MendLane {
     }
 }
 
-impl<D: Disk> BucketKeeper<D> {
+impl<D: Disk> BucketUploader<D> {
     /// Uploads one object again. A leader also rechecks one finding, and scrubs one object. Returns
     /// whether the next round should follow soon.
-    pub async fn mend_round(&self, repairs: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
+    pub async fn repair_round(&self, repairs: &mut Repairs, store: &dyn Store, task: &RepairTask, time: Time) -> bool {
         repairs.due.extend(&repairs.suspects);
         let has_repaired = self.maybe_repair(repairs, store, task, time).await;
 
@@ -87,7 +87,7 @@ impl<D: Disk> BucketKeeper<D> {
         }
     }
 
-    async fn maybe_repair(&self, repairs: &mut MendLane, store: &dyn Store, task: &MendTask, time: Time) -> bool {
+    async fn maybe_repair(&self, repairs: &mut Repairs, store: &dyn Store, task: &RepairTask, time: Time) -> bool {
         let found = task.archive.findings.of(task.cluster).map(|(name, _)| name);
         let wanted: BTreeSet<Name> = found.chain(repairs.suspects.iter().copied()).collect();
         repairs.uploads.retain(|name| wanted.contains(name));
@@ -110,7 +110,7 @@ impl<D: Disk> BucketKeeper<D> {
 
     /// Builds an object from this node's verified data. The returned name differs from `name` only
     /// if `name` stands for a gap in the log.
-    fn local_copy(&self, task: &MendTask, name: Name) -> Option<(Name, Bytes)> {
+    fn local_copy(&self, task: &RepairTask, name: Name) -> Option<(Name, Bytes)> {
         match name {
             Name::Archive(id) => {
                 let list = task.archive.list();
@@ -162,7 +162,7 @@ impl<D: Disk> BucketKeeper<D> {
 
     async fn maybe_scrub(
         &self,
-        repairs: &mut MendLane,
+        repairs: &mut Repairs,
         store: &dyn Store,
         task: &BucketTask,
         time: Time,
@@ -183,7 +183,7 @@ impl<D: Disk> BucketKeeper<D> {
     }
 
     /// Queues the objects whose scrub times have passed since the last call.
-    fn queue_due(&self, repairs: &mut MendLane, task: &BucketTask, time: Time) {
+    fn queue_due(&self, repairs: &mut Repairs, task: &BucketTask, time: Time) {
         let Some(inventory) = self.inventory(task) else { return };
         let period_ms = self.settings.scrub_ms.max(1);
         let step_ms = period_ms / SCRUB_STEPS;

@@ -12,14 +12,14 @@ use crate::codec::{Fields, put_varint};
 /// The pseudo stream id for records outside of streams. These records' stream offsets equal their
 /// log offsets.
 pub(crate) const PLAIN: u64 = 0;
-/// The value of [`Piece::cleaned_ms`] for an append that has not been compacted yet.
+/// The value of [`ArchivedBatch::cleaned_ms`] for an append that has not been compacted yet.
 pub(crate) const DIRTY: u64 = 0;
-/// The value of [`Piece::cleaned_ms`] for a compacted append without tombstones.
+/// The value of [`ArchivedBatch::cleaned_ms`] for a compacted append without tombstones.
 pub(crate) const CLEAN: u64 = 1;
 
 /// An archived append. Compaction may have removed some of its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct ArchivedBatch {
     pub(crate) stream: u64,
     /// The log offset and the stream offset of the append's first record, even if compaction has
     /// removed that record.
@@ -41,7 +41,7 @@ pub(crate) struct Piece {
     pub(super) bytes: Bytes,
 }
 
-/// A record of a [`Piece`] that compaction has not removed.
+/// A record of a [`ArchivedBatch`] that compaction has not removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Record<'a> {
     pub(crate) offset: u64,
@@ -50,13 +50,13 @@ pub(crate) struct Record<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-impl Piece {
+impl ArchivedBatch {
     /// Creates a batch from the append `group`, found at `log_offset` in `entry`. `place` is its
     /// stream id and stream offset, if it belongs to a stream.
-    pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> Piece {
+    pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> ArchivedBatch {
         let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, log_offset));
         let Header { index, term, timestamp_ms, .. } = *entry;
-        Piece {
+        ArchivedBatch {
             stream,
             log_offset,
             number,
@@ -131,11 +131,11 @@ impl Piece {
     }
 
     /// A copy of this append that has only `records`, a non-empty subset of its records.
-    pub(crate) fn with_only(&self, records: &[Record<'_>]) -> Piece {
+    pub(crate) fn with_only(&self, records: &[Record<'_>]) -> ArchivedBatch {
         let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
         let runs = runs.map(|run| run[0].offset - self.number..run[0].offset - self.number + run.len() as u64);
         let runs = if records.len() as u64 == self.count { Vec::new() } else { runs.collect() };
-        Piece { runs, bytes: self.group_of(self.number, records), ..*self }
+        ArchivedBatch { runs, bytes: self.group_of(self.number, records), ..*self }
     }
 
     /// Splits the append into one group per run of consecutive records. Each group comes with the
@@ -179,8 +179,8 @@ impl Piece {
     }
 
     /// A deep copy, which does not keep the decompressed block in memory.
-    pub(super) fn detached(&self) -> Piece {
-        Piece { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
+    pub(super) fn detached(&self) -> ArchivedBatch {
+        ArchivedBatch { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
     /// Appends this batch's encoding to `out`. The numeric fields are delta-encoded against `base`,
@@ -202,7 +202,7 @@ impl Piece {
         out.extend_from_slice(&self.bytes);
     }
 
-    fn decode(block: &Bytes, from: &mut Fields<'_>, stream: u64, base: &mut [u64; 5]) -> Option<Piece> {
+    fn decode(block: &Bytes, from: &mut Fields<'_>, stream: u64, base: &mut [u64; 5]) -> Option<ArchivedBatch> {
         *base = read_numbers(from, *base)?;
         let [log_offset, index, term, timestamp_ms, cleaned_ms] = *base;
 
@@ -223,7 +223,8 @@ impl Piece {
         let count = count.unwrap_or(records.into());
         let meta = first_meta(&bytes)?;
         let number = if stream == PLAIN { log_offset } else { StreamHeadRef::decode(meta)?.number };
-        let batch = Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
+        let batch =
+            ArchivedBatch { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes };
 
         // Readers build frames from these numbers.
         let is_valid = log_offset.max(number).checked_add(count)? <= MAX_INDEX
@@ -246,14 +247,14 @@ fn first_meta(group: &[u8]) -> Option<&[u8]> {
 
 /// Decodes a decompressed block. For each stream, a block has the id, the number of batches, and
 /// the batches.
-pub(super) fn batches_in(block: &Bytes) -> Option<Vec<Piece>> {
+pub(super) fn batches_in(block: &Bytes) -> Option<Vec<ArchivedBatch>> {
     let mut from = Fields::new(block);
     let mut batches = Vec::new();
     while !from.rest().is_empty() {
         let stream = from.varint_u64()?;
         let mut base = [0; 5];
         for _ in 0..from.varint_u64()? {
-            batches.push(Piece::decode(block, &mut from, stream, &mut base)?);
+            batches.push(ArchivedBatch::decode(block, &mut from, stream, &mut base)?);
         }
     }
     Some(batches)
