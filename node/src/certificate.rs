@@ -4,15 +4,15 @@
 //! graven's nodes and clients verify a node's name, never its address. HTTP clients verify the
 //! address, so after a move a node needs a new certificate only for HTTP clients.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use graven_net::task;
 use graven_net::tls::{Reload, TlsIdentity, UnixTime};
 use tracing::{info, warn};
 
-use super::context::NodeContext;
 use crate::config::{NodeConfig, split_address};
+use crate::context::{LocalNode, NodeContext};
 
 /// One sentence about a problem with the node's certificate; `None` if there is no problem.
 ///
@@ -25,6 +25,7 @@ pub fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> {
     if config.http.listen.is_none() || config.http.plain {
         return None;
     }
+
     let (host, _) = split_address(&config.advertise.client).ok()?;
     let host = host.trim_end_matches('.');
     if tls.current().names_host(host) {
@@ -44,12 +45,20 @@ pub fn is_refusal(cause: &std::io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(_) | rustls::Error::DecryptError))
 }
 
+/// Starts the task that reloads the certificate, if the node is embedded. The daemon reloads
+/// certificates itself, also on SIGHUP.
+pub(crate) fn maybe_start(context: &NodeContext) {
+    if context.local.is_embedded {
+        task::spawn(keep_current(Arc::downgrade(&context.local)));
+    }
+}
+
 /// Checks the certificate every [`RELOAD_EVERY`], until the node stops.
-pub(crate) async fn keep_current(context: Weak<NodeContext>) {
+async fn keep_current(local: Weak<LocalNode>) {
     let mut check = CertificateCheck::default();
-    while let Some(context) = context.upgrade() {
-        check.run(&context.config, &context.tls).await;
-        drop(context);
+    while let Some(local) = local.upgrade() {
+        check.run(&local.config, &local.tls).await;
+        drop(local);
         tokio::time::sleep(RELOAD_EVERY).await;
     }
 }
@@ -80,9 +89,11 @@ impl CertificateCheck {
             // or the node is stopping.
             Ok(Ok(_)) | Err(_) => {}
         }
+
         if self.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
             return;
         }
+
         let expires = tls.current().not_after();
         if expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS {
             self.warned = Some(Instant::now());
@@ -97,6 +108,7 @@ impl CertificateCheck {
                  node; replace it with `graven certs authority --renew`"
             );
         }
+
         if let Some(problem) = problem(config, tls) {
             self.warned = Some(Instant::now());
             warn!("{problem}");

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use crate::config::NodeConfig;
+use crate::context::NodeContext;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peer {
@@ -43,8 +44,9 @@ pub(crate) struct MovedPeers(Vec<MovedPeer>);
 #[derive(Debug, Clone)]
 struct MovedPeer {
     to: Peer,
-    /// The member's old (peer, client) addresses, as the log had them at startup.
-    from: (String, String),
+    // The member's addresses as the log had them at startup.
+    old_peer_address: String,
+    old_client_address: String,
 }
 
 impl MovedPeers {
@@ -55,8 +57,12 @@ impl MovedPeers {
             if peer.peer_address.is_empty() {
                 peer.peer_address = moved_alike(&member.client_address, &peer.address, &member.peer_address)?;
             }
-            let from = (member.peer_address.clone(), member.client_address.clone());
-            (from != (peer.peer_address.clone(), peer.address.clone())).then_some(MovedPeer { to: peer, from })
+            let has_moved = member.peer_address != peer.peer_address || member.client_address != peer.address;
+            has_moved.then(|| MovedPeer {
+                to: peer,
+                old_peer_address: member.peer_address.clone(),
+                old_client_address: member.client_address.clone(),
+            })
         });
         MovedPeers(moved.collect())
     }
@@ -66,7 +72,7 @@ impl MovedPeers {
     pub(crate) fn still_moved<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Peer> {
         let is_old = |moved: &&MovedPeer| {
             let now = members.by_id(moved.to.id).map(|member| (&member.peer_address, &member.client_address));
-            now == Some((&moved.from.0, &moved.from.1))
+            now == Some((&moved.old_peer_address, &moved.old_client_address))
         };
         self.0.iter().filter(is_old).map(|moved| &moved.to)
     }
@@ -127,8 +133,13 @@ pub(crate) fn read(config: &NodeConfig) -> Vec<Peer> {
     file.node.into_iter().take(PEERS_MAX).collect()
 }
 
+/// Starts the task that keeps `peers.toml` up to date.
+pub(crate) fn start(context: &NodeContext, moved: MovedPeers) {
+    task::spawn(keep(context.log.members.clone(), context.local.config.clone(), context.local.identity.node, moved));
+}
+
 /// Writes `peers.toml` now and after each membership change, until the node stops.
-pub(crate) async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64, moved: MovedPeers) {
+async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64, moved: MovedPeers) {
     loop {
         let peers = {
             let members = members.borrow_and_update();
@@ -140,12 +151,14 @@ pub(crate) async fn keep(mut members: watch::Receiver<Members>, config: NodeConf
             }
             peers
         };
+
         let path = path(&config);
         // Write the file on the blocking thread pool, because the disk may hang.
         let written = task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
         if let Ok(Err((path, cause))) = written.await {
             warn!("cannot write {}: {cause}; a node with a damaged log needs it to find the others", path.display());
         }
+
         if members.changed().await.is_err() {
             return;
         }
@@ -158,6 +171,7 @@ fn write(path: &Path, peers: Vec<Peer>) -> std::io::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
     }
+
     let beside = path.with_extension("toml.new");
     let mut file = std::fs::File::create(&beside)?;
     file.write_all(text.as_bytes())?;

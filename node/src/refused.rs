@@ -10,7 +10,7 @@ use graven_replica::membership::change::ChangeRefused;
 use graven_replica::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_wal::ReadError;
 
-use crate::context::NodeContext;
+use crate::context::ReplicatedLog;
 
 /// Why a client's request failed, or may have failed.
 #[derive(Debug)]
@@ -35,11 +35,9 @@ impl Refused {
     ///
     /// # Errors
     /// The request failed for another reason.
-    pub(crate) fn redirect(self, context: &NodeContext) -> Result<LeaderView, Failure> {
+    pub(crate) fn redirect(self, log: &ReplicatedLog) -> Result<LeaderView, Failure> {
         match self {
-            Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => {
-                Ok(context.leader.borrow().clone())
-            }
+            Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => Ok(log.leader.borrow().clone()),
             refused => Err(refused.into()),
         }
     }
@@ -85,6 +83,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             );
             Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", offset)
         }
+
         Rejection::Beyond { next_offset } => {
             let message = format!("that offset is beyond the end; the next record gets offset {next_offset}");
             Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset)
@@ -115,6 +114,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
         Rejection::NoSuchSnapshot => {
             Failure::refused(ErrorCode::OutOfRange, "no snapshot has that name; see `graven snapshot list`")
         }
+
         Rejection::Level { needed } => Failure::refused(
             ErrorCode::Unavailable,
             format!(
@@ -144,6 +144,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             ErrorCode::Fenced,
             "the lock with this fencing token is no longer held, so the records were not stored",
         ),
+
         Rejection::StreamGone => {
             Failure::refused(ErrorCode::NotFound, "the stream was dropped or has expired; see `graven stream list`")
         }
@@ -166,6 +167,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             ErrorCode::SessionExpired,
             "the session has expired, so it is unknown whether the append is in the log; read the log to find out",
         ),
+
         Rejection::DiskFull => {
             Failure::refused(ErrorCode::DiskFull, "the cluster has no disk space for new records; see `graven space`")
         }
@@ -178,6 +180,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
         Rejection::Malformed => {
             Failure::refused(ErrorCode::Usage, "the append has no records, or its session or stream is malformed")
         }
+
         Rejection::TransferFailed => Failure::refused(
             ErrorCode::Conflict,
             "the node cannot take the leadership: it does not vote, or cannot be reached; see `graven status`",

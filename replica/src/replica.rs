@@ -2,25 +2,25 @@
 //!
 //! This file only wires the components together; they make the decisions. Client requests are
 //! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
-//! accessors are in [`crate::status`].
+//! accessors are in [`crate::status`], and the constructor is in [`startup`].
+
+mod startup;
 
 use std::collections::VecDeque;
 
-use graven_frame::{Body, Frame, FrameError, HeaderSpec, Kind};
-use graven_raft::{AppendHead, Core, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Write};
+use graven_frame::{Body, Frame, HeaderSpec, Kind};
+use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Output, ProposeError, Role, Term, Write};
 use graven_snapshot::Checkpoint;
 
-use crate::append::pending_replies::PendingReplies;
 use crate::append::proposals::ProposalQueue;
 use crate::append::sessions::Sessions;
 use crate::append::stage_times::StageTimer;
 use crate::archive::holders::{Holders, next_completion};
-use crate::config::ReplicaConfig;
 use crate::context::{Context, ControlEntry};
-use crate::disk::checkpoint::{Checkpoints, State, StateError};
-use crate::disk::found::{Restored, StatesKept};
+use crate::disk::checkpoint::{Checkpoints, State};
+use crate::disk::found::StatesKept;
 use crate::disk::jobs::{DiskReport, Saved};
-use crate::disk::queue::{After, DiskQueue};
+use crate::disk::queue::After;
 use crate::disk::recovery_mode::Recovery;
 use crate::disk::slow_leader::SlowLeader;
 use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
@@ -31,7 +31,6 @@ use crate::locks::leases::LeaseTimers;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
-use crate::membership::history::MemberHistory;
 use crate::membership::leader_transfer::LeaderTransfers;
 use crate::replicate::divergence::{DivergenceCheck, Said};
 use crate::replicate::follower_lag::FollowerLags;
@@ -41,8 +40,6 @@ use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{Refused, check_append};
 use crate::snapshots::files::{SnapshotFiles, trim_behind_states};
-use crate::space::account::Account;
-use crate::space::reserve::ReserveBudget;
 use crate::staged::deadlines::Deadlines;
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
@@ -86,108 +83,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Restores a replica from `restored` and `frames`. `frames` are all entries after the
-    /// checkpoint in order, or the whole log if there is no checkpoint.
-    ///
-    /// # Errors
-    /// The error of the frame iterator, or a frame or checkpoint that cannot be decoded.
-    pub fn new<E: From<FrameError> + From<StateError>>(
-        config: ReplicaConfig,
-        restored: &Restored,
-        frames: impl IntoIterator<Item = Result<Frame, E>>,
-        now: Now,
-    ) -> Result<Replica, E> {
-        let state = restored.checkpoint.as_ref().map(|checkpoint| State::decode(&checkpoint.state)).transpose()?;
-        let start = restored.checkpoint.as_ref().map_or(restored.base, |checkpoint| checkpoint.base.into());
-        let mut log = LogView::new(start, config.ring_bytes);
-        let (mut members, mut sessions, mut tables) = (Vec::new(), Sessions::default(), Tables::default());
-        if let Some(state) = state {
-            members.push((state.members_index, state.members));
-            (sessions, tables) = (state.sessions, state.tables);
-        }
-        let mut members = MemberHistory::new(members);
-        let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
-        let mut grown = 0;
-        for frame in frames {
-            let frame = frame?;
-            let index = frame.header().index;
-            apply_to_sessions(&mut sessions, &frame)?;
-            if let Some(found) = members_of(&frame)? {
-                members.push(index, found);
-            }
-            tables.note(&frame)?;
-            grown += frame.encoded_len() as u64;
-            log.push(frame);
-            if index <= restored.known_commit {
-                RetentionMarks::passes(retention.as_mut(), &log, index);
-                log.advance_readable(index);
-                log.shrink(index);
-            }
-        }
-        let commit = log.readable().index;
-        tables.pass(commit);
-        let (log_begins, front) = (restored.base.next_offset, tables.archive.latest().list().front);
-        let first_offset = tables.first_offset(if front < log_begins { log_begins } else { 0 });
-        // Discard the list of dropped streams that the replay of the log has produced. The node
-        // already reported those streams to the operator before it restarted.
-        drop(tables.streams.take_dropped());
-        sessions.commit(commit);
-        members.commit(commit);
-        // An embedded state machine replays the log from its first entry, so none of the log's
-        // entries counts as applied yet.
-        let applied = if config.state_machine { restored.base.index } else { commit };
-        let core = core_of(&config, restored, &log, &members, applied, now);
-        let mut replica = Replica {
-            sessions,
-            tables,
-            proposals: ProposalQueue::default(),
-            leases: LeaseTimers::default(),
-            idle_time: IdleTime::default(),
-            deadlines: Deadlines::default(),
-            journal: Journal::default(),
-            stage_timer: StageTimer::default(),
-            stash: VecDeque::new(),
-            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
-            recovery: Recovery::new(config.recovering),
-            retention,
-            snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
-            reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
-            lags: FollowerLags::default(),
-            sender: EntrySender::default(),
-            installs: Installs::default(),
-            pins: LogPins::default(),
-            divergence: DivergenceCheck::default(),
-            membership_change: MembershipChange::default(),
-            feature_levels: FeatureLevels::default(),
-            transfers: LeaderTransfers::default(),
-            slow_leader: SlowLeader::default(),
-            ctx: Context {
-                core,
-                members,
-                disk: DiskQueue::new(log.last().index),
-                space: Account::default(),
-                reserve: ReserveBudget::default(),
-                replies: PendingReplies::default(),
-                committed: commit,
-                applied,
-                diverged: false,
-                effects: VecDeque::new(),
-                last_token: 0,
-                last_round: 0,
-                schedule_fence: None,
-                log,
-                config,
-            },
-        };
-        if let Some(checkpoint) = &restored.checkpoint {
-            replica.checkpoints.note_size(checkpoint.state.len(), &replica.tables);
-        }
-        if replica.abstains() {
-            replica.ctx.core.abstain(now.tick, true);
-        }
-        Ok(replica)
-    }
-
     /// Advances the clock, which runs timeouts and periodic work.
     pub fn tick(&mut self, now: Now) {
         self.ctx.core.tick(now.tick);
@@ -220,16 +115,19 @@ impl Replica {
         if self.divergence.ignores(&self.ctx, now.tick, from) {
             return;
         }
+
         let report = match &message {
             Message::Report { term, report } => Some((*term, report.clone())),
             _ => None,
         };
         self.stage_timer.received(from, &message, now.tick);
+
         let is_acknowledgement = matches!(message, Message::AppendReply { .. });
         self.ctx.core.receive(now.tick, from, message);
         if is_acknowledgement {
             self.slow_leader.on_acknowledgement(&self.ctx.core, now.tick);
         }
+
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
             self.reports.receive(&self.ctx, now, from, report);
             self.watch_space(now.tick);
@@ -243,12 +141,14 @@ impl Replica {
         if self.divergence.ignores(&self.ctx, now.tick, from) || self.installs.is_installing() {
             return;
         }
+
         self.recovery.on_append(&head);
         let mut entries = match check_append(&self.ctx.log, &head, &frames) {
             Ok(entries) => entries,
             Err(Refused::Diverged(index)) => return self.divergence.begin(&mut self.ctx, now.tick, index, from),
             Err(Refused::Malformed(reason)) => return self.ctx.alarm(Alarm::BadAppend { peer: from, reason }),
         };
+
         entries.truncate(self.ctx.disk.frames_with_room(&self.ctx.log, &frames));
         self.stash = frames.into();
         self.ctx.core.receive_append(now.tick, from, head, entries);
@@ -279,6 +179,7 @@ impl Replica {
                 After::Installed => self.on_installed(now, report.saved),
             }
         }
+
         let ctx = &mut self.ctx;
         ctx.disk.settle_durable(ctx.log.last().index);
         if ctx.disk.is_full {
@@ -287,6 +188,7 @@ impl Replica {
             ctx.core.set_disk_full(now.tick, true);
             self.drain_core(now);
         }
+
         let ctx = &mut self.ctx;
         while let Some((to, message)) = ctx.disk.next_message(report.sequence) {
             ctx.effects.push_back(Effect::Send { to, message });
@@ -425,12 +327,14 @@ impl Replica {
                 break;
             }
         }
+
         self.membership_change.note_growth(&self.ctx, now.tick);
         self.reports.maybe_greet(&mut self.ctx, now);
         self.advance_readable(now);
         if self.recovery.maybe_end(&mut self.ctx) {
             self.update_abstention(now);
         }
+
         self.drain_core(now);
         for (request, answer) in std::mem::take(&mut self.ctx.replies.ready) {
             self.ctx.answer(request, answer);
@@ -448,8 +352,9 @@ impl Replica {
         match output {
             Output::Send { to, message } => ctx.effects.push_back(Effect::Send { to, message }),
             Output::SendAfterPersist { to, message } => {
-                let message = ctx.disk.hold(to, message);
-                ctx.effects.extend(message.map(|message| Effect::Send { to, message }));
+                if let Some(message) = ctx.disk.hold(to, message) {
+                    ctx.effects.push_back(Effect::Send { to, message });
+                }
             }
             Output::Persist(write) => self.persist(now, &write),
             Output::Append { to, prev, first, last, max_bytes, commit, request, epoch, term } => {
@@ -458,6 +363,7 @@ impl Replica {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 self.sender.send(ctx, now.tick, Append { to, head, first: first.0, last: last.0, max_bytes });
             }
+
             Output::Commit { up_to } => {
                 ctx.committed = up_to.0;
                 self.journal.note_members(&ctx.members, up_to.0, now.tick);
@@ -470,6 +376,7 @@ impl Replica {
                 self.on_role(role, term, leader);
                 self.update_abstention(now);
             }
+
             Output::ReadReady { id, index } => {
                 ctx.replies.round_confirmed(id, index.0, ctx.committed);
                 self.leases.round_confirmed(ctx, self.tables.locks.latest(), now.tick, id);
@@ -487,23 +394,8 @@ impl Replica {
                 self.recovery.handed_over();
                 self.update_abstention(now);
             }
-            Output::Alarm(alarm) => {
-                let alarm = match alarm {
-                    graven_raft::Alarm::DiskStalled { since } => {
-                        Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 }
-                    }
-                    graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
-                    graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
-                        Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
-                    }
-                    graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
-                    graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },
-                    graven_raft::Alarm::Diverged { from, index, .. } => {
-                        return self.divergence.begin(ctx, now.tick, index.0, from);
-                    }
-                };
-                ctx.alarm(alarm);
-            }
+            Output::Alarm(alarm) => self.on_alarm(now, alarm),
+
             Output::SnapshotNeeded { to } => {
                 self.installs.needed_by(to, now.tick);
                 self.make_offers(now);
@@ -515,6 +407,22 @@ impl Replica {
                 }
             }
         }
+    }
+
+    fn on_alarm(&mut self, now: Now, alarm: graven_raft::Alarm) {
+        let alarm = match alarm {
+            graven_raft::Alarm::DiskStalled { since } => Alarm::DiskSlow { for_ms: now.tick.since(since) / 1000 },
+            graven_raft::Alarm::DiskDead { .. } => Alarm::DiskStalled,
+            graven_raft::Alarm::FollowerLostEntries { node, matched, last } => {
+                Alarm::LostEntries { peer: node, acknowledged: matched.0, last: last.0 }
+            }
+            graven_raft::Alarm::TwoLeaders { term, other } => Alarm::TwoLeaders { peer: other, term: term.0 },
+            graven_raft::Alarm::Malformed { from, what } => Alarm::BadMessage { peer: from, reason: what },
+            graven_raft::Alarm::Diverged { from, index, .. } => {
+                return self.divergence.begin(&mut self.ctx, now.tick, index.0, from);
+            }
+        };
+        self.ctx.alarm(alarm);
     }
 
     fn on_role(&mut self, role: Role, term: Term, leader: Option<NodeId>) {
@@ -537,6 +445,7 @@ impl Replica {
             self.membership_change.growth.forget();
             self.idle_time.begins(self.ctx.log.last().timestamp_ms);
         }
+
         self.reports.forget();
         self.ctx.effects.push_back(Effect::Role { role, term, leader });
     }
@@ -558,8 +467,8 @@ impl Replica {
         let mut frames = Vec::new();
         if let Some(range) = &write.entries {
             for index in range.start().0..=range.end().0 {
-                let (frame, fresh) = self.frame_for(index, write.term, now);
-                if fresh {
+                let (frame, is_unapplied) = self.frame_for(index, write.term, now);
+                if is_unapplied {
                     // The error is ignored: the frame was validated on receipt. A frame that fails
                     // to decode nevertheless comes from a faulty peer, and changes no session.
                     let _ = apply_to_sessions(&mut self.sessions, &frame);
@@ -570,6 +479,7 @@ impl Replica {
                 if let Ok(Some(members)) = members_of(&frame) {
                     self.ctx.members.push(index, members);
                 }
+
                 self.ctx.space.note_entry(index, frame.encoded_len(), &self.tables);
                 self.membership_change.growth.grew(frame.encoded_len());
                 self.checkpoints.grown += frame.encoded_len() as u64;
@@ -577,6 +487,7 @@ impl Replica {
                 frames.push(frame);
             }
         }
+
         let ctx = &mut self.ctx;
         let bytes = frames.iter().map(Frame::encoded_len).sum();
         let first = write.entries.as_ref().map(|range| range.start().0);
@@ -599,6 +510,7 @@ impl Replica {
         {
             return (frame.clone(), !self.ctx.leads());
         }
+
         assert!(self.ctx.leads(), "an entry at {index} without its bytes");
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let last = self.ctx.log.last();
@@ -619,6 +531,7 @@ impl Replica {
             count: 0,
             timestamp_ms: timestamp(&self.ctx, &self.reports, now),
         };
+
         let body = Body::from_chunks(vec![entry.body.into()]);
         let crc = body.crc();
         let index = self.propose_frame(now, Frame::seal(spec, last.chain, body, crc), entry.membership)?;
@@ -638,6 +551,7 @@ impl Replica {
         let index = header.index;
         let id = self.ctx.core.propose(now.tick, entry_meta(header.kind, frame.encoded_len(), membership))?;
         assert_eq!(id.index.0, index, "the core's log and the replica's differ");
+
         self.stash.clear();
         self.stash.push_back(frame);
         Ok(index)
@@ -654,21 +568,26 @@ impl Replica {
             }
             return true;
         }
+
         if !self.membership_change.is_asking()
             && let Some(members) = self.feature_levels.raised(&self.ctx, now.tick)
         {
             return self.propose_members(now, &members).is_ok();
         }
+
         if let Some((snapshot, entry)) = self.snapshot_files.next_commit(&self.ctx, &self.reports, &self.tables) {
             let Ok(index) = self.propose(now, entry) else { return false };
             self.snapshot_files.committed(&mut self.ctx, index, snapshot);
             return true;
         }
-        let trim = next_completion(&self.ctx, &self.reports, &self.tables);
-        let trim = trim.or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins));
-        let trim = trim.or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables));
-        let trim = trim.or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now));
-        trim.or_else(|| self.next_timeouts(now)).is_some_and(|entry| self.propose(now, entry).is_ok())
+
+        let entry = next_completion(&self.ctx, &self.reports, &self.tables)
+            .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
+            .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
+            .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now))
+            .or_else(|| self.next_timeouts(now));
+        let Some(entry) = entry else { return false };
+        self.propose(now, entry).is_ok()
     }
 
     /// Proposes a membership entry, which takes effect as soon as it is in the log.
@@ -686,16 +605,19 @@ impl Replica {
             ctx.core.applied(now.tick, Index(readable));
         }
         ctx.log.shrink(ctx.disk.durable);
+
         let at = ctx.log.readable();
         // Discard the session table's undo records only up to the last entry that is both committed
         // and durable on this node, even if the commit index is higher. A checkpoint must be able
         // to roll the session table back to that entry.
         self.sessions.commit(at.index);
+
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
         self.checkpoints.first_staged = self.tables.transactional_ids.visible().first_needed();
         self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
         self.journal.look(now.tick);
+
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
         if !self.installs.is_installing() {
             self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);
@@ -705,13 +627,13 @@ impl Replica {
             );
             self.checkpoints.maybe_release(ctx, &mut self.pins, needed, now.tick);
         }
+
         self.proposals.window.readable(at.index, now.tick);
         ctx.replies.readable(at.index, at.next_offset);
     }
 
     fn make_offers(&mut self, now: Now) {
-        let followers = (&mut self.pins, &mut self.lags);
-        self.installs.make_offers(&mut self.ctx, &self.checkpoints, followers, now.tick);
+        self.installs.make_offers(&mut self.ctx, &self.checkpoints, &mut self.pins, &mut self.lags, now.tick);
     }
 
     /// Handles the end of the disk job that installs a leader's checkpoint. Either the log now
@@ -721,6 +643,7 @@ impl Replica {
         let base = base_of(&checkpoint);
         let saved = saved.has(base.index.0);
         self.installs.note_room(&mut self.ctx, base.index.0, saved, now.tick);
+
         if saved {
             self.start_anew(now, &checkpoint, state, base);
         } else {
@@ -755,11 +678,13 @@ impl Replica {
         self.tables.replace(state.tables);
         self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(first_offset));
         self.sessions = state.sessions;
+
         self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
         self.snapshot_files.doubt();
         self.checkpoints.installed(checkpoint);
         self.checkpoints.note_size(checkpoint.state.len(), &self.tables);
         self.stash.clear();
+
         let ctx = &mut self.ctx;
         ctx.log = LogView::new(mark, ctx.config.ring_bytes);
         ctx.members.replace(state.members_index, state.members);
@@ -768,6 +693,7 @@ impl Replica {
         if !ctx.config.state_machine {
             ctx.applied = mark.index;
         }
+
         let members = ctx.members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
         ctx.core.installed(now.tick, base, members.collect());
         while let Some(output) = self.ctx.core.poll() {
@@ -786,26 +712,4 @@ impl Replica {
         let abstains = self.abstains();
         self.ctx.core.abstain(now.tick, abstains);
     }
-}
-
-fn core_of(
-    config: &ReplicaConfig,
-    restored: &Restored,
-    log: &LogView,
-    members: &MemberHistory,
-    applied: u64,
-    now: Now,
-) -> Core {
-    let members = members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
-    let restored = graven_raft::Restored {
-        hard_state: restored.hard_state,
-        first: Index(restored.base.index + 1),
-        base: LogId { term: Term(restored.base.term), index: Index(restored.base.index) },
-        term_runs: restored.term_runs.clone(),
-        last: Index(log.last().index),
-        memberships: members.collect(),
-        commit: Index(log.readable().index),
-        applied: Index(applied),
-    };
-    Core::new(config.raft.clone(), restored, now.tick)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use graven_replica::Stages;
 
-use crate::context::NodeContext;
+use crate::context::Telemetry;
 use crate::metrics::Counter;
 use crate::threads::{log, protocol};
 
@@ -35,18 +35,18 @@ pub struct Counters {
 }
 
 impl Counters {
-    pub(super) fn new(context: &NodeContext) -> Counters {
-        let metrics = &context.metrics;
+    pub(super) fn new(telemetry: &Telemetry) -> Counters {
+        let metrics = &telemetry.metrics;
         Counters {
             syncs: metrics.counter(log::SYNCS),
             frames: metrics.counter(log::ENTRIES),
             written_bytes: metrics.counter(log::WRITTEN_BYTES),
-            elections: metrics.counter(protocol::ELECTIONS),
-            appends_acked: metrics.counter(protocol::APPENDS_ACKED),
-            records_acked: metrics.counter(protocol::RECORDS_ACKED),
-            cold_loads: metrics.counter(protocol::COLD_LOADS),
-            appends_dropped: metrics.counter(protocol::APPENDS_DROPPED),
-            stages: Arc::clone(&context.stages),
+            elections: metrics.counter(protocol::metrics::ELECTIONS),
+            appends_acked: metrics.counter(protocol::metrics::APPENDS_ACKED),
+            records_acked: metrics.counter(protocol::metrics::RECORDS_ACKED),
+            cold_loads: metrics.counter(protocol::metrics::COLD_LOADS),
+            appends_dropped: metrics.counter(protocol::metrics::APPENDS_DROPPED),
+            stages: Arc::clone(&telemetry.stages),
         }
     }
 }

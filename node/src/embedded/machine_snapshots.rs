@@ -12,9 +12,10 @@ use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
 
+use super::machine_context::MachineContext;
 use super::state_machine::{Offset, WriteSnapshot};
 use crate::background_io::{BackgroundPace, LogActivity};
-use crate::context::NodeContext;
+use crate::context::Storage;
 use crate::context::snapshot_readers::SnapshotReaders;
 use crate::input::Input;
 use crate::machine_files::{KEPT, PREFIX, kept, stored};
@@ -44,12 +45,16 @@ struct Save<S> {
 }
 
 impl<S: WriteSnapshot> Saver<S> {
-    pub(crate) fn start(context: &Arc<NodeContext>) -> std::io::Result<Saver<S>> {
+    pub(crate) fn start(context: &Arc<MachineContext>) -> std::io::Result<Saver<S>> {
         // This channel is never full, because a snapshot is sent only while no other snapshot is
         // being written.
         let (tasks, queue) = sync_channel(1);
-        let (busy, stop) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (for_thread, is_busy, must_stop) = (Arc::clone(context), Arc::clone(&busy), Arc::clone(&stop));
+        let busy = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
+
+        let for_thread = Arc::clone(context);
+        let is_busy = Arc::clone(&busy);
+        let must_stop = Arc::clone(&stop);
         let thread = std::thread::Builder::new()
             .name("graven-state".to_owned())
             .spawn(move || write_all(&for_thread, &queue, &is_busy, &must_stop))?;
@@ -82,8 +87,13 @@ impl<S> Drop for Saver<S> {
     }
 }
 
-fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>, busy: &AtomicBool, stop: &AtomicBool) {
-    let disk = RealDisk::open(&context.config.data_dir);
+fn write_all<S: WriteSnapshot>(
+    context: &MachineContext,
+    queue: &Receiver<Save<S>>,
+    busy: &AtomicBool,
+    stop: &AtomicBool,
+) {
+    let disk = RealDisk::open(&context.local.config.data_dir);
     // Starts as true, because an earlier run of the node may have left outdated snapshots to
     // remove.
     let mut kept_for_readers = true;
@@ -94,13 +104,13 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
                 info!(offset, bytes, "wrote a snapshot of the state machine");
                 // Sending fails only if the node is stopping. The next startup lists the snapshot
                 // files anyway.
-                let _ = context.inputs.blocking_send(Input::StatesKept(kept(&disk)));
+                let _ = context.log.inputs.blocking_send(Input::StatesKept(kept(&disk)));
                 // Removing a large snapshot file takes a while, but this thread has nothing urgent
                 // to do.
                 kept_for_readers = tidy(context, &disk);
                 // Partial downloads of snapshots up to `offset` are useless now that the state
                 // machine is past them.
-                remove_received(&disk, |of| of <= offset);
+                remove_received(&disk, |partial_offset| partial_offset <= offset);
             }
             Err(_) if stop.load(Ordering::Relaxed) => {}
             Err(cause) => warn!("cannot write a snapshot of the state machine, so the log is not trimmed: {cause}"),
@@ -112,7 +122,7 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
 /// Waits for the next snapshot to write; `None` when the `Saver` is dropped. While waiting, removes
 /// outdated snapshots once no other node is downloading them.
 fn next<S>(
-    context: &NodeContext,
+    context: &MachineContext,
     disk: &RealDisk,
     queue: &Receiver<Save<S>>,
     kept_for_readers: &mut bool,
@@ -126,27 +136,28 @@ fn next<S>(
     queue.recv().ok()
 }
 
-fn tidy(context: &NodeContext, disk: &RealDisk) -> bool {
-    remove_older(&context.log_activity, &context.snapshot_readers, disk).unwrap_or_else(|cause| {
+fn tidy(context: &MachineContext, disk: &RealDisk) -> bool {
+    remove_older(&context.storage.log_activity, &context.snapshot_readers, disk).unwrap_or_else(|cause| {
         warn!("cannot remove an older snapshot of the state machine: {cause}");
         false
     })
 }
 
 fn write<S: WriteSnapshot>(
-    context: &NodeContext,
+    context: &MachineContext,
     disk: &RealDisk,
     save: Save<S>,
     stop: &AtomicBool,
 ) -> Result<u64, Box<dyn std::error::Error>> {
     let header = Header {
-        cluster: context.identity.cluster,
+        cluster: context.local.identity.cluster,
         id: rand::random::<u64>().max(1),
         name: Name::OWN,
         offset: save.offset,
         timestamp_ms: save.timestamp_ms,
     };
-    let options = Options { pace: Some(Box::new(BackgroundPace::new(&context.log_activity, 0))), ..Options::default() };
+    let options =
+        Options { pace: Some(Box::new(BackgroundPace::new(&context.storage.log_activity, 0))), ..Options::default() };
     let mut out = Stoppable { out: BodyWriter::create(disk, header, options)?, stop };
     save.snapshot.write(&mut out)?;
     Ok(out.out.finish()?.bytes)
@@ -187,33 +198,36 @@ pub(crate) fn remove_older(log: &LogActivity, readers: &SnapshotReaders, disk: &
 /// progress.
 fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
     match body::forget_partials(disk, |info| info.header.name.is_own() && is_over(info.header.offset)) {
-        Ok(over) => over.iter().for_each(|info| {
-            info!(
-                offset = info.header.offset,
-                "removed an incomplete snapshot of the state machine that is no longer needed"
-            );
-        }),
+        Ok(over) => {
+            for info in over {
+                info!(
+                    offset = info.header.offset,
+                    "removed an incomplete snapshot of the state machine that is no longer needed"
+                );
+            }
+        }
         Err(cause) => warn!("cannot remove incomplete snapshots until the next one is written: {cause}"),
     }
 }
 
 /// Offset of the first record in this node's log; `None` while the log is empty.
-pub(crate) fn first_offset(context: &NodeContext) -> Option<Offset> {
-    let first = context.reader.first_index();
-    context.reader.header(first).ok().map(|header| header.base_offset)
+pub(crate) fn first_offset(storage: &Storage) -> Option<Offset> {
+    let first = storage.reader.first_index();
+    storage.reader.header(first).ok().map(|header| header.base_offset)
 }
 
-/// Downloads a state machine snapshot whose offset is at least `least` from another node. Resumes a
-/// partial download if there is one, and otherwise fetches the newest snapshot. Returns the
-/// snapshot's offset and its local file.
-pub(crate) async fn fetch(context: &NodeContext, least: Offset) -> Result<(Offset, String), FetchError> {
-    let peers = || peers_file::others(&context.members.borrow(), context.identity.node);
-    let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;
-    let wanted = SnapshotWanted::Own { offset: least };
-    let fetcher = SnapshotFetcher::of(context);
-    // Removes partial downloads of snapshots older than `least`. They are useless, because the log
-    // no longer has the records that follow them.
-    remove_received(&fetcher.disk, |of| of < least);
+/// Downloads a state machine snapshot whose offset is at least `min_offset` from another node.
+/// Resumes a partial download if there is one, and otherwise fetches the newest snapshot. Returns
+/// the snapshot's offset and its local file.
+pub(crate) async fn fetch(context: &MachineContext, min_offset: Offset) -> Result<(Offset, String), FetchError> {
+    let peers = || peers_file::others(&context.log.members.borrow(), context.local.identity.node);
+    let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= min_offset;
+    let wanted = SnapshotWanted::Own { offset: min_offset };
+    let fetcher = SnapshotFetcher::of(&context.local, &context.storage);
+
+    // Removes partial downloads of snapshots older than `min_offset`. They are useless, because the
+    // log no longer has the records that follow them.
+    remove_received(&fetcher.disk, |partial_offset| partial_offset < min_offset);
     let found = fetcher.fetch(wanted, &peers, &fits).await?;
     remove_received(&fetcher.disk, |_| true);
     Ok((found.header.offset, found.header.file_name()))

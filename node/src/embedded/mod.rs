@@ -3,6 +3,7 @@
 
 mod apply;
 mod counters;
+mod machine_context;
 pub(crate) mod machine_snapshots;
 mod state_machine;
 
@@ -22,16 +23,18 @@ use graven_replica::append::sessions::Placed;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::counters::Counters;
+use self::machine_context::MachineContext;
 use self::state_machine::Command;
 pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
 use crate::ask;
 use crate::ask::read_index;
-use crate::context::{CallHandler, NodeContext};
+use crate::context::{CallHandler, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
 use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
 use crate::refused::client_error;
 use crate::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
 use crate::start::NodeThreads;
+use crate::threads::spawn;
 
 /// Capacity of the state machine thread's queue of proposals and queries. When it is full, queries
 /// wait.
@@ -51,30 +54,30 @@ impl<M: StateMachine> Machine<M> {
     pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
         let context = Arc::clone(&threads.context);
         let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
-        let (for_thread, fatal) = (Arc::clone(&context), threads.fatal_sender.clone());
-        let thread = std::thread::Builder::new()
-            .name("graven-apply".to_owned())
-            .spawn(move || apply::run(machine, &for_thread, commands_end, &fatal))
-            .map_err(StartError::Thread)?;
+        let for_thread = Arc::new(MachineContext::new(&context));
+        let fatal = threads.fatal_sender.clone();
+        let thread = spawn("graven-apply", move || apply::run(machine, &for_thread, commands_end, &fatal))?;
         Ok((Machine { context, commands }, thread))
     }
 
     /// Proposes a record, without waiting for its commit.
     pub fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
-        let limit = self.context.config.limits.max_record_bytes;
+        let limit = self.context.local.config.limits.max_record_bytes;
         let size = limited_bytes(meta.len(), payload.len());
         if size > limit {
             return Err(NodeError::RecordTooLarge { size, limit });
         }
+
         let mut builder = GroupBuilder::new();
         builder.push(meta, payload).map_err(|_| NodeError::RecordTooLarge { size, limit })?;
         let group = builder.finish(GroupHeaderSpec::default());
-        let charge = self.context.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+        let charge = self.context.clients.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+
         let offset = Arc::new(OnceLock::new());
         let (response, responded) = oneshot::channel();
         let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
         let input = Input::Append(group, PendingAppend::new(ReplyTo::Local(Box::new(waiting)), charge));
-        self.context.inputs.try_send(input).map_err(|error| match error {
+        self.context.log.inputs.try_send(input).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => NodeError::Busy,
             mpsc::error::TrySendError::Closed(_) => NodeError::Stopped,
         })?;
@@ -88,9 +91,10 @@ impl<M: StateMachine> Machine<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         let from = match consistency {
-            Consistency::Linearizable => confirmed_offset(&self.context).await?,
+            Consistency::Linearizable => confirmed_offset(&self.context.log).await?,
             Consistency::Local => 0,
         };
+
         let (answer, answered) = oneshot::channel();
         let run = Box::new(move |machine: &M| {
             // The send fails if the caller has cancelled the query.
@@ -107,30 +111,30 @@ impl<M: StateMachine> Machine<M> {
 
     /// Sets the handler for clients' calls. Does nothing if a handler is already set.
     pub fn on_call(&self, handler: Box<CallHandler>) {
-        let _ = self.context.calls.set(handler);
+        let _ = self.context.clients.calls.set(handler);
     }
 
     /// Selected counters of the node.
     pub fn counters(&self) -> Counters {
-        Counters::new(&self.context)
+        Counters::new(&self.context.telemetry)
     }
 
     /// Whether the node's protocol thread has ended.
     pub fn has_stopped(&self) -> bool {
-        self.context.inputs.is_closed()
+        self.context.log.inputs.is_closed()
     }
 
     /// Stops the node at once, as a crash would.
     pub fn stop_node(&self) {
         // A failed send is fine. If the queue is full, the protocol thread ends once its last
         // sender is dropped. If the queue is closed, the thread has ended already.
-        let _ = self.context.inputs.try_send(Input::Stop);
+        let _ = self.context.log.inputs.try_send(Input::Stop);
     }
 }
 
 /// Returns a log offset that is beyond all acknowledged records, using a read index.
-fn confirmed_offset(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
-    Box::pin(with_leader(context, || read_index(context)))
+fn confirmed_offset(log: &ReplicatedLog) -> BoxFuture<'_, Result<u64, Failure>> {
+    Box::pin(with_leader(log, || read_index(log)))
 }
 
 /// A proposed record. Awaiting this value returns the state machine's response.
@@ -212,10 +216,15 @@ const LOCAL_READ_BYTES: usize = 256 << 10;
 
 impl LocalStream {
     async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
-        let from = with_leader(context, || start_offset(context, &start, false)).await?;
+        let from = with_leader(&context.log, || start_offset(&context.log, &context.storage, &start, false)).await?;
         let is_beginning = matches!(start, Start::Beginning);
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
-        Ok(LocalStream { trimmed, feed: NodeFeed::new(context, from, None), from, frames: Vec::new().into_iter() })
+        Ok(LocalStream {
+            trimmed,
+            feed: NodeFeed::new(&context.log, &context.storage, from, None),
+            from,
+            frames: Vec::new().into_iter(),
+        })
     }
 
     /// Waits for the next item. `None` when the node has stopped.
@@ -237,6 +246,7 @@ impl LocalStream {
                     Err(cause) => return Some(Err(damaged(&cause).into())),
                 }
             }
+
             return match self.feed.next(LOCAL_READ_BYTES).await {
                 FeedItem::Frames(frames) => {
                     self.frames = frames.into_iter();
@@ -257,13 +267,13 @@ impl LocalStream {
 
 /// Retries the request `ask` while there is no leader. The timeout is the duration of two elections
 /// (twice `raft.election_ms` each), but at least [`LEADER_TIMEOUT_MIN`].
-async fn with_leader<T, F>(context: &NodeContext, ask: impl Fn() -> F) -> Result<T, Failure>
+async fn with_leader<T, F>(log: &ReplicatedLog, ask: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
-    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(context.config.raft.election_ms));
-    let timeout = timeout + 16 * context.peer_status.longest_round_trip();
-    ask::until_led(context.leader.clone(), timeout, ask).await
+    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(log.local.config.raft.election_ms));
+    let timeout = timeout + 16 * log.peer_status.longest_round_trip();
+    ask::until_led(log.leader.clone(), timeout, ask).await
 }
 
 fn damaged(cause: &graven_frame::FrameError) -> Failure {

@@ -79,7 +79,7 @@ impl ForwardedCallers {
         groups: Vec<Group>,
         reply: UnitReply,
     ) -> BoxFuture<'static, ()> {
-        if node.members.borrow().feature_level < FORWARD_LEVEL {
+        if node.log.members.borrow().feature_level < FORWARD_LEVEL {
             let message =
                 "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
             reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
@@ -88,11 +88,12 @@ impl ForwardedCallers {
         // A leader with older software would close the network stream without an answer if a record
         // has large metadata.
         if groups.iter().any(Group::has_large_meta)
-            && let Err(failure) = check_large_meta(node.members.borrow().feature_level)
+            && let Err(failure) = check_large_meta(node.log.members.borrow().feature_level)
         {
             reply.fail(&failure);
             return Box::pin(async {});
         }
+
         let queue = self.stream(node, leader, caller);
         Box::pin(async move {
             let _turn = queue.turn.lock().await;
@@ -121,29 +122,36 @@ impl ForwardedCallers {
 }
 
 async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue: mpsc::Receiver<Forwarded>) {
-    let Some(streams) = node.peer_streams.get() else { return };
+    let Some(streams) = node.log.peer_streams.get() else { return };
     let ForwardedAppends { mut groups, mut answers } = match ForwardedAppends::open(streams, leader, &caller).await {
         Ok(opened) => opened,
         Err(cause) => {
             return tracing::debug!(leader = leader.0, "cannot open a stream for appends to the leader: {cause}");
         }
     };
+
     let sent = Sent::default();
-    let mut leadership = node.leader.clone();
+    let mut leadership = node.log.leader.clone();
     let read = async {
         loop {
             let answered = answers.next().await;
-            if answered.is_empty() || !answered.into_iter().all(|(number, result)| sent.answer(number, result)) {
+            if answered.is_empty() {
                 return;
+            }
+            for (number, result) in answered {
+                if !sent.answer(number, result) {
+                    return;
+                }
             }
         }
     };
+
     tokio::select! {
         () = read => {}
         () = write(&mut groups, &mut queue, &sent) => {}
         // Stops forwarding when the leader changes. Unanswered appends then have an unknown
         // outcome.
-        _ = leadership.wait_for(|_| node.view.borrow().leader.is_some_and(|other| other != leader)) => {}
+        _ = leadership.wait_for(|_| node.log.view.borrow().leader.is_some_and(|other| other != leader)) => {}
     }
 }
 
@@ -161,6 +169,7 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
             }
             Err(_) => continue,
         }
+
         let batch: Vec<Group> = next.drain(..).flat_map(|forwarded| sent.add(forwarded)).collect();
         if groups.send(&batch).await.is_err() {
             return;
@@ -252,6 +261,7 @@ impl Sent {
             in_flight.fail_all(&result.err().unwrap_or_else(lost));
             return false;
         };
+
         waiter.results[(number - first) as usize] = Some(result);
         waiter.unanswered -= 1;
         if waiter.unanswered == 0

@@ -35,10 +35,11 @@ impl Execute for CreateTopic {
         let CreateStream { name, attributes, is_closed, source, retention } = self.stream;
         caller.check_stream(&name, Access::Write)?;
         check_partitions(caller, &name, self.partitions)?;
-        check_compaction_lag(context, caller, &Default::default(), &self.settings)?;
+        check_compaction_lag(&context.local, caller, &Default::default(), &self.settings)?;
         check(&attributes, retention)?;
+
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
-        match submit(context, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
+        match submit(&context.log, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
@@ -50,21 +51,23 @@ impl Execute for ChangeTopic {
 
     fn change(&self) -> Option<Change> {
         let changes = Some(describe_retention(&self.changes)).filter(|changes| !changes.is_empty());
-        Some(("retention", Target::Stream(self.id, None, changes?)))
+        Some(Change::new("retention", Target::Stream { id: self.id, before: None, suffix: changes? }))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
-        let (id, StreamChanges { keep, keep_bytes, ttl_seconds }) = (self.id, self.changes);
-        check_stream_id(context, caller, id, Access::Write).await?;
-        if let Some(stream) = look(context, move |replica| replica.streams().get(id).cloned()).await? {
+        let id = self.id;
+        let StreamChanges { keep, keep_bytes, ttl_seconds } = self.changes;
+        check_stream_id(&context.log, caller, id, Access::Write).await?;
+        if let Some(stream) = look(&context.log, move |replica| replica.streams().get(id).cloned()).await? {
             check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
             if let Some(settings) = &self.settings {
-                check_compaction_lag(context, caller, stream.settings(), settings)?;
+                check_compaction_lag(&context.local, caller, stream.settings(), settings)?;
             }
         }
+
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
-        submit(context, caller, TopicCommand::Change(self)).await.map(drop)
+        submit(&context.log, caller, TopicCommand::Change(self)).await.map(drop)
     }
 }
 
@@ -73,14 +76,16 @@ impl Execute for FindPartitions {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
         caller.check_stream(&self.topic, Access::Read)?;
-        read_index(context).await?;
+        read_index(&context.log).await?;
+
         let find = move |replica: &Replica| {
             let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
-            let (content_type, count) = (topic.info.attributes.content_type.clone(), topic.partitions());
+            let content_type = topic.info.attributes.content_type.clone();
+            let count = topic.partitions();
             let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
             Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
         };
-        Ok(look(context, find).await?)
+        Ok(look(&context.log, find).await?)
     }
 }
 
@@ -102,14 +107,14 @@ pub struct Partition {
 impl Admitted {
     /// Waits until this node has everything that was acknowledged before the call.
     pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { self.read_here(|| read_index(&self.node.context)).await.map(drop) })
+        Box::pin(async move { self.read_here(|| read_index(&self.node.context.log)).await.map(drop) })
     }
 
     /// The digest of the records that were last stored under an idempotency key. Linearizable.
     pub fn keyed_digest(&self, key: u64) -> BoxFuture<'_, Result<Option<u64>, Failure>> {
         Box::pin(async move {
             self.catch_up().await?;
-            look(&self.node.context, move |replica| replica.keyed_digest(key)).await
+            look(&self.node.context.log, move |replica| replica.keyed_digest(key)).await
         })
     }
 
@@ -126,7 +131,7 @@ impl Admitted {
         };
         let missing =
             || Failure::refused(ErrorCode::NotFound, format!("there is no partition {number} of a topic {topic:?}"));
-        look(&self.node.context, find).await?.ok_or_else(missing)
+        look(&self.node.context.log, find).await?.ok_or_else(missing)
     }
 
     /// All partitions of a topic, from this node's local state, which may be outdated. The result
@@ -143,7 +148,7 @@ impl Admitted {
                 let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
                 (0..).map_while(|number| replica.streams().partition(topic, number).cloned()).collect()
             };
-            look(&self.node.context, find).await
+            look(&self.node.context.log, find).await
         })
     }
 
@@ -166,7 +171,7 @@ impl Admitted {
         };
         Box::pin(async move {
             self.caller.check_stream(topic, access)?;
-            look(&self.node.context, find).await
+            look(&self.node.context.log, find).await
         })
     }
 
@@ -177,11 +182,11 @@ impl Admitted {
             let mut all = Vec::new();
             for page in streams.chunks(PAGE_STREAMS) {
                 let ids: Vec<u64> = page.iter().map(|stream| stream.info.id).collect();
-                let followers = Arc::clone(&self.node.context.stream_followers);
+                let followers = Arc::clone(&self.node.context.streams.followers);
                 let follow = move |replica: &Replica| -> Vec<Following> {
                     ids.into_iter().map(|id| followers.follow(id, replica.streams().get(id).cloned())).collect()
                 };
-                all.extend(look(&self.node.context, follow).await?);
+                all.extend(look(&self.node.context.log, follow).await?);
             }
             Ok(all)
         })
@@ -202,14 +207,15 @@ impl Admitted {
     /// that the caller may not read.
     pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
         Box::pin(async move {
-            let is_visible =
-                |it: &Arc<Stream>| !it.info.is_dropped && self.caller.check_stream(&it.info.name, Access::Read).is_ok();
+            let is_visible = |stream: &Arc<Stream>| {
+                !stream.info.is_dropped && self.caller.check_stream(&stream.info.name, Access::Read).is_ok()
+            };
             let mut all = Vec::new();
             for page in ids.chunks(PAGE_STREAMS).map(<[u64]>::to_vec) {
                 let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
                     page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
                 };
-                all.extend(look(&self.node.context, find).await?.into_iter().map(|found| found.filter(is_visible)));
+                all.extend(look(&self.node.context.log, find).await?.into_iter().map(|found| found.filter(is_visible)));
             }
             Ok(all)
         })
@@ -219,16 +225,17 @@ impl Admitted {
     /// local state.
     pub fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> BoxFuture<'_, Result<Vec<Arc<Stream>>, Failure>> {
         Box::pin(async move {
-            let (mut found, mut after) = (Vec::new(), String::new());
+            let mut found = Vec::new();
+            let mut after = String::new();
             loop {
                 let scope = self.caller.scope.clone();
                 let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
-                    streams_of(replica, (scope.as_deref(), Access::Read), "", &after)
+                    streams_of(replica, scope.as_deref(), Access::Read, "", &after)
                         .take(PAGE_STREAMS)
                         .cloned()
                         .collect()
                 };
-                let page = look(&self.node.context, page).await?;
+                let page = look(&self.node.context.log, page).await?;
                 let Some(last) = page.last() else { return Ok(found) };
                 after = last.info.name.clone();
                 found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));

@@ -1,4 +1,4 @@
-//! The bucket thread: runs the lanes of the [keeper](graven_replica::bucket), the verification on
+//! The bucket thread: runs the lanes of the [uploader](graven_replica::bucket), the verification on
 //! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
@@ -7,34 +7,40 @@
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_protocol::bucket::{BUCKET_LEVEL, BucketVerdict};
 use graven_protocol::{NodeValue, NodeValues, Request, Response};
 use graven_replica::bucket::restore::{Verified, verify_without};
 use graven_replica::bucket::{
-    BucketError, BucketKeeper, BucketTask, FilesLane, Findings, Listing, MendLane, Progress, Settings, Time, folder,
+    BucketError, BucketTask, BucketUploader, FileUploads, Findings, Listing, Progress, Repairs, Settings, Time, folder,
 };
 use graven_replica::{Now, Replica};
 use graven_wal::RealDisk;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::spawn;
 use crate::ask::look;
 use crate::bucket::Bucket;
 use crate::bucket::notes::{AgesFile, ExtentFile, Moments};
 use crate::config::{BucketSection, NodeConfig};
-use crate::context::NodeContext;
-use crate::context::uploads::Extent;
+use crate::context::uploads::{Extent, Uploads, Verification};
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
+use crate::errors::StartError;
 use crate::input::Input;
 use crate::range::now_ms;
-use crate::service::cluster_status::ask_member;
+use crate::service::cluster_status::ask_other_member;
 use crate::service::status_fields::{BUCKET_NUMBERS, BUCKET_UPLOADED, BUCKET_URL};
 
-/// Pause after a round that had nothing to do, after one that had, and after one that failed.
+/// Pause after a round that had nothing to do.
 const IDLE: Duration = Duration::from_millis(200);
+/// Pause after a round that did some work.
 const BUSY: Duration = Duration::from_millis(10);
+/// Pause after a round that failed.
 const FAILED: Duration = Duration::from_secs(1);
 /// Pause after a round of the scrub that had nothing to do, or that failed.
 const MEND_IDLE: Duration = Duration::from_secs(1);
@@ -56,45 +62,60 @@ const HELD_BYTES_MAX: u64 = 256 << 20;
 /// Interval at which a follower asks the leader how much of the log is uploaded.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Maximum number of losses that a verification names.
 const LOSSES_MAX: usize = 32;
 
+/// The parts of the node that the bucket thread uses.
+struct BucketContext {
+    local: Arc<LocalNode>,
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
+    uploads: Arc<Uploads>,
+}
+
+/// Starts the bucket thread, if this node has a bucket.
+pub(crate) fn maybe_start(
+    node: &NodeContext,
+    stopped: watch::Receiver<bool>,
+) -> Result<Option<JoinHandle<()>>, StartError> {
+    let Some(section) = node.local.config.bucket.clone().filter(|_| !node.local.is_embedded) else { return Ok(None) };
+    let context = BucketContext {
+        local: Arc::clone(&node.local),
+        log: Arc::clone(&node.log),
+        storage: Arc::clone(&node.storage),
+        uploads: Arc::clone(&node.bucket.uploads),
+    };
+    spawn("graven-bucket", move || run(&context, &section, stopped)).map(Some)
+}
+
 /// The thread's main loop; runs until `stopped` becomes true.
-pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(|it| it.to_string());
-    let (runtime, bucket) = match runtime.and_then(|it| Ok((it, Bucket::open(section).map_err(|it| it.to_string())?))) {
+fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Receiver<bool>) {
+    let (runtime, bucket) = match open(section) {
         Ok(both) => both,
         Err(cause) => {
             error!("nothing is uploaded while this node runs: {cause}");
             let progress = Progress { log_problem: Some(BucketError::Unavailable(cause)), ..Progress::default() };
-            context.uploads.progress.send_replace(Some((progress, Instant::now())));
+            context.uploads.report(Some(progress), Some(Instant::now()));
             return;
         }
     };
-    let (every_ms, keep_ms) = (section.every.as_millis() as u64, section.keep.as_millis() as u64);
-    let settings = Settings {
-        every_ms,
-        keep_ms,
-        base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
-        log_bytes: context.config.archive.log_bytes,
-        sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
-        grace_ms: GRACE_MS,
-        scrub_ms: section.scrub.as_millis() as u64,
-    };
-    let keeper = BucketKeeper::new(RealDisk::open(&context.config.data_dir), context.reader.clone(), settings);
-    let folder_url = format!("{}/{}", bucket.url(), folder(context.identity.cluster));
-    let extent_file = RefCell::new(ExtentFile::open(&context.config.data_dir, folder_url));
+
+    let settings = settings(&context.local.config, section);
+    let uploader =
+        BucketUploader::new(RealDisk::open(&context.local.config.data_dir), context.storage.reader.clone(), settings);
+    let folder_url = format!("{}/{}", bucket.url(), folder(context.local.identity.cluster));
+    let extent_file = RefCell::new(ExtentFile::open(&context.local.config.data_dir, folder_url));
     let thread = BucketThread {
         context,
         bucket,
-        keeper,
+        uploader,
         has_idle_leader: Cell::default(),
         findings: RefCell::default(),
         extent_file,
     };
 
-    let mut ages = Ages::open(context);
+    let mut ages = Ages::open(&context.local);
     let mut lane = ages.resume(thread.time());
     runtime.block_on(async {
         tokio::select! {
@@ -106,6 +127,7 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
         }
+
         ages.save(&lane, thread.time());
         thread.maybe_save_extent(Duration::ZERO);
         if let Err(cause) = thread.upload_rest().await {
@@ -114,40 +136,60 @@ pub(crate) fn run(context: &Arc<NodeContext>, section: &BucketSection, mut stopp
     });
 }
 
+fn open(section: &BucketSection) -> Result<(Runtime, Bucket), String> {
+    let runtime = Builder::new_current_thread().enable_time().build().map_err(|cause| cause.to_string())?;
+    let bucket = Bucket::open(section).map_err(|cause| cause.to_string())?;
+    Ok((runtime, bucket))
+}
+
+fn settings(config: &NodeConfig, section: &BucketSection) -> Settings {
+    let every_ms = section.every.as_millis() as u64;
+    let keep_ms = section.keep.as_millis() as u64;
+    Settings {
+        every_ms,
+        keep_ms,
+        base_ms: keep_ms.clamp(HOUR_MS, 24 * HOUR_MS),
+        log_bytes: config.archive.log_bytes,
+        sweep_ms: (SWEEP_INTERVALS * every_ms).min(GRACE_MS),
+        grace_ms: GRACE_MS,
+        scrub_ms: section.scrub.as_millis() as u64,
+    }
+}
+
 /// Maximum number of checkpoints that are kept only because their entries may not be uploaded.
 pub(crate) fn held_checkpoints_max(config: &NodeConfig) -> usize {
     (HELD_BYTES_MAX.min(config.archive.log_bytes / 2) / config.wal.segment_bytes).max(2) as usize
 }
 
-/// The files with the ages that the sweep counts.
+/// The files that keep objects' ages across restarts. The sweep deletes objects by these ages.
 struct Ages {
     unneeded: AgesFile,
     ahead: AgesFile,
 }
 
 impl Ages {
-    fn open(context: &NodeContext) -> Ages {
-        let open = |name| AgesFile::open(context.config.data_dir.join(name), context.identity.cluster);
+    fn open(local: &LocalNode) -> Ages {
+        let open = |name| AgesFile::open(local.config.data_dir.join(name), local.identity.cluster);
         Ages { unneeded: open("bucket-unneeded"), ahead: open("bucket-ahead") }
     }
 
-    fn resume(&self, time: Time) -> FilesLane {
-        let mut lane = FilesLane::resuming(self.unneeded.load(time.steady_ms));
+    fn resume(&self, time: Time) -> FileUploads {
+        let mut lane = FileUploads::resuming(self.unneeded.load(time.steady_ms));
         lane.resume_ahead(self.ahead.load(time.steady_ms));
         lane
     }
 
-    fn save(&mut self, lane: &FilesLane, time: Time) {
+    fn save(&mut self, lane: &FileUploads, time: Time) {
         self.unneeded.save(lane.unneeded(), time.steady_ms, GRACE_MS);
         self.ahead.save(lane.ahead(), time.steady_ms, u64::MAX);
     }
 }
 
-/// Each loop ends with `None` when the node stops.
+/// The state that the thread's loops share. Each loop returns `None` when the node stops.
 struct BucketThread<'a> {
-    context: &'a Arc<NodeContext>,
+    context: &'a BucketContext,
     bucket: Bucket,
-    keeper: BucketKeeper<RealDisk>,
+    uploader: BucketUploader<RealDisk>,
     /// Whether another node leads, and has no bucket.
     has_idle_leader: Cell<bool>,
     /// The committed findings.
@@ -157,14 +199,14 @@ struct BucketThread<'a> {
 
 impl BucketThread<'_> {
     fn time(&self) -> Time {
-        Time { wall_ms: now_ms(), steady_ms: STEADY_START_MS + self.context.started.elapsed().as_millis() as u64 }
+        Time { wall_ms: now_ms(), steady_ms: STEADY_START_MS + self.context.local.started.elapsed().as_millis() as u64 }
     }
 
     /// Waits until this node leads.
     async fn task(&self) -> Option<(BucketTask, Time)> {
         loop {
             let time = self.time();
-            if let Some(task) = look(self.context, Replica::bucket_task).await.ok()? {
+            if let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? {
                 return Some((task, time));
             }
             sleep(IDLE).await;
@@ -172,14 +214,14 @@ impl BucketThread<'_> {
     }
 
     async fn change(&self, change: impl FnOnce(&mut Replica, Now) + Send + 'static) -> Option<()> {
-        self.context.inputs.send(Input::Bucket(Box::new(change))).await.ok()
+        self.context.log.inputs.send(Input::Bucket(Box::new(change))).await.ok()
     }
 
     async fn upload_log(&self) -> Option<()> {
         loop {
             let (task, time) = self.task().await?;
-            let is_busy = self.keeper.log_round(&self.bucket, &task, time).await;
-            sleep(pause(is_busy, self.keeper.progress(task.term()).log_problem.is_some())).await;
+            let is_busy = self.uploader.log_round(&self.bucket, &task, time).await;
+            sleep(pause(is_busy, self.uploader.progress(task.term()).log_problem.is_some())).await;
         }
     }
 
@@ -188,7 +230,7 @@ impl BucketThread<'_> {
     async fn upload_rest(&self) -> Result<(), String> {
         let extent = self.context.uploads.extent();
         let uploaded = extent.map_or(0, |extent| extent.uploaded);
-        let committed = self.context.view.borrow().readable_index;
+        let committed = self.context.log.view.borrow().readable_index;
         if uploaded >= committed {
             return Ok(());
         }
@@ -197,7 +239,7 @@ impl BucketThread<'_> {
             return Err("this node knows no recovery point".to_owned());
         }
 
-        let upload = self.keeper.upload_rest(&self.bucket, self.context.identity.cluster, uploaded, committed);
+        let upload = self.uploader.upload_rest(&self.bucket, self.context.local.identity.cluster, uploaded, committed);
         match timeout(LAST_UPLOAD_MAX, upload).await {
             Ok(done) => done.map_err(|cause| cause.to_string()),
             Err(_) => Err(format!("their upload takes longer than {} s", LAST_UPLOAD_MAX.as_secs())),
@@ -205,17 +247,17 @@ impl BucketThread<'_> {
     }
 
     async fn mend(&self) -> Option<()> {
-        let mut lane = MendLane::default();
+        let mut lane = Repairs::default();
         loop {
             let time = self.time();
-            let task = look(self.context, Replica::mend_task).await.ok()?;
-            lane.suspect(self.context.records.take_suspects());
-            let is_busy = self.keeper.mend_round(&mut lane, &self.bucket, &task, time).await;
+            let task = look(&self.context.log, Replica::repair_task).await.ok()?;
+            lane.suspect(self.context.storage.records.take_suspects());
+            let is_busy = self.uploader.repair_round(&mut lane, &self.bucket, &task, time).await;
             sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
         }
     }
 
-    async fn upload_files(&self, lane: &mut FilesLane, ages: &mut Ages) -> Option<()> {
+    async fn upload_files(&self, lane: &mut FileUploads, ages: &mut Ages) -> Option<()> {
         let mut saved = Instant::now();
         loop {
             if saved.elapsed() >= SAVE_EVERY {
@@ -226,7 +268,7 @@ impl BucketThread<'_> {
             let Ok(task) = timeout(SAVE_EVERY, self.task()).await else { continue };
             let (task, time) = task?;
             let term = task.term();
-            if let Some(command) = self.keeper.files_round(lane, &self.bucket, &task, time).await {
+            if let Some(command) = self.uploader.files_round(lane, &self.bucket, &task, time).await {
                 self.change(move |replica, now| replica.bucket_kept(now, term, command)).await?;
             }
             sleep(if lane.is_busy { BUSY } else { IDLE }).await;
@@ -235,41 +277,49 @@ impl BucketThread<'_> {
 
     /// The current term, if this node leads.
     fn own_term(&self) -> Option<u64> {
-        let view = *self.context.view.borrow();
-        view.leader.filter(|leader| leader.0 == self.context.identity.node).map(|_| view.term.0)
+        let view = *self.context.log.view.borrow();
+        view.leader.filter(|leader| leader.0 == self.context.local.identity.node).map(|_| view.term.0)
     }
 
     /// Publishes the progress, and tells the replica which entries may not be uploaded.
     async fn watch(&self) -> Option<()> {
-        let (uploads, held_max) = (&self.context.uploads, held_checkpoints_max(&self.context.config));
-        let (mut since, mut told, mut held) = (None, None::<Instant>, None);
+        let uploads = &self.context.uploads;
+        let held_max = held_checkpoints_max(&self.context.local.config);
+        let mut since = None;
+        let mut warned_at: Option<Instant> = None;
+        let mut held = None;
         loop {
-            self.findings.replace(look(self.context, Replica::mend_task).await.ok()?.findings());
+            self.findings.replace(look(&self.context.log, Replica::repair_task).await.ok()?.findings());
             let progress = self.progress();
             since = progress.is_some().then(|| since.unwrap_or_else(Instant::now));
-            let after = progress.as_ref().and_then(|it| it.uploaded).unwrap_or_else(|| self.known_uploaded());
-            if held.replace(after) != Some(after) {
+
+            let after =
+                progress.as_ref().and_then(|progress| progress.uploaded).unwrap_or_else(|| self.known_uploaded());
+            if held != Some(after) {
+                held = Some(after);
                 self.change(move |replica, now| replica.hold_log(now, after, held_max)).await?;
             }
-            let is_quiet = told.is_none_or(|at| at.elapsed() >= TOLD_EVERY);
-            match progress.as_ref().map(|it| it.log_problem.as_ref().or(it.files_problem.as_ref())) {
+
+            let is_quiet = warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY);
+            match progress.as_ref().map(|progress| progress.log_problem.as_ref().or(progress.files_problem.as_ref())) {
                 Some(Some(problem)) if is_quiet => {
                     warn!("the bucket: {problem}");
-                    told = Some(Instant::now());
+                    warned_at = Some(Instant::now());
                 }
-                Some(None) if is_quiet && told.is_some() => {
+                Some(None) if is_quiet && warned_at.is_some() => {
                     info!("the bucket works again");
-                    told = None;
+                    warned_at = None;
                 }
                 _ => {}
             }
+
             self.maybe_save_extent(SAVE_EVERY);
-            uploads.progress.send_replace(progress.zip(since));
+            uploads.report(progress, since);
             sleep(IDLE).await;
         }
     }
 
-    /// Saves the extent if the file promises too much, or lags by more than `slack`.
+    /// Saves the extent if the saved extent overstates the backup, or lags by more than `slack`.
     fn maybe_save_extent(&self, slack: Duration) {
         let Some(extent) = self.context.uploads.extent() else { return };
         let both = extent.recovery_point_ms.zip(extent.earliest_ms);
@@ -287,16 +337,18 @@ impl BucketThread<'_> {
 
     /// The entry after which this node's log is not known to be in the bucket.
     fn known_uploaded(&self) -> u64 {
-        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.reader.base().index)
+        self.context.uploads.extent().map_or(0, |extent| extent.uploaded).max(self.context.storage.reader.base().index)
     }
 
     /// The progress to report; `None` on a follower, unless its leader has no bucket.
     fn progress(&self) -> Option<Progress> {
-        let (uploads, term) = (&self.context.uploads, self.own_term());
+        let uploads = &self.context.uploads;
+        let term = self.own_term();
         if term.is_none() && !self.has_idle_leader.get() {
             return None;
         }
-        let mut progress = term.map(|term| self.keeper.progress(term)).unwrap_or_default();
+
+        let mut progress = term.map(|term| self.uploader.progress(term)).unwrap_or_default();
         if let Progress { uploaded: Some(uploaded), recovery_point_ms, earliest_ms, .. } = progress {
             uploads.extent.send_replace(Some(Extent { recovery_point_ms, uploaded, earliest_ms }));
         } else {
@@ -313,11 +365,12 @@ impl BucketThread<'_> {
                 progress.earliest_ms = Some(saved.earliest_ms);
             }
 
-            progress.waiting_log_bytes = self.keeper.bytes_from(self.known_uploaded() + 1).max(1);
+            progress.waiting_log_bytes = self.uploader.bytes_from(self.known_uploaded() + 1).max(1);
             progress.findings = self.findings.borrow().clone();
             progress.files_problem = progress.files_problem.or(progress.findings.first_error());
         }
-        let level = self.context.members.borrow().feature_level;
+
+        let level = self.context.log.members.borrow().feature_level;
         if term.is_none() {
             let why = "the leader has no [bucket] in its graven.toml, or is older, so nothing is uploaded";
             progress.log_problem = Some(BucketError::Unavailable(why.to_owned()));
@@ -333,14 +386,14 @@ impl BucketThread<'_> {
     /// Learns the extent of the backup from the leader. A leader that has not listed the bucket
     /// asks all others, because it may have just started.
     async fn ask_others(&self) -> Option<()> {
-        let me = self.context.identity.node;
+        let me = self.context.local.identity.node;
         loop {
-            let view = *self.context.view.borrow();
+            let view = *self.context.log.view.borrow();
             let mut has_idle_leader = false;
             match view.leader.map(|leader| leader.0) {
                 Some(leader) if leader != me => has_idle_leader = self.ask(leader).await == Some(false),
-                Some(_) if self.keeper.progress(view.term.0).uploaded.is_none() => {
-                    let ids: Vec<u64> = self.context.members.borrow().present().map(|member| member.id).collect();
+                Some(_) if self.uploader.progress(view.term.0).uploaded.is_none() => {
+                    let ids: Vec<u64> = self.context.log.members.borrow().present().map(|member| member.id).collect();
                     for id in ids.into_iter().filter(|id| *id != me) {
                         self.ask(id).await;
                     }
@@ -355,16 +408,17 @@ impl BucketThread<'_> {
     /// Adopts the extent that the leader reports, or a newer one from another node. Returns whether
     /// that node has a bucket; `None` if it does not answer.
     async fn ask(&self, node: u64) -> Option<bool> {
-        let answer = Box::pin(ask_member(self.context, node, Request::NodeValues)).await;
+        let answer = Box::pin(ask_other_member(&self.context.log, node, Request::NodeValues)).await;
         let Ok(Response::NodeValues(NodeValues { status, .. })) = answer else { return None };
         let field = |name: &str| status.iter().find(|(key, _)| key == name).map(|(_, value)| value);
         let number = |name| if let NodeValue::Number(number) = field(name)? { Some(*number) } else { None };
+
         let is_same = matches!(field(BUCKET_URL), Some(NodeValue::Text(url)) if url == self.bucket.url());
         if let Some(uploaded) = number(BUCKET_UPLOADED).filter(|_| is_same) {
             let [recovery_point_ms, earliest_ms, ..] = BUCKET_NUMBERS.map(number);
             let reported = Some(Extent { recovery_point_ms, uploaded, earliest_ms });
             // The leader's recovery point may fall, when it finds an object missing.
-            let leads = self.context.view.borrow().leader.is_some_and(|leader| leader.0 == node);
+            let leads = self.context.log.view.borrow().leader.is_some_and(|leader| leader.0 == node);
             let adopt = |extent: &mut Option<Extent>| *extent = if leads { reported } else { reported.max(*extent) };
             self.context.uploads.extent.send_modify(adopt);
         }
@@ -372,11 +426,12 @@ impl BucketThread<'_> {
     }
 
     async fn verify(&self) -> Option<()> {
-        let (uploads, mut wanted) = (&self.context.uploads, self.context.uploads.wanted.subscribe());
+        let uploads = &self.context.uploads;
+        let mut wanted = self.context.uploads.wanted.subscribe();
         loop {
-            let done = uploads.verdict.borrow().0;
+            let done = uploads.verified.borrow().run;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;
-            let term = self.context.view.borrow().term.0;
+            let term = self.context.log.view.borrow().term.0;
             let verdict = match Box::pin(self.verify_once(term)).await {
                 Ok(found) => {
                     self.adopt(&found.losses).await?;
@@ -390,20 +445,22 @@ impl BucketThread<'_> {
                 }
                 Err(cause) => BucketVerdict { failure: Some(cause.to_string()), ..BucketVerdict::default() },
             };
+
             // The caller's next request must see the finding.
-            let since = uploads.progress.borrow().as_ref().map(|(_, since)| *since);
-            uploads.progress.send_replace(self.progress().zip(since));
-            uploads.verdict.send_replace((run, verdict));
+            let since = uploads.progress.borrow().as_ref().map(|reported| reported.since);
+            uploads.report(self.progress(), since);
+            uploads.verified.send_replace(Verification { run, verdict });
         }
     }
 
-    /// Makes findings of a verification's losses, and gives them time to be committed.
+    /// Records a verification's losses as findings, and waits a limited time for their commit.
     async fn adopt(&self, losses: &[BucketError]) -> Option<()> {
-        let Some(task) = look(self.context, Replica::bucket_task).await.ok()? else { return Some(()) };
-        self.keeper.on_verified(&task, losses);
+        let Some(task) = look(&self.context.log, Replica::bucket_task).await.ok()? else { return Some(()) };
+        self.uploader.on_verified(&task, losses);
 
         let began = Instant::now();
-        while self.keeper.progress(task.term()).findings != *self.findings.borrow() && began.elapsed() < COMMIT_WAIT_MAX
+        while self.uploader.progress(task.term()).findings != *self.findings.borrow()
+            && began.elapsed() < COMMIT_WAIT_MAX
         {
             sleep(BUSY).await;
         }
@@ -413,8 +470,10 @@ impl BucketThread<'_> {
     /// Verifies the folder, and compares it with the leader's progress. Without that comparison, a
     /// folder that has lost its last log objects or all its bases would look complete.
     async fn verify_once(&self, term: u64) -> Result<Verified, BucketError> {
-        let (cluster, progress) = (self.context.identity.cluster, self.keeper.progress(term));
-        let mut found = verify_without(&self.bucket, cluster, &self.keeper.unneeded_bases()).await?;
+        let cluster = self.context.local.identity.cluster;
+        let progress = self.uploader.progress(term);
+        let mut found = verify_without(&self.bucket, cluster, &self.uploader.unneeded_bases()).await?;
+
         let is_current = progress.recovery_point_ms.is_some() && progress.log_problem.is_none();
         if let Some(uploaded) = progress.uploaded.filter(|_| is_current && found.losses.is_empty()) {
             let listing = Listing::read(&self.bucket, cluster).await?;
@@ -432,9 +491,11 @@ impl BucketThread<'_> {
 }
 
 fn pause(is_busy: bool, has_problem: bool) -> Duration {
-    match (is_busy, has_problem) {
-        (true, _) => BUSY,
-        (false, true) => FAILED,
-        (false, false) => IDLE,
+    if is_busy {
+        BUSY
+    } else if has_problem {
+        FAILED
+    } else {
+        IDLE
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refusal};
 use graven_net::peer::RosterEntry;
+use graven_net::task;
 use graven_net::tls::TlsIdentity;
 use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
@@ -16,7 +17,7 @@ use graven_wal::RealDisk;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::input::Input;
 
 /// An open checkpoint file. Its content stays readable after the file is renamed or removed.
@@ -42,20 +43,21 @@ impl CheckpointReader for OpenCheckpoint {
 }
 
 /// Opens the oldest intact checkpoint that a peer can use. The checkpoint's index must be at least
-/// the index that the peer requested, which `place` holds in little-endian. It must also be at
-/// least `base`, the index before this log's first entry.
+/// the index that the peer requested, which `position` holds in little-endian. It must also be
+/// at least `base`, the index before this log's first entry.
 ///
 /// The file is verified completely before any of it is sent. Damaged checkpoints are renamed, and
 /// their indexes passed to `lost`.
 pub(crate) fn open_checkpoint(
     dir: &Path,
-    place: &[u8],
+    position: &[u8],
     base: u64,
     lost: impl Fn(u64),
 ) -> Result<Box<dyn CheckpointReader>, Refusal> {
-    let from = <[u8; 8]>::try_from(place).map_or(base, |place| u64::from_le_bytes(place).max(base));
+    let from = <[u8; 8]>::try_from(position).map_or(base, |position| u64::from_le_bytes(position).max(base));
     let disk = RealDisk::open(dir);
     let stored = graven_snapshot::stored(&disk).map_err(|_| Refusal::Busy)?;
+
     let mut refusal = Refusal::NoCheckpoint;
     for index in stored.into_iter().filter(|index| *index >= from) {
         match open_whole(&disk, dir, index) {
@@ -106,11 +108,16 @@ fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn Checkpo
     Ok(Box::new(OpenCheckpoint { file, size, meta: index.to_le_bytes() }))
 }
 
+/// Starts the task that downloads checkpoints.
+pub(crate) fn start(context: &NodeContext, fetches: mpsc::Receiver<Wanted>) {
+    task::spawn(fetch_all(Arc::clone(&context.log), fetches));
+}
+
 /// Downloads the checkpoints that leaders offer to this node, one at a time, until the channel
 /// `fetches` is closed.
-pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Receiver<Wanted>) {
-    while let Some((wanted, guest)) = fetches.recv().await {
-        let fetched = match fetch(&context, &wanted, guest).await {
+async fn fetch_all(log: Arc<ReplicatedLog>, mut fetches: mpsc::Receiver<Wanted>) {
+    while let Some(Wanted { fetch: wanted, guest }) = fetches.recv().await {
+        let fetched = match fetch(&log, &wanted, guest).await {
             Ok(checkpoint) => {
                 info!(
                     index = checkpoint.base.index,
@@ -123,7 +130,7 @@ pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Rece
                 None
             }
         };
-        if context.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
+        if log.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
             return;
         }
     }
@@ -135,8 +142,8 @@ pub(crate) enum FetchError {
     Unknown(u64),
     #[error(transparent)]
     Bulk(#[from] BulkError),
-    #[error("it has {size} bytes, the limit is {most}")]
-    Large { size: u64, most: usize },
+    #[error("it has {size} bytes, the limit is {max_bytes}")]
+    Large { size: u64, max_bytes: usize },
     #[error(transparent)]
     Flawed(#[from] Flaw),
 }
@@ -156,16 +163,20 @@ impl FetchError {
     }
 }
 
-/// A checkpoint to fetch, and the offering node's address if that node is not a known member.
-pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
+/// A checkpoint to fetch.
+pub(crate) struct Wanted {
+    pub(crate) fetch: Fetch,
+    /// The offering node's address, if that node is not a known member.
+    pub(crate) guest: Option<RosterEntry>,
+}
 
 /// Name and client address of the node that offers a checkpoint.
 ///
 /// A new node does not know the members yet, only the sender's peer address (`guest`). The new node
 /// guesses that the client port is the peer port plus one, which is how `graven init` assigns
 /// ports. A wrong guess is safe, because the certificate is checked.
-fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
-    if let Some(member) = context.members.borrow().by_id(from) {
+fn offering_node(log: &ReplicatedLog, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
+    if let Some(member) = log.members.borrow().by_id(from) {
         return Some((member.name.clone(), member.client_address.clone()));
     }
     let guest = guest?;
@@ -174,20 +185,22 @@ fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -
     Some((guest.name, format!("{host}:{port}")))
 }
 
-async fn fetch(context: &NodeContext, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
-    let (name, address) = offering_node(context, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
-    let config = BulkConfig::new(address, name, wanted.from.0, context.bulk_identity());
-    fetch_from(config, &context.tls, wanted.base.index.0).await
+async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
+    let (name, address) = offering_node(log, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
+    let config = BulkConfig::new(address, name, wanted.from.0, log.local.bulk_identity());
+    fetch_from(config, &log.local.tls, wanted.base.index.0).await
 }
 
 /// Downloads a peer's oldest checkpoint whose index is at least `from`.
 pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64) -> Result<Checkpoint, FetchError> {
     let client = BulkClient::connect(config, tls).await?;
     let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;
-    let (size, most) = (stream.size(), file_bytes_max());
-    if size > most as u64 {
-        return Err(FetchError::Large { size, most });
+    let size = stream.size();
+    let max_bytes = file_bytes_max();
+    if size > max_bytes as u64 {
+        return Err(FetchError::Large { size, max_bytes });
     }
+
     let mut bytes = Vec::with_capacity(size as usize);
     while let Some(chunk) = stream.next().await {
         bytes.extend(chunk?);

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::fetch_entries::Fetcher;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_timeout;
 use crate::input::Input;
 use crate::peers_file;
@@ -44,26 +44,35 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// results. A comparison reads about twenty entries one by one, so thirty round trips are added.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
+/// Starts the task that compares logs.
+pub(crate) fn start(context: &NodeContext, wanted: mpsc::Receiver<Compare>) {
+    task::spawn(compare_all(Arc::clone(&context.log), context.storage.reader.clone(), wanted));
+}
+
 /// Compares this node's log with the other members' logs whenever the replica requests a
 /// comparison. Runs until the node stops.
-pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Receiver<Compare>) {
-    let fetcher = Fetcher { local: context.bulk_identity(), tls: context.tls.clone() };
+async fn compare_all(log: Arc<ReplicatedLog>, reader: LogReader, mut wanted: mpsc::Receiver<Compare>) {
+    let fetcher = Fetcher::of(&log.local);
     while let Some(Compare { index, leader, again }) = wanted.recv().await {
         if again {
             tokio::time::sleep(ASK_EVERY).await;
         }
+
         let mut asked = JoinSet::new();
-        let peers = peers_file::others(&context.members.borrow(), context.identity.node);
-        let (leaders, others): (Vec<&Peer>, Vec<&Peer>) = peers.iter().partition(|peer| peer.id == leader.0);
-        for (peer, leader) in others.iter().flat_map(|peer| leaders.iter().map(move |leader| (*peer, *leader))) {
-            let (own, node) = (Log::Own(context.reader.clone()), NodeId(peer.id));
-            let (other, leader) = (Log::other(&fetcher, peer.clone()), Log::other(&fetcher, leader.clone()));
+        let peers = peers_file::others(&log.members.borrow(), log.local.identity.node);
+        for peer in peers.iter().filter(|peer| peer.id != leader.0) {
+            let Some(leader) = peers.iter().find(|peer| peer.id == leader.0) else { break };
+            let own = Log::Own(reader.clone());
+            let node = NodeId(peer.id);
+            let other = Log::other(&fetcher, peer.clone());
+            let leader = Log::other(&fetcher, leader.clone());
             let answer = async move {
                 let agrees = agrees(&own, &other, &leader, index).await?;
                 Ok(agrees.map(|agrees| Said { node, agrees }))
             };
-            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * context.peer_status.longest_round_trip(), answer));
+            asked.spawn(tokio::time::timeout(ASK_MAX + 30 * log.peer_status.longest_round_trip(), answer));
         }
+
         let mut said = Vec::new();
         while let Some(answer) = asked.join_next().await {
             match answer {
@@ -74,7 +83,8 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
                 _ => {}
             }
         }
-        if context.inputs.send(Input::Compared(said)).await.is_err() {
+
+        if log.inputs.send(Input::Compared(said)).await.is_err() {
             return;
         }
     }
@@ -89,13 +99,15 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
         Found::EndsAt(last) => (None, last.min(index)),
         Found::Nothing => return Ok(None),
     };
-    let Some((at, mine, theirs)) = common(own, peer, last).await? else { return Ok(None) };
+
+    let Some(Common { index: at, mine, theirs }) = common(own, peer, last).await? else { return Ok(None) };
     if mine != theirs {
         return Ok(Some(false));
     }
     if at == index || matches!(leader.at(at).await?, Found::Entry(leaders) if leaders != mine) {
         return Ok(Some(true));
     }
+
     // All three logs agree up to index `at`, which does not show whether this node or the leader is
     // right. The peer's log still contradicts `own` if the peer's entry at `index` equals the
     // leader's entry.
@@ -108,22 +120,37 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
 /// equal, so a difference proves that one log is corrupt.
 ///
 /// Searches backwards in doubling steps, then bisects.
-async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<(u64, Entry, Entry)>, BulkError> {
-    let (first, mut found, mut above, mut step) = (own.first(), None::<(u64, Entry, Entry)>, last + 1, 1);
+async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<Common>, BulkError> {
+    let first = own.first();
+    let mut found: Option<Common> = None;
+    let mut above = last + 1;
+    let mut step = 1;
     loop {
         let at = match &found {
-            Some((low, ..)) => low + (above - low) / 2,
+            Some(Common { index: low, .. }) => low + (above - low) / 2,
             None => above.saturating_sub(step).max(first),
         };
-        if at >= above || found.as_ref().is_some_and(|(low, ..)| *low == at) {
+        if at >= above || found.as_ref().is_some_and(|found| found.index == at) {
             return Ok(found);
         }
         match (own.at(at).await?, peer.at(at).await?) {
-            (Found::Entry(mine), Found::Entry(theirs)) if mine.term == theirs.term => found = Some((at, mine, theirs)),
+            (Found::Entry(mine), Found::Entry(theirs)) if mine.term == theirs.term => {
+                found = Some(Common { index: at, mine, theirs });
+            }
             (Found::Nothing, _) | (_, Found::Nothing) => return Ok(found),
-            _ => (above, step) = (at, step * 2),
+            _ => {
+                above = at;
+                step *= 2;
+            }
         }
     }
+}
+
+/// An index at which this node's log and a peer's log have entries of the same term.
+struct Common {
+    index: u64,
+    mine: Entry,
+    theirs: Entry,
 }
 
 /// A log that takes part in a divergence check: this node's, or a peer's over the network.
@@ -183,9 +210,9 @@ impl Log {
             Log::Own(reader) => Ok(own_entry(reader, index).await),
             Log::Other(remote) => remote.at(index).await,
             #[cfg(test)]
-            Log::Given(entries) => {
-                Ok(entries.get(index as usize - 1).map_or(Found::EndsAt(entries.len() as u64), |it| Found::Entry(*it)))
-            }
+            Log::Given(entries) => Ok(entries
+                .get(index as usize - 1)
+                .map_or(Found::EndsAt(entries.len() as u64), |entry| Found::Entry(*entry))),
         }
     }
 }
@@ -233,13 +260,15 @@ pub(crate) fn stop_reason(alarm: &Alarm) -> Option<String> {
 /// Blocks for at most [`MARK_TIMEOUT`].
 pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     let Alarm::Diverged { .. } = alarm else { return };
-    let (dir, words) = (data_dir.to_owned(), alarm.to_string());
+    let dir = data_dir.to_owned();
+    let words = alarm.to_string();
     let write = move || {
         let mut file = std::fs::File::create(dir.join(MARK))?;
         writeln!(file, "{words}")?;
         file.sync_all()?;
         std::fs::File::open(dir)?.sync_all()
     };
+
     let hangs = || Err(std::io::Error::other("its disk does not answer"));
     if let Err(cause) = with_timeout(MARK_TIMEOUT, write).unwrap_or_else(hangs) {
         warn!("cannot write {MARK} into {}: {cause}; do not start this node again", data_dir.display());

@@ -2,7 +2,7 @@
 //! the files that the log no longer refers to, and periodically verifies the remaining files.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::OptionFuture;
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::fetch_snapshot::SnapshotFetcher;
-use crate::context::NodeContext;
+use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::input::Input;
 use crate::peers_file;
 
@@ -32,23 +32,34 @@ pub(crate) enum SnapshotFileTask {
 
 /// A snapshot download in progress. Resolves when the file is durable on this node, or with an
 /// error.
-type Fetching = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+type Fetching<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// The removal of a snapshot file, in progress. It runs concurrently with a download, because
 /// removing a large file is slow.
-type Removing = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Removing<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Minimum interval between warnings about a failing snapshot download, which is retried twice a
 /// second.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// Starts the tasks that download, remove and verify snapshot files.
+pub(crate) fn start(context: &NodeContext, tasks: mpsc::Receiver<SnapshotFileTask>) {
+    task::spawn(keep(Arc::clone(&context.log), Arc::clone(&context.storage), context.snapshots.names.clone(), tasks));
+    task::spawn(scrub(Arc::downgrade(&context.log)));
+}
 
 /// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
 /// removal and one download may run concurrently.
-pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<SnapshotFileTask>) {
-    let mut fetching: Option<(u64, Fetching)> = None;
-    let mut removing: Option<Removing> = None;
-    let mut names = context.snapshot_names.clone();
-    let mut told: Option<(u64, Instant)> = None;
+async fn keep(
+    log: Arc<ReplicatedLog>,
+    storage: Arc<Storage>,
+    mut names: watch::Receiver<Arc<SnapshotCatalogue>>,
+    mut tasks: mpsc::Receiver<SnapshotFileTask>,
+) {
+    let mut fetching: Option<(u64, Fetching<'_>)> = None;
+    let mut removing: Option<Removing<'_>> = None;
+    let mut last_warning: Option<(u64, Instant)> = None;
+
     loop {
         let wanted = fetching.as_ref().map(|(id, _)| *id);
         let (id, failed) = tokio::select! {
@@ -56,12 +67,11 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
                 Some(SnapshotFileTask::Fetch { name, snapshot }) => {
                     // The replica requests only one snapshot download at a time, so a new download
                     // replaces the current download.
-                    fetching = Some((snapshot.id, Box::pin(fetch(Arc::clone(&context), name, snapshot))));
+                    fetching = Some((snapshot.id, Box::pin(fetch(&log, &storage, name, snapshot))));
                     continue;
                 }
                 Some(SnapshotFileTask::Remove(id)) => {
-                    let context = Arc::clone(&context);
-                    removing = Some(Box::pin(async move { forget(&context, id).await }));
+                    removing = Some(Box::pin(remove_files(&log.local, &storage, id)));
                     continue;
                 }
                 None => return,
@@ -76,25 +86,27 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
             id = unwanted(&mut names, wanted) => (id, Some(String::new())),
         };
         fetching = None;
-        let is_told = told.is_some_and(|(of, at)| of == id && at.elapsed() < TOLD_EVERY);
+
+        let has_warned = last_warning.is_some_and(|(of, at)| of == id && at.elapsed() < WARN_EVERY);
         let fetched = failed.is_none();
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
             // The snapshot is no longer wanted, so remove any data that was already downloaded.
-            forget(&context, id).await;
+            remove_files(&log.local, &storage, id).await;
         }
-        if let Some(words) = failed.filter(|_| is_named && !is_told) {
-            warn!("{words}");
-            told = Some((id, Instant::now()));
+        if let Some(message) = failed.filter(|_| is_named && !has_warned) {
+            warn!("{message}");
+            last_warning = Some((id, Instant::now()));
         }
-        if context.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
+
+        if log.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
             return;
         }
     }
 }
 
 /// Waits for the result of the current snapshot download. Never resolves if no download is running.
-async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), String>) {
+async fn under_way(fetching: &mut Option<(u64, Fetching<'_>)>) -> (u64, Result<(), String>) {
     match fetching {
         Some((id, fetch)) => (*id, fetch.await),
         None => std::future::pending().await,
@@ -113,14 +125,15 @@ fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
     names.ids().contains(&id)
 }
 
-async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
-    let (members, me) = (context.members.clone(), context.identity.node);
+async fn fetch(log: &ReplicatedLog, storage: &Storage, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
+    let members = log.members.clone();
+    let me = log.local.identity.node;
     let peers = move || peers_file::others(&members.borrow(), me);
     let fits = move |found: &Info| {
         (found.header.offset, found.bytes, u128::from(found.digest))
             == (snapshot.offset, snapshot.bytes, snapshot.digest)
     };
-    let fetched = SnapshotFetcher::of(&context).fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits).await;
+    let fetched = SnapshotFetcher::of(&log.local, storage).fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits).await;
     match fetched {
         Ok(found) => {
             info!(name, offset = snapshot.offset, bytes = found.bytes, "fetched a snapshot");
@@ -131,16 +144,16 @@ async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) 
 }
 
 /// Removes a snapshot's file, and any partial download of that snapshot.
-async fn forget(context: &NodeContext, id: u64) {
-    let disk = RealDisk::open(&context.config.data_dir);
-    let log = Arc::clone(&context.log_activity);
+async fn remove_files(local: &LocalNode, storage: &Storage, id: u64) {
+    let disk = RealDisk::open(&local.config.data_dir);
+    let log_activity = Arc::clone(&storage.log_activity);
     let removed = task::spawn_blocking(move || {
         let file = body::file_of(id);
         match disk.remove(&format!("{file}{PARTIAL}")) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause),
             _ => {}
         }
-        log.remove(&disk, &file).map_err(std::io::Error::from)
+        log_activity.remove(&disk, &file).map_err(std::io::Error::from)
     });
     if let Ok(Err(cause)) = removed.await {
         warn!("cannot remove the file of a dropped snapshot before the next start: {cause}");
@@ -170,13 +183,14 @@ pub(crate) fn sweep<D: Disk>(
 
 /// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
 /// files are set aside and fetched again.
-pub(crate) async fn scrub(context: std::sync::Weak<NodeContext>) {
+async fn scrub(log: Weak<ReplicatedLog>) {
     loop {
-        let Some(running) = context.upgrade() else { return };
-        let (disk, cluster) = (RealDisk::open(&running.config.data_dir), running.identity.cluster);
+        let Some(running) = log.upgrade() else { return };
+        let disk = RealDisk::open(&running.local.config.data_dir);
+        let cluster = running.local.identity.cluster;
         drop(running);
         for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
-            scrub_one(&context, id).await;
+            scrub_one(&log, id).await;
         }
         tokio::time::sleep(SCRUB_EVERY).await;
     }
@@ -192,17 +206,19 @@ fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
     stored.iter().filter(|stored| is_own(stored)).filter_map(|stored| body::id_of(&stored.file)).collect()
 }
 
-async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
+async fn scrub_one(log: &Weak<ReplicatedLog>, id: u64) {
     let file = body::file_of(id);
-    let Some(running) = context.upgrade() else { return };
-    let bytes_per_second = running.config.wal.scrub_bytes_per_second;
+    let Some(running) = log.upgrade() else { return };
+    let bytes_per_second = running.local.config.wal.scrub_bytes_per_second;
     if bytes_per_second == 0 {
         return;
     }
-    let disk = RealDisk::open(&running.config.data_dir);
+    let disk = RealDisk::open(&running.local.config.data_dir);
     drop(running);
+
     let own = file.clone();
     let Ok(mut opened) = task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
+
     let mut number = 0;
     let cause = loop {
         let reader = match opened {
@@ -221,7 +237,8 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
         }
         number += 1;
     };
-    let Some(running) = context.upgrade() else { return };
+
+    let Some(running) = log.upgrade() else { return };
     // A missing file is not damage: the snapshot is still being downloaded, or was removed
     // meanwhile.
     if !cause.is_missing() {
@@ -231,14 +248,15 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
 
 /// If a snapshot file is damaged, renames it out of the way and requests a new copy from a peer.
 /// Does blocking I/O.
-pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, cause: &BodyError) {
-    let disk = RealDisk::open(&context.config.data_dir);
+pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause: &BodyError) {
+    let disk = RealDisk::open(&log.local.config.data_dir);
     warn!("cannot read a snapshot: {cause}");
     // Verify the snapshot file again. Another reader may have reported the damage already, and an
     // intact copy may have replaced the file in the meantime.
     if !cause.is_damage() || !body::verify(&disk, file).is_err_and(|error| error.is_damage()) {
         return;
     }
+
     match body::set_aside(&disk, file) {
         Ok(aside) if body::id_of(file).is_none() => {
             error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
@@ -250,9 +268,10 @@ pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, caus
         Err(error) if error.is_missing() => {}
         Err(error) => error!("the snapshot {file} is damaged and cannot be renamed: {error}"),
     }
+
     // Sending fails only if the node is stopping. The next startup then notices that the snapshot
     // file is missing.
-    let _ = context.inputs.blocking_send(Input::SnapshotLost(id));
+    let _ = log.inputs.blocking_send(Input::SnapshotLost(id));
 }
 
 /// Suffix of partially received files.

@@ -22,7 +22,7 @@ pub trait Command: Send + 'static {
     /// The lowest feature level at which all nodes can decode the log entry for this command.
     fn level(&self) -> u32;
 
-    /// What the command needs disk space for.
+    /// The command's demand for disk space, which decides whether it is admitted when space is low.
     fn demand(&self) -> Demand {
         Demand::COMMAND
     }
@@ -90,8 +90,8 @@ pub(crate) struct Draft {
     /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
     /// to log.
     pub(crate) body: Option<Vec<u8>>,
-    /// The commands that `body` implies for another table. They get the next entry, for which the
-    /// answers wait too.
+    /// The commands that `body` implies for another table. They are logged in the next entry, and
+    /// the answers wait for that entry's commit too.
     pub(crate) sequel: Option<Vec<u8>>,
     /// Whether to log the entry with the kind `Trim`. Entries of that kind may use the reserved
     /// space of a full disk.
@@ -102,13 +102,13 @@ pub(crate) struct Draft {
     /// entry is applied. [`Queue::finish`] answers these requests.
     pub(crate) deferred: Vec<RequestId>,
     /// Answers to requests that were rejected or change nothing, and so are not logged.
-    pub(crate) judged: Vec<Ready>,
+    pub(crate) unlogged: Vec<Ready>,
 }
 
 impl Draft {
     /// Whether the draft has no commands to log and no requests to answer. This is the usual case.
     pub(crate) fn is_empty(&self) -> bool {
-        self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.judged.is_empty()
+        self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.unlogged.is_empty()
     }
 }
 

@@ -2,12 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
-use graven_net::task;
-use graven_net::task::JoinHandle;
 use graven_net::tls::Access;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_replica::View;
@@ -20,14 +17,12 @@ use tokio::sync::watch;
 use super::compacted::ArchiveWatch;
 use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
-use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
-use crate::disk_calls::{DiskReads, Waiter, ended, stopping, with_permit};
+use crate::context::{NodeContext, Storage};
+use crate::disk_calls::{DiskReads, Waiter, with_permit};
+use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged, wait_for_change};
 use crate::service::rights::check_stream_id;
 use crate::service::subscriptions::{NodeFeed, read_failure};
-
-/// Interval between progress messages to an idle subscriber.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// The source of a client's subscription.
 #[derive(Debug)]
@@ -65,6 +60,7 @@ impl Feed for ClientFeed {
 /// Delivers the committed records of one stream to a subscriber.
 #[derive(Debug)]
 pub struct StreamFeed {
+    reading: Option<Reading<FinishedRead>>,
     context: Arc<NodeContext>,
     /// The replica's published state. Holding this receiver also marks this node as having readers,
     /// and the leader then sends new commits to this node without delay.
@@ -74,32 +70,37 @@ pub struct StreamFeed {
     until: Option<u64>,
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
     /// once per offset.
-    told: Option<u64>,
-    reading: Option<Reading>,
+    caught_up_at: Option<u64>,
     /// The frames and gap notices from the last read that have not been sent to the subscriber yet.
     unsent: VecDeque<FeedItem>,
     /// Whether the last item sent to the subscriber was a notice of an offset gap left by
     /// compaction.
     is_at_gap: bool,
-    tells_gaps: bool,
+    reports_gaps: bool,
     archive: ArchiveWatch,
 }
 
-/// A stream read that is in progress on the blocking pool.
-type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, RecordReadError>), Failure>>;
+/// The result of a read on the blocking pool, with the cursor that the read has advanced.
+#[derive(Debug)]
+struct FinishedRead {
+    cursor: StreamCursor,
+    step: Result<StreamStep, RecordReadError>,
+}
 
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
     caller: &Caller,
-    (id, start): (u64, StreamStart),
+    id: u64,
+    start: StreamStart,
     request: &SubscribeRequest,
 ) -> Result<Opened<StreamFeed>, Failure> {
-    check_stream_id(context, caller, id, Access::Read).await?;
+    check_stream_id(&context.log, caller, id, Access::Read).await?;
     let mut followed = follow(context, id).await?;
-    if may_be_behind(&followed, start, request.resume) {
-        read_index(context).await?;
+    if needs_read_index(&followed, start, request.resume) {
+        read_index(&context.log).await?;
         followed = follow(context, id).await?;
     }
+
     let seen = followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped);
     let stream = seen.ok_or_else(gone)?;
     let end = stream.info.next_offset;
@@ -110,30 +111,30 @@ pub(crate) async fn open(
         let message = format!("offset {offset} is beyond the end of the stream; the next record gets offset {end}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
     }
-    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+
+    let reader = context.storage.records.clone();
+    let first_offset = context.log.view.borrow().first_offset;
     let find = move || Waiter::Opening.run(|| StreamCursor::open(&reader, &stream, first_offset, start));
-    let found = with_permit(&context.disk_reads.old, find).await?;
-    let (cursor, begins) = found.map_err(|error| unread(context, &error))?;
+    let found = with_permit(&context.storage.disk_reads.old, find).await?;
+    let (cursor, begins) = found.map_err(|error| unread(&context.storage, &error))?;
     let from = cursor.next_offset();
     if from < begins && !request.skip_trimmed && !request.resume {
         let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
-    let archive = ArchiveWatch::new(context);
-    let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
-    let (unsent, is_at_gap, tells_gaps) = (VecDeque::new(), false, true);
+
     let feed = StreamFeed {
-        context,
-        view,
+        archive: ArchiveWatch::new(context),
+        context: Arc::clone(context),
+        view: context.log.view.clone(),
         followed,
         cursor,
-        until,
-        told: None,
+        until: request.until,
+        caught_up_at: None,
         reading: None,
-        unsent,
-        is_at_gap,
-        tells_gaps,
-        archive,
+        unsent: VecDeque::new(),
+        is_at_gap: false,
+        reports_gaps: true,
     };
     Ok(Opened { from, feed })
 }
@@ -141,7 +142,7 @@ pub(crate) async fn open(
 /// The first readable offset of a stream, considering both the stream's own trims and trims of the
 /// whole log.
 pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
-    find_first(context, stream).await?.map_err(|error| unread(context, &error))
+    find_first(context, stream).await?.map_err(|error| unread(&context.storage, &error))
 }
 
 /// Like [`first_offset`], but returns a lower bound if a necessary read from the bucket fails.
@@ -149,17 +150,18 @@ pub(crate) async fn first_offset_or_less(context: &NodeContext, stream: Arc<Stre
     let bound = stream.first_offset();
     match find_first(context, stream).await? {
         Err(RecordReadError::Bucket(_)) => Ok(bound),
-        found => found.map_err(|error| unread(context, &error)),
+        found => found.map_err(|error| unread(&context.storage, &error)),
     }
 }
 
 async fn find_first(context: &NodeContext, stream: Arc<Stream>) -> Result<Result<u64, RecordReadError>, Failure> {
-    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
+    let reader = context.storage.records.clone();
+    let log_first = context.log.view.borrow().first_offset;
     if log_first == 0 {
         return Ok(Ok(stream.first_offset()));
     }
     let find = move || StreamCursor::first_offset(&mut Entries::new(&reader, log_first), &stream);
-    with_permit(&context.disk_reads.old, || Waiter::Hurried.run(find)).await
+    with_permit(&context.storage.disk_reads.old, || Waiter::Hurried.run(find)).await
 }
 
 /// Computes the position at which a new fork branches off stream `id`. The position is `further`
@@ -173,14 +175,18 @@ pub(crate) async fn fork_point(
 ) -> Result<StreamSource, Failure> {
     let followed = follow(context, id).await?;
     let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
-    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let reader = context.storage.records.clone();
+    let first_offset = context.log.view.borrow().first_offset;
+
     let find = move || -> Result<Option<StreamSource>, RecordReadError> {
         let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
         let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
         if further > 0 {
             let (mut cursor, _) = open(offset)?;
             let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
-            let Some((left, bytes)) = frames.first().and_then(|frame| behind(frame, offset)) else { return Ok(None) };
+            let Some((left, bytes)) = frames.first().and_then(|frame| rest_of_append(frame, offset)) else {
+                return Ok(None);
+            };
             if counts_records && u64::from(further) <= left {
                 source.offset += u64::from(further);
             } else if !counts_records && further < bytes {
@@ -191,6 +197,7 @@ pub(crate) async fn fork_point(
                 return Ok(None);
             }
         }
+
         if let Some(last) = source.next_offset().checked_sub(1) {
             // If all records that the fork would inherit are trimmed, the fork needs no link to the
             // log position of its parent's last append.
@@ -201,7 +208,9 @@ pub(crate) async fn fork_point(
         }
         Ok(Some(source))
     };
-    let found = with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?;
+
+    let found =
+        with_permit(&context.storage.disk_reads.old, find).await?.map_err(|error| unread(&context.storage, &error))?;
     let beyond =
         || Failure::refused(ErrorCode::Usage, "the fork would begin after the end of the append at that offset");
     found.ok_or_else(beyond)
@@ -209,7 +218,7 @@ pub(crate) async fn fork_point(
 
 /// Finds the append in `frame` that contains the record at `offset`. Returns the number of the
 /// append's records from `offset` on, and the size in bytes of the record at `offset`.
-fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
+fn rest_of_append(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     let mut number = frame.header().base_offset;
     for group in frame.groups().map_while(Result::ok) {
         let end = number + u64::from(group.header().count);
@@ -223,13 +232,13 @@ fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
 }
 
 pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
-    let followers = Arc::clone(&context.stream_followers);
-    look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
+    let followers = Arc::clone(&context.streams.followers);
+    look(&context.log, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }
 
 /// Whether a new subscription must first wait for a read index. This is needed if a lagging node
 /// could resolve `start` wrongly, or might not know the stream yet.
-fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> bool {
+fn needs_read_index(followed: &Following, start: StreamStart, resumes: bool) -> bool {
     let seen = followed.stream.borrow();
     let Some(stream) = &*seen else { return true };
     match start {
@@ -243,8 +252,8 @@ pub(crate) fn gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
 }
 
-pub(crate) fn unread(context: &NodeContext, error: &RecordReadError) -> Failure {
-    read_failure(&context.damage_reports, error)
+pub(crate) fn unread(storage: &Storage, error: &RecordReadError) -> Failure {
+    read_failure(&storage.damage_reports, error)
 }
 
 impl StreamFeed {
@@ -267,19 +276,24 @@ impl StreamFeed {
     /// Makes the feed skip records removed by compaction, without emitting an item for the gap. The
     /// caller of this method must then inform its own client about the compaction.
     pub fn skip_gaps(&mut self) {
-        self.tells_gaps = false;
+        self.reports_gaps = false;
     }
 
     /// Queues `frames` for the subscriber. Also queues a gap item for each range of offsets between
     /// `from` and `to` that the frames do not cover.
     fn queue(&mut self, frames: Vec<Frame>, mut from: u64, to: u64) {
-        for run in frames.chunk_by(|one, next| !self.tells_gaps || one.next_offset() == next.header().base_offset) {
+        for run in frames.chunk_by(|one, next| !self.reports_gaps || one.next_offset() == next.header().base_offset) {
             let begins = run[0].header().base_offset;
-            self.unsent.extend((self.tells_gaps && from < begins).then_some(FeedItem::Trimmed { from, to: begins }));
+            if self.reports_gaps && from < begins {
+                self.unsent.push_back(FeedItem::Trimmed { from, to: begins });
+            }
             self.unsent.push_back(FeedItem::Frames(run.to_vec()));
             from = run.last().map_or(from, Frame::next_offset);
         }
-        self.unsent.extend((self.tells_gaps && from < to).then_some(FeedItem::Trimmed { from, to }));
+
+        if self.reports_gaps && from < to {
+            self.unsent.push_back(FeedItem::Trimmed { from, to });
+        }
     }
 
     /// Waits until the stream differs from the last state that this feed has seen.
@@ -304,17 +318,17 @@ impl StreamFeed {
     }
 
     /// Starts reading the stream on the blocking pool, unless such a read is already running.
-    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
+    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading<FinishedRead> {
         self.reading.get_or_insert_with(|| {
-            let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());
-            let DiskReads { recent, old } = &self.context.disk_reads;
-            let permits = Arc::clone(if cursor.is_near_end(&reader) { recent } else { old });
+            let reader = self.context.storage.records.clone();
+            let mut cursor = self.cursor.clone();
+            let DiskReads { recent, old } = &self.context.storage.disk_reads;
+            let permits = if cursor.is_near_end(&reader) { recent } else { old };
             let first_offset = self.view.borrow().first_offset;
-            let work = move || {
+            Reading::start(permits, move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
-                (cursor, step)
-            };
-            task::spawn(async move { with_permit(&permits, work).await })
+                FinishedRead { cursor, step }
+            })
         })
     }
 
@@ -322,15 +336,16 @@ impl StreamFeed {
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
         let first_offset = self.view.borrow().first_offset;
-        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
-            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
-            return step.map_err(|error| unread(&self.context, &error));
+        if self.reading.is_none() && self.cursor.is_near_end(&self.context.storage.records) {
+            let step = self.cursor.read(&self.context.storage.records, &stream, first_offset, max_bytes);
+            return step.map_err(|error| unread(&self.context.storage, &error));
         }
-        let read = self.begin_read(stream, max_bytes).await;
+
+        let read = self.begin_read(stream, max_bytes).result().await;
         self.reading = None;
-        let (cursor, step) = read.map_err(ended)??;
+        let FinishedRead { cursor, step } = read?;
         self.cursor = cursor;
-        step.map_err(|error| unread(&self.context, &error))
+        step.map_err(|error| unread(&self.context.storage, &error))
     }
 }
 
@@ -342,16 +357,17 @@ impl Feed for StreamFeed {
             if let Some(item) = unsent {
                 return item;
             }
+
             let next = self.cursor.next_offset();
             if self.until.is_some_and(|until| next >= until) {
                 return FeedItem::Done;
             }
             let seen = self.followed.stream.borrow_and_update().clone();
             let Some(stream) = seen.filter(|stream| !stream.info.is_dropped) else { return FeedItem::End(gone()) };
-            if self.view.borrow().diverged {
-                let message = "this node's log differs from the others'; read from another node";
-                return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
+            if let Err(failure) = check_not_diverged(&self.view.borrow()) {
+                return FeedItem::End(failure);
             }
+
             let end = stream.info.next_offset;
             if next < end {
                 let read = tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await;
@@ -372,33 +388,22 @@ impl Feed for StreamFeed {
                     Err(_) => FeedItem::Progress { next_offset: next },
                 };
             }
+
             if stream.info.is_closed && next == end {
                 let message = format!("the stream is closed, and offset {end} is its end");
                 return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end));
             }
-            if next == end && self.told != Some(next) {
-                self.told = Some(next);
+            if next == end && self.caught_up_at != Some(next) {
+                self.caught_up_at = Some(next);
                 return FeedItem::CaughtUp { next_offset: next };
             }
-            match tokio::time::timeout(PROGRESS_EVERY, self.followed.stream.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return FeedItem::End(stopping()),
-                Err(_) => return FeedItem::Progress { next_offset: next },
+            if let Some(item) = wait_for_change(&mut self.followed.stream, next).await {
+                return item;
             }
         }
     }
 
     fn is_gap(&self, _: u64) -> bool {
         self.is_at_gap
-    }
-}
-
-impl Drop for StreamFeed {
-    fn drop(&mut self) {
-        // Cancels the read if it is still queued for the disk. A read that has started runs to its
-        // end.
-        if let Some(reading) = &self.reading {
-            reading.abort();
-        }
     }
 }

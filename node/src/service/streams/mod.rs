@@ -25,7 +25,7 @@ use super::audit::describe_retention;
 use super::execute::{Change, Execute, Target};
 use super::rights::{check_create, check_stream_id, streams_of};
 use crate::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream on a page may exceed the
@@ -61,10 +61,11 @@ impl Execute for CreateStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
         let CreateStream { name, attributes, is_closed, source, retention } = self;
-        check_create(context, caller, &name, source.map(|source| source.id)).await?;
+        check_create(&context.log, caller, &name, source.map(|source| source.id)).await?;
         check(&attributes, retention)?;
+
         let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
-        match submit(context, caller, StreamCommand::Create(new)).await? {
+        match submit(&context.log, caller, StreamCommand::Create(new)).await? {
             Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
             other => Err(Failure::unexpected(&other).into()),
         }
@@ -75,7 +76,10 @@ impl Execute for SetStream {
     const CHECKS_SCOPE: bool = true;
 
     fn change(&self) -> Option<Change> {
-        Some(("retention", Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes)))))
+        Some(Change::new(
+            "retention",
+            Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes))),
+        ))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
@@ -84,9 +88,10 @@ impl Execute for SetStream {
         let StreamChanges { keep, keep_bytes, ttl_seconds } = changes;
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
+
         let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
-        let id = info(context, name).await?.ok_or(missing)?.id;
-        submit(context, caller, StreamCommand::Set { id, changes }).await.map(drop)
+        let id = info(&context.log, name).await?.ok_or(missing)?.id;
+        submit(&context.log, caller, StreamCommand::Set { id, changes }).await.map(drop)
     }
 }
 
@@ -94,14 +99,16 @@ impl Execute for TrimStream {
     const CHECKS_SCOPE: bool = true;
 
     fn change(&self) -> Option<Change> {
-        Some(("trim", Target::Stream(self.id, Some(self.before), format!(" before {}", self.before))))
+        let suffix = format!(" before {}", self.before);
+        Some(Change::new("trim", Target::Stream { id: self.id, before: Some(self.before), suffix }))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let TrimStream { id, before } = self;
-        check_stream_id(context, caller, id, Access::Write).await?;
-        submit(context, caller, StreamCommand::Trim { id, before }).await?;
-        let first = look(context, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
+        check_stream_id(&context.log, caller, id, Access::Write).await?;
+        submit(&context.log, caller, StreamCommand::Trim { id, before }).await?;
+        let first =
+            look(&context.log, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
         // The trim is committed, so report success even if the lookup of the new first offset
         // failed.
         Ok(first.ok().flatten().unwrap_or(0).max(before))
@@ -113,9 +120,9 @@ impl Execute for DescribeStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        read_index(context).await?;
+        read_index(&context.log).await?;
 
-        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = feed::first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
@@ -127,9 +134,10 @@ impl Execute for DescribeLocalStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let found = look(&context.log, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
-        // Readers without a leader ask this, and must reach new records while the bucket is down.
+        // Readers send this request while there is no leader. They must reach new records even
+        // while the bucket is down.
         let first = first_offset_or_less(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
     }
@@ -142,24 +150,24 @@ impl Execute for DescribeFront {
 }
 
 /// Information on a stream, including all changes acknowledged before the call.
-pub(super) async fn info(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
-    read_index(context).await?;
-    seen(context, name).await
+pub(super) async fn info(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
+    read_index(log).await?;
+    seen(log, name).await
 }
 
 /// Information on a stream from this node's local state, which may be outdated.
-pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
+pub(super) async fn seen(log: &ReplicatedLog, name: String) -> Result<Option<StreamInfo>, Failure> {
     let named = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)
             .map(|()| replica.streams().named(&name).map(|stream| stream.info.clone()))
     };
-    look(context, named).await?
+    look(log, named).await?
 }
 
 /// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
 /// the streams that the caller may not read.
 pub(super) async fn list(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     prefix: String,
     after: String,
@@ -169,9 +177,9 @@ pub(super) async fn list(
         check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
         let found =
-            streams_of(replica, (scope.as_deref(), Access::Read), &prefix, &after).map(|stream| stream.info.clone());
+            streams_of(replica, scope.as_deref(), Access::Read, &prefix, &after).map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };
-    look_linearizable(context, page).await?
+    look_linearizable(log, page).await?
 }

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use graven_net::server::{ErrorCode, Failure};
-use graven_net::task;
-use graven_net::task::JoinHandle;
+use graven_net::server::Failure;
 use graven_replica::View;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
@@ -13,7 +11,9 @@ use tokio::sync::watch;
 
 use super::feed::unread;
 use crate::context::NodeContext;
-use crate::disk_calls::{DiskReads, Waiter, ended, with_permit};
+use crate::disk_calls::{DiskReads, Waiter};
+pub use crate::service::feeds::Reading;
+use crate::service::feeds::check_not_diverged;
 
 /// Access to the records of streams. This type does not check the caller's rights, because a read
 /// needs the `Stream` object, which only authorized callers obtain.
@@ -25,14 +25,9 @@ pub struct StreamReads {
     pub(super) view: watch::Receiver<View>,
 }
 
-/// A read on the blocking pool. Dropping this handle cancels the read, unless the read has already
-/// started.
-#[derive(Debug)]
-pub struct Reading<T>(JoinHandle<Result<T, Failure>>);
-
 impl StreamReads {
     pub(crate) fn new(context: &Arc<NodeContext>) -> StreamReads {
-        StreamReads { context: Arc::clone(context), view: context.view.clone() }
+        StreamReads { context: Arc::clone(context), view: context.log.view.clone() }
     }
 
     /// The first offset of the whole log that is not trimmed.
@@ -41,22 +36,20 @@ impl StreamReads {
     /// This node's log has diverged, so nothing may be read from it.
     pub fn first_offset(&self) -> Result<u64, Failure> {
         let view = self.view.borrow();
-        if view.diverged {
-            let message = "this node's log differs from the others'; read from another node";
-            return Err(Failure::refused(ErrorCode::Damaged, message));
-        }
+        check_not_diverged(&view)?;
         Ok(view.first_offset)
     }
 
     /// Whether the log from `log_offset` on can be read without waiting for the disk.
     pub fn is_in_memory(&self, log_offset: u64) -> bool {
-        log_offset >= self.context.records.front() && self.context.reader.age_at(log_offset) == Age::Current
+        log_offset >= self.context.storage.records.front()
+            && self.context.storage.reader.age_at(log_offset) == Age::Current
     }
 
     /// Returns a reader of log entries that runs on the calling thread; see
     /// [`StreamReads::is_in_memory`].
     pub fn entries(&self) -> Entries<'_> {
-        Entries::new(&self.context.records, self.view.borrow().first_offset)
+        Entries::new(&self.context.storage.records, self.view.borrow().first_offset)
     }
 
     /// Runs the closure `read` on the blocking pool. `log_offset` is the lowest log offset that the
@@ -66,10 +59,10 @@ impl StreamReads {
         log_offset: u64,
         read: impl FnOnce(&StreamReads) -> T + Send + 'static,
     ) -> Reading<T> {
-        let DiskReads { recent, old } = &self.context.disk_reads;
-        let permits = Arc::clone(if self.context.reader.age_at(log_offset) == Age::Old { old } else { recent });
+        let DiskReads { recent, old } = &self.context.storage.disk_reads;
+        let permits = if self.context.storage.reader.age_at(log_offset) == Age::Old { old } else { recent };
         let reads = self.clone();
-        Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
+        Reading::start(permits, move || read(&reads))
     }
 
     /// Runs `read`, which starts requests to the bucket but fails with `ObjectFault::Pending`
@@ -85,7 +78,7 @@ impl StreamReads {
 
     /// Completes when a request to the bucket ends after this call; never, without a bucket.
     pub fn bucket_answered(&self) -> impl Future<Output = ()> + use<> {
-        let answers = self.context.objects.as_ref().map(|objects| objects.hangs.subscribe());
+        let answers = self.context.bucket.objects.as_ref().map(|objects| objects.hangs.subscribe());
         async move {
             let Some(mut answers) = answers else { return std::future::pending().await };
             // Cannot fail while a `StreamReads` exists.
@@ -96,22 +89,6 @@ impl StreamReads {
     /// Converts a failed read of records to the error for the client. Also reports any log damage
     /// to the scrubber.
     pub fn failure(&self, error: &RecordReadError) -> Failure {
-        unread(&self.context, error)
-    }
-}
-
-impl<T: 'static> Reading<T> {
-    /// Waits for the result. Cancel safe, but must not be called again after it has returned.
-    ///
-    /// # Errors
-    /// The node is stopping.
-    pub async fn result(&mut self) -> Result<T, Failure> {
-        (&mut self.0).await.map_err(ended)?
-    }
-}
-
-impl<T> Drop for Reading<T> {
-    fn drop(&mut self) {
-        self.0.abort();
+        unread(&self.context.storage, error)
     }
 }

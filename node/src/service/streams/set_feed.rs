@@ -3,7 +3,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
@@ -18,17 +17,16 @@ use graven_replica::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
 use super::compacted::ArchiveWatch;
-use super::reads::{Reading, StreamReads};
+use super::reads::StreamReads;
 use crate::ask::{look, read_index};
 use crate::budget::Charge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
 use crate::disk_calls::{Waiter, stopping};
+use crate::service::feeds::{PROGRESS_EVERY, Reading, check_within_log};
 use crate::service::rights::streams_of;
 use crate::service::subscriptions::start_offset;
 
-/// Interval between progress messages to an idle subscriber.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
 /// Maximum number of streams with unread records, summed over all topic and prefix subscriptions of
@@ -52,7 +50,7 @@ pub struct SetFeed {
     /// The read position in all subscribed streams. This field is empty while the background read
     /// in `reading` has taken the cursor.
     cursor: SetCursor,
-    reading: Option<Reading<Read>>,
+    reading: Option<Reading<FinishedRead>>,
     /// Frames that are held back until the subscriber has been told about all records that were
     /// trimmed before it could read them.
     frames: Vec<Frame>,
@@ -60,7 +58,7 @@ pub struct SetFeed {
     delivered: u64,
     until: u64,
     /// Whether the subscriber was told `CaughtUp` since its last record.
-    is_told: bool,
+    has_sent_caught_up: bool,
     /// The name of the stream to which the last [`FeedItem::Trimmed`] referred; `None` if that item
     /// reported a trim of the whole log.
     trimmed: Option<String>,
@@ -68,7 +66,12 @@ pub struct SetFeed {
     archive: ArchiveWatch,
 }
 
-type Read = (SetCursor, Result<Vec<Frame>, Failure>);
+/// The result of a read, with the cursor that the read has advanced.
+#[derive(Debug)]
+struct FinishedRead {
+    cursor: SetCursor,
+    frames: Result<Vec<Frame>, Failure>,
+}
 
 /// Selects the streams of a topic or prefix subscription, limited to the streams that the caller
 /// may read.
@@ -119,10 +122,9 @@ impl Members {
     /// pages may follow. For a topic, the page has all partitions.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
-            StreamSet::Prefix(prefix) => {
-                let scope = (self.caller.scope.as_deref(), Access::Read);
-                streams_of(replica, scope, prefix, after).take(PAGE_STREAMS).collect()
-            }
+            StreamSet::Prefix(prefix) => streams_of(replica, self.caller.scope.as_deref(), Access::Read, prefix, after)
+                .take(PAGE_STREAMS)
+                .collect(),
             StreamSet::Topic { .. } => {
                 let topic = self.topic(replica)?;
                 (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number)).collect()
@@ -137,7 +139,7 @@ impl Members {
         loop {
             let after = all.last().map(|last| last.stream.info.name.clone()).unwrap_or_default();
             let members = Arc::clone(self);
-            let (page, is_more) = look(context, move |replica| members.page(replica, &after, misses)).await??;
+            let (page, is_more) = look(&context.log, move |replica| members.page(replica, &after, misses)).await??;
             all.extend(page);
             if !is_more {
                 return Ok(all);
@@ -155,7 +157,8 @@ fn topic_gone() -> Failure {
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
-    (set, start): (StreamSet, StreamStart),
+    set: StreamSet,
+    start: StreamStart,
     request: &'a SubscribeRequest,
 ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
     Box::pin(async move {
@@ -167,23 +170,27 @@ pub(crate) fn open<'a>(
         if let StreamSet::Topic { name, .. } = &set {
             caller.check_stream(name, Access::Read)?;
         }
+
         let members = Arc::new(Members { set, caller: caller.clone() });
         let is_strict = !request.skip_trimmed && !request.resume;
         let mut from = resolve(context, start, request).await?;
-        let mut changes = context.stream_changes.reader();
+
+        let mut changes = context.streams.changes.reader();
         let (horizon, _) = changes.read(|_| false);
         let streams = match members.list(context, misses).await {
             // This node may not know the topic yet.
             Err(failure) if failure.code == ErrorCode::NotFound => {
-                read_index(context).await?;
+                read_index(&context.log).await?;
                 members.list(context, misses).await?
             }
             listed => listed?,
         };
+
         let reads = StreamReads::new(context);
         if let StreamStart::Last(count) = start {
             from = find_last(&reads, LastRecords::new(streams.clone(), count, horizon)).await?;
         }
+
         let mut feed = SetFeed {
             context: Arc::clone(context),
             members,
@@ -195,7 +202,7 @@ pub(crate) fn open<'a>(
             frames: Vec::new(),
             delivered: from,
             until: request.until.unwrap_or(u64::MAX),
-            is_told: false,
+            has_sent_caught_up: false,
             trimmed: None,
             charge: None,
             archive: ArchiveWatch::new(context),
@@ -231,13 +238,10 @@ async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeR
         StreamStart::Offset(offset) => Start::Offset(offset),
         StreamStart::Time(ms) => Start::Time(ms),
     };
-    let from = start_offset(context, &start, request.skip_trimmed || request.resume).await?;
-    if from > context.view.borrow().next_offset && !request.resume {
-        let next_offset = read_index(context).await?;
-        if from > next_offset {
-            let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
-            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
-        }
+    let from = start_offset(&context.log, &context.storage, &start, request.skip_trimmed || request.resume).await?;
+    if from > context.log.view.borrow().next_offset && !request.resume {
+        let next_offset = read_index(&context.log).await?;
+        check_within_log(from, next_offset)?;
     }
     Ok(from)
 }
@@ -256,10 +260,11 @@ impl SetFeed {
     /// Charges this subscription's streams with unread records to the node's limit on such streams.
     /// Fails if the limit is reached.
     fn charge(&mut self) -> Result<(), Failure> {
-        let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
+        let streams = self.cursor.pending();
+        let caller = &self.members.caller.name;
         self.charge = None;
         if streams > FREE_STREAMS {
-            self.charge = self.context.set_streams.try_charge(caller, streams);
+            self.charge = self.context.streams.set_budget.try_charge(caller, streams);
             let message = "the readers of topics and prefixes on this node are behind in too many streams; try again";
             self.charge.as_ref().ok_or_else(|| Failure::refused(ErrorCode::Unavailable, message))?;
         }
@@ -287,13 +292,16 @@ impl SetFeed {
     }
 
     async fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
-        let (mut changed, mut dropped) = (HashMap::new(), HashSet::new());
+        let mut changed = HashMap::new();
+        let mut dropped = HashSet::new();
         for Change { id, state } in changes {
-            match state {
-                Some(state) => drop(changed.insert(id, state)),
-                None => drop(dropped.insert(id)),
+            if let Some(state) = state {
+                changed.insert(id, state);
+            } else {
+                dropped.insert(id);
             }
         }
+
         if matches!(&self.members.set, StreamSet::Topic { id, .. } if dropped.contains(id)) {
             return Err(topic_gone());
         }
@@ -301,20 +309,25 @@ impl SetFeed {
         if changed.is_empty() {
             return Ok(());
         }
-        let (members, ids) = (Arc::clone(&self.members), changed.keys().copied().collect::<Vec<_>>());
+
+        let members = Arc::clone(&self.members);
+        let ids = changed.keys().copied().collect::<Vec<_>>();
         let find = move |replica: &Replica| -> Result<Vec<Joined>, Failure> {
             let is_prefix = matches!(members.set, StreamSet::Prefix(_));
             if !is_prefix {
                 members.topic(replica)?;
             }
-            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|it| !it.info.is_dropped);
+            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|stream| !stream.info.is_dropped);
             rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
         };
-        let streams = look(&self.context, find).await??;
+        let streams = look(&self.context.log, find).await??;
+
         if matches!(self.members.set, StreamSet::Prefix(_)) {
             // Keep in `changed` only the streams that are missing from `streams`. Those streams
             // have been dropped, so they are removed from the cursor.
-            streams.iter().for_each(|joined| drop(changed.remove(&joined.stream.info.id)));
+            for joined in &streams {
+                changed.remove(&joined.stream.info.id);
+            }
             self.cursor.remove(|id| changed.contains_key(&id));
             let next = self.cursor.next_offset();
             for state in changed.into_values().filter(|state| state.newest > next) {
@@ -328,8 +341,9 @@ impl SetFeed {
     /// Starts a read of about `max_bytes`. If `max_bytes` is `None`, the read only locates each
     /// stream's next record. The read runs inline if its entries are in memory, otherwise on the
     /// blocking pool.
-    fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
-        let (next, horizon) = (self.cursor.next_offset(), self.horizon);
+    fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<FinishedRead> {
+        let next = self.cursor.next_offset();
+        let horizon = self.horizon;
         let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
         let is_inline = max_bytes.is_some() && (cursor.pending() == 0 || self.reads.is_in_memory(next));
         let read = move |reads: &StreamReads| {
@@ -337,8 +351,9 @@ impl SetFeed {
                 Some(max_bytes) => cursor.read(&mut reads.entries(), horizon, max_bytes),
                 None => Waiter::Opening.run(|| cursor.open(&mut reads.entries(), horizon)).map(|()| Vec::new()),
             };
-            (cursor, frames.map_err(|error| reads.failure(&error)))
+            FinishedRead { cursor, frames: frames.map_err(|error| reads.failure(&error)) }
         };
+
         if is_inline {
             return Some(read(&self.reads));
         }
@@ -352,11 +367,12 @@ impl SetFeed {
         let Some(reading) = &mut self.reading else { return Ok(()) };
         let read = reading.result().await;
         self.reading = None;
-        self.take(read?)
+        self.accept(read?)
     }
 
-    fn take(&mut self, (cursor, frames): Read) -> Result<(), Failure> {
-        (self.cursor, self.frames) = (cursor, frames?);
+    fn accept(&mut self, read: FinishedRead) -> Result<(), Failure> {
+        self.frames = read.frames?;
+        self.cursor = read.cursor;
         self.charge()
     }
 
@@ -366,25 +382,30 @@ impl SetFeed {
             self.trimmed = Some(stream);
             return Some(FeedItem::Trimmed { from: 0, to });
         }
-        let (before, next_offset) = (self.delivered, self.cursor.next_offset());
+
+        let before = self.delivered;
+        let next_offset = self.cursor.next_offset();
         self.delivered = next_offset;
         if !self.frames.is_empty() {
-            self.is_told = false;
+            self.has_sent_caught_up = false;
             return Some(FeedItem::Frames(std::mem::take(&mut self.frames)));
         }
         if next_offset < self.until {
             return None;
         }
+
         // Send a progress item with the final log offset before sending `Done`, because the log's
         // last records may belong to streams outside this subscription.
-        let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
+        let is_new = !self.has_sent_caught_up || before < next_offset;
+        self.has_sent_caught_up = true;
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
     }
 
     /// Fails if a tombstone that the subscriber has not got was removed since the last call.
     async fn check_tombstones(&mut self) -> Result<(), Failure> {
         let change = self.archive.take_change(&self.context);
-        let Some(as_of) = change.filter(|_| self.delivered < self.context.records.list().front.min(self.until)) else {
+        let Some(as_of) = change.filter(|_| self.delivered < self.context.storage.records.list().front.min(self.until))
+        else {
             return Ok(());
         };
 
@@ -407,27 +428,34 @@ impl SetFeed {
             };
             read?;
             self.check_tombstones().await?;
+
             if let Some(item) = self.ready() {
                 return Ok(item);
             }
             if Instant::now() >= deadline {
                 return Ok(FeedItem::Progress { next_offset: self.delivered });
             }
+
             self.reads.view.mark_unchanged();
-            let (from, first_offset) = (self.delivered, self.reads.first_offset()?);
+            let from = self.delivered;
+            let first_offset = self.reads.first_offset()?;
             if from < first_offset {
-                (self.cursor, self.delivered, self.trimmed) = (SetCursor::new(first_offset), first_offset, None);
+                self.cursor = SetCursor::new(first_offset);
+                self.delivered = first_offset;
+                self.trimmed = None;
                 self.list_again().await?;
                 return Ok(FeedItem::Trimmed { from, to: first_offset });
             }
+
             self.refresh().await?;
             if from < self.horizon {
                 if let Some(read) = self.begin_read(Some(max_bytes)) {
-                    self.take(read)?;
+                    self.accept(read)?;
                 }
             } else if self.cursor.has_losses() {
                 continue;
-            } else if !std::mem::replace(&mut self.is_told, true) {
+            } else if !self.has_sent_caught_up {
+                self.has_sent_caught_up = true;
                 return Ok(FeedItem::CaughtUp { next_offset: from });
             } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
                 changed.map_err(|_| stopping())?;

@@ -11,7 +11,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYTES};
-use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::server::{Caller, ErrorCode, Failure, ForwardedClients};
+use graven_net::task;
 use graven_net::tls::Role;
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
@@ -28,7 +29,8 @@ use serde_json::{Value, json};
 use super::change;
 use super::reads::read;
 use crate::ask::{ask, look};
-use crate::context::NodeContext;
+use crate::context::archive_state::ArchiveState;
+use crate::context::{NodeContext, ReplicatedLog, Storage, WorkState};
 use crate::render::{Form, JsonFields, JsonMeta};
 use crate::service::forward;
 use crate::service::rights::check_dead_letters;
@@ -42,22 +44,43 @@ const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters.
 const PRODUCER_IDS: usize = 4;
 
+/// Starts the task that moves dead letters.
+pub(crate) fn start(context: &NodeContext) {
+    task::spawn(keep_moving(
+        Arc::downgrade(&context.log),
+        Arc::downgrade(&context.storage),
+        Arc::downgrade(&context.work),
+        Arc::clone(&context.archive),
+        context.clients.forwarded.clone(),
+    ));
+}
+
 /// Background task that moves failed records to `STREAM/failed` whenever this node is the leader.
 /// Ends when the node shuts down.
-pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
+async fn keep_moving(
+    log: Weak<ReplicatedLog>,
+    storage: Weak<Storage>,
+    work: Weak<WorkState>,
+    archive: Arc<ArchiveState>,
+    clients: ForwardedClients,
+) {
     let mut last_warning = String::new();
     loop {
         tokio::time::sleep(PAUSE).await;
-        let Some(context) = context.upgrade() else { return };
-        context.work_positions.clear();
-        context.topic_waiters.remove_idle();
-        if context.view.borrow().role != graven_raft::Role::Leader {
+        let Some(log) = log.upgrade() else { return };
+        let Some(storage) = storage.upgrade() else { return };
+        let Some(work) = work.upgrade() else { return };
+
+        work.positions.clear();
+        work.topic_waiters.remove_idle();
+        if log.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }
-        let failing = look(&context, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
+
+        let failing = look(&log, |replica| replica.stream_cursors().failing().cloned().collect::<Vec<_>>()).await;
         let mut warning = String::new();
         for key in failing.unwrap_or_default() {
-            if let Err(failure) = move_all(&context, &key).await {
+            if let Err(failure) = move_letters(&log, &storage, &work, &archive, &clients, &key).await {
                 warning = format!("cannot move the dead letters of the cursor {:?} yet: {failure}", key.1);
             }
         }
@@ -71,52 +94,91 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
 /// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
 /// if there was nothing to move.
 pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<u64>, Failure> {
+    move_letters(&context.log, &context.storage, &context.work, &context.archive, &context.clients.forwarded, key).await
+}
+
+async fn move_letters(
+    log: &ReplicatedLog,
+    storage: &Storage,
+    work: &WorkState,
+    archive: &ArchiveState,
+    clients: &ForwardedClients,
+    key: &CursorKey,
+) -> Result<Option<u64>, Failure> {
     let owned = key.clone();
     let find = move |replica: &Replica| {
-        let dead = |(offset, it): (&u64, &Delivery)| match it.state {
-            State::Failed { number, records } => Some((number, *offset, records, it.clone())),
+        let dead = |(offset, delivery): (&u64, &Delivery)| match delivery.state {
+            State::Failed { number, records } => {
+                Some(FailedRecords { number, offset: *offset, records, delivery: delivery.clone() })
+            }
             _ => None,
         };
         let letters: Vec<_> = replica.stream_cursors().get(&owned)?.unfinished.iter().filter_map(dead).collect();
         Some((Arc::clone(replica.streams().get(owned.0)?), letters))
     };
-    let Some((stream, mut letters)) = look(context, find).await? else { return Ok(None) };
-    letters.sort_unstable_by_key(|(number, ..)| *number);
+    let Some((stream, mut letters)) = look(log, find).await? else { return Ok(None) };
+    letters.sort_unstable_by_key(|failed| failed.number);
     if letters.is_empty() {
         return Ok(None);
     }
-    let node = Caller::new(context.config.name.as_str(), Role::Admin);
-    let target = open_target(context, &stream).await?;
-    let (mut last, mut stored) = (None, Ok(()));
-    for (number, offset, records, delivery) in letters {
+
+    let node = Caller::new(log.local.config.name.as_str(), Role::Admin);
+    let target = open_target(log, &stream).await?;
+    let mut last = None;
+    let mut stored = Ok(());
+    for failed in letters {
         let store = async {
-            check_dead_letters(context, &stream).await?;
-            let (meta, payload) = letter(context, (&stream, &key.1), (offset, records), &delivery).await?;
-            append_once(context, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
+            check_dead_letters(log, storage, archive, &stream).await?;
+            let letter = letter(log, storage, work, &stream, &key.1, &failed).await?;
+            append_once(log, clients, &node, &target, key, failed.number, &letter).await
         };
         stored = store.await;
         if stored.is_err() {
             break;
         }
-        last = Some(number);
+        last = Some(failed.number);
     }
+
     // Even if one dead letter could not be stored, acknowledge the dead letters that were stored
     // before the failure.
     let Some(last) = last else { return stored.map(|()| None) };
-    let offset = change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
+    let offset = change(log, &node, &stream, &key.1, CursorChange::Moved(last)).await?.offset;
     stored.map(|()| Some(offset))
 }
 
-/// Builds the metadata and the payload of one dead letter. The dead letter stands for `records`
-/// failed records, starting at `offset`.
+/// Consecutive failed records that become one dead letter.
+struct FailedRecords {
+    /// The dead letter's serial number.
+    number: u64,
+    offset: u64,
+    records: u64,
+    delivery: Delivery,
+}
+
+struct Letter {
+    meta: String,
+    payload: Vec<u8>,
+}
+
+/// The stream that receives the dead letters.
+struct Target {
+    id: u64,
+    name: String,
+}
+
+/// Builds the dead letter for the records `failed`.
 async fn letter(
-    context: &NodeContext,
-    (stream, cursor): (&Arc<Stream>, &str),
-    (offset, records): (u64, u64),
-    delivery: &Delivery,
-) -> Result<(String, Vec<u8>), Failure> {
-    let record =
-        read(context, (Arc::clone(stream), None), vec![(offset, 0)], 0).await?.found.pop().filter(|_| records == 1);
+    log: &ReplicatedLog,
+    storage: &Storage,
+    work: &WorkState,
+    stream: &Arc<Stream>,
+    cursor: &str,
+    failed: &FailedRecords,
+) -> Result<Letter, Failure> {
+    let &FailedRecords { offset, records, ref delivery, .. } = failed;
+    let mut found = read(log, storage, work, Arc::clone(stream), None, vec![(offset, 0)], 0).await?.found;
+    let record = found.pop().filter(|_| records == 1);
+
     let mut meta = json!({"offset": offset, "cursor": cursor, "attempts": delivery.failures, "error": delivery.error});
     match &record {
         Some(WorkRecord { timestamp, meta: own, .. }) => {
@@ -125,10 +187,11 @@ async fn letter(
         }
         None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
     }
+
     let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
-    let takes_large = context.members.borrow().feature_level >= LARGE_META_LEVEL;
+    let takes_large = log.members.borrow().feature_level >= LARGE_META_LEVEL;
     let large_room = if takes_large { MAX_RECORD_BYTES - payload.len() } else { 0 };
-    Ok((with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload))
+    Ok(Letter { meta: with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload })
 }
 
 /// Adds the failed record's key and headers to a dead letter's JSON. `own` is the failed record's
@@ -142,6 +205,7 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
         #[serde(flatten)]
         fields: JsonFields<'a>,
     }
+
     let mut fields = RecordFields::of(own);
     loop {
         let joined = Joined { letter: &letter, fields: JsonFields::new(&fields, Form::Compact) };
@@ -149,29 +213,29 @@ fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
         if json.len() <= room || (fields.key.is_none() && fields.headers.is_empty()) {
             return json;
         }
+
         if fields.headers.is_empty() {
             fields.key = None;
         }
-        (fields.headers, letter["cut"]) = (Headers::default(), true.into());
+        fields.headers = Headers::default();
+        letter["cut"] = true.into();
     }
 }
 
-/// Creates the stream for the dead letters of `source`, unless that stream exists. Returns the
-/// dead-letter stream's id and name.
-async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, String), Failure> {
+/// Creates the stream for the dead letters of `source`, unless that stream exists.
+async fn open_target(log: &ReplicatedLog, source: &Stream) -> Result<Target, Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
+
     // The dead-letter stream outlives its source, so it counts against the quota of the source's
     // creator.
     let by = source.creator();
-    match ask(context, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new)))
-        .await?
-    {
-        Answer::StreamOpened { id, .. } => Ok((id, name)),
+    match ask(log, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new))).await? {
+        Answer::StreamOpened { id, .. } => Ok(Target { id, name }),
         other => Err(Failure::unexpected(&other)),
     }
 }
@@ -179,52 +243,60 @@ async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, Str
 /// Appends the dead letter `number` of the cursor `key`. Succeeds without a duplicate if an earlier
 /// attempt already stored it.
 async fn append_once(
-    context: &NodeContext,
+    log: &ReplicatedLog,
+    clients: &ForwardedClients,
     node: &Caller,
-    target: &(u64, String),
-    (key, number): (&CursorKey, u64),
-    letter: (&[u8], &[u8]),
+    target: &Target,
+    key: &CursorKey,
+    number: u64,
+    letter: &Letter,
 ) -> Result<(), Failure> {
+    let (_, cursor) = key;
     for spare in 0..PRODUCER_IDS {
-        let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
-        let epoch = match append(context, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
+        let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
+        let epoch = match append(clients, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
             Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
             // The last append of the dead-letter producer was this dead letter, so the letter is
             // already stored.
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
             appended => return appended,
         };
+
         // Dead letters are stored in order. This letter is therefore stored if the producer's epoch
         // is the number of a later letter, or if a concurrent task has already moved this letter.
         // Any other epoch belongs to another writer.
         let key = key.clone();
         let is_stored = move |replica: &Replica| {
-            let unfinished = || replica.stream_cursors().get(&key).into_iter().flat_map(|it| it.unfinished.values());
-            let has =
-                |wanted| unfinished().any(|it| matches!(it.state, State::Failed { number, .. } if number == wanted));
+            let unfinished =
+                || replica.stream_cursors().get(&key).into_iter().flat_map(|queue| queue.unfinished.values());
+            let has = |wanted| {
+                unfinished().any(|delivery| matches!(delivery.state, State::Failed { number, .. } if number == wanted))
+            };
             epoch.is_some_and(has) || !has(number)
         };
-        if look(context, is_stored).await? {
+        if look(log, is_stored).await? {
             return Ok(());
         }
     }
-    let message = format!("other writers of {:?} use the producer ids that begin with \"cursor {}\"", target.1, key.1);
+
+    let message =
+        format!("other writers of {:?} use the producer ids that begin with \"cursor {cursor}\"", target.name);
     Err(Failure::refused(ErrorCode::Fenced, message))
 }
 
 async fn append(
-    context: &NodeContext,
+    clients: &ForwardedClients,
     node: &Caller,
-    (id, name): &(u64, String),
+    target: &Target,
     producer: Producer,
-    (meta, payload): (&[u8], &[u8]),
+    letter: &Letter,
 ) -> Result<(), Failure> {
-    let head = StreamHead { name: name.clone(), producer: Some(producer), ..StreamHead::default() };
+    let head = StreamHead { name: target.name.clone(), producer: Some(producer), ..StreamHead::default() };
     let mut group = GroupBuilder::new();
-    let pushed = group.push(&[&head.encode(), meta].concat(), payload);
+    let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
-    let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
-    context.forwarded_clients.append(node, &group).await.map(drop).map_err(forward::failure)
+    let group = group.finish(GroupHeaderSpec { fence: Some(target.id | STREAM_BIT), ..GroupHeaderSpec::default() });
+    clients.append(node, &group).await.map(drop).map_err(forward::failure)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub(crate) mod dead_letters;
 pub(crate) mod info;
 mod reads;
+mod take;
 pub(crate) mod topic;
 mod topic_info;
 mod topic_start;
@@ -16,36 +17,32 @@ use graven_net::task;
 use graven_net::tls::{Role, Scope};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Taken, Terms, WorkRecord,
 };
 use graven_replica::Replica;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
-use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::{TRIMMED, WorkQueue};
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
 use super::execute::{Change, Execute, Target};
-use super::streams::feed::{first_offset, follow, unread};
+use super::streams::feed::{follow, unread};
 use crate::ask::{look, look_linearizable, submit};
-use crate::context::NodeContext;
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::disk_calls::with_permit;
 use crate::range::now_ms;
 use crate::refused::Refused;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
 const TAKE_BYTES_MAX: usize = 1900 << 10;
-/// How long a worker's request for records waits if the queue is empty.
-const TAKE_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting worker's request polls for records that are due for redelivery. A new append
 /// wakes the request immediately.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
 /// workers get later records, which may be readable.
 const UNDELIVERED_DELAY_MS: u64 = 2000;
-const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
 /// access covers only the cursors that the scope names.
@@ -55,12 +52,12 @@ pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
 
 /// Checks the caller's right to a cursor, and looks up its stream.
 pub(super) async fn stream_of(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
     cursor: &CursorName,
 ) -> Result<Arc<Stream>, Failure> {
     check_cursor(caller, cursor)?;
-    named(context, &cursor.stream).await
+    named(log, &cursor.stream).await
 }
 
 pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &CursorName) -> Result<(), Failure> {
@@ -69,25 +66,28 @@ pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &Cursor
 
 /// Looks up the stream with this name. Asks the leader only if the stream is missing from this
 /// node's local state.
-pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Stream>, Failure> {
+pub(super) async fn named(log: &ReplicatedLog, name: &str) -> Result<Arc<Stream>, Failure> {
     let owned = name.to_owned();
-    let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
-    if let Some(stream) = look(context, find.clone()).await? {
+    let find =
+        move |replica: &Replica| replica.streams().named(&owned).filter(|stream| !stream.info.is_dropped).cloned();
+    if let Some(stream) = look(log, find.clone()).await? {
         return Ok(stream);
     }
-    let found = look_linearizable(context, find).await?;
+
+    let found = look_linearizable(log, find).await?;
     found.ok_or_else(|| {
         Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
     })
 }
 
 pub(super) async fn change(
-    context: &NodeContext,
+    log: &ReplicatedLog,
     caller: &Caller,
-    (stream, name): (&Stream, &str),
+    stream: &Stream,
+    name: &str,
     change: CursorChange,
 ) -> Result<Applied, Refused> {
-    Ok(submit(context, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
+    Ok(submit(log, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
 }
 
 /// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
@@ -96,12 +96,16 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
     if let StreamStart::Offset(offset) = start {
         return Ok(offset);
     }
-    look_linearizable(context, |_| ()).await?;
-    let (stream, reader, first) =
-        (named(context, name).await?, context.records.clone(), context.view.borrow().first_offset);
+
+    look_linearizable(&context.log, |_| ()).await?;
+    let stream = named(&context.log, name).await?;
+    let reader = context.storage.records.clone();
+    let first = context.log.view.borrow().first_offset;
     let found =
-        with_permit(&context.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start)).await?;
-    Ok(found.map_err(|error| unread(context, &error))?.1)
+        with_permit(&context.storage.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start))
+            .await?;
+    let (_, offset) = found.map_err(|error| unread(&context.storage, &error))?;
+    Ok(offset)
 }
 
 impl Execute for MoveCursor {
@@ -109,7 +113,7 @@ impl Execute for MoveCursor {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
         let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
-        let stream = stream_of(context, caller, cursor).await?;
+        let stream = stream_of(&context.log, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
             // A conditional advance, as by `graven read --cursor`, must not discard unfinished
@@ -118,7 +122,8 @@ impl Execute for MoveCursor {
                 CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
             }
         };
-        let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
+
+        let applied = change(&context.log, caller, &stream, &cursor.name, wanted).await?;
         if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
             let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
             return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
@@ -133,19 +138,19 @@ impl Execute for ManageCursor {
     fn change(&self) -> Option<Change> {
         let ManageCursor(CursorName { stream, name }, management) = self;
         matches!(management, Management::Drop)
-            .then(|| ("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
+            .then(|| Change::new("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let ManageCursor(cursor, management) = self;
-        let stream = stream_of(context, caller, &cursor).await?;
+        let stream = stream_of(&context.log, caller, &cursor).await?;
         let wanted = match management {
             Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
             Management::Drop => CursorChange::Drop,
             Management::Retry(offsets) => CursorChange::Retry(offsets),
-            Management::Skip(offsets) => return skip(context, caller, (&stream, &cursor.name), offsets).await,
+            Management::Skip(offsets) => return skip(context, caller, &stream, &cursor.name, offsets).await,
         };
-        Ok(change(context, caller, (&stream, &cursor.name), wanted).await?.offset)
+        Ok(change(&context.log, caller, &stream, &cursor.name, wanted).await?.offset)
     }
 }
 
@@ -154,15 +159,19 @@ impl Execute for ManageCursor {
 async fn skip(
     context: &NodeContext,
     caller: &Caller,
-    cursor: (&Stream, &str),
+    stream: &Stream,
+    name: &str,
     mut offsets: Vec<u64>,
 ) -> Result<u64, Refused> {
     offsets.sort_unstable();
-    let (key, end) = ((cursor.0.info.id, cursor.1.to_owned()), cursor.0.info.next_offset);
+    let key = (stream.info.id, name.to_owned());
+    let end = stream.info.next_offset;
     let next = {
         let key = key.clone();
-        look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
+        look_linearizable(&context.log, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next))
+            .await?
     };
+
     // `reach` is the first offset that cannot be skipped. Records that no worker has received yet
     // can be skipped only if they are consecutive and start at the cursor's next offset.
     let reach = next
@@ -171,8 +180,9 @@ async fn skip(
         let message = format!("nothing was skipped: the cursor has not reached record {early}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
     }
+
     let error = format!("skipped by {}", caller.name);
-    let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
+    let skipped = change(&context.log, caller, stream, name, CursorChange::Skip { offsets, error, end }).await?;
     // Move the skipped records to the dead-letter stream. Best effort: if the move fails, the
     // leader's background task retries it later.
     Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
@@ -183,9 +193,11 @@ impl Execute for FinishWork {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
         let FinishWork { cursor, hold, offsets, report } = self;
-        let stream = stream_of(context, caller, &cursor).await?;
-        let (is_failure, report) = (matches!(report, Report::Fail(_)), CursorChange::Report { hold, offsets, report });
-        let finished = change(context, caller, (&stream, &cursor.name), report).await?.finished;
+        let stream = stream_of(&context.log, caller, &cursor).await?;
+
+        let is_failure = matches!(report, Report::Fail(_));
+        let report = CursorChange::Report { hold, offsets, report };
+        let finished = change(&context.log, caller, &stream, &cursor.name, report).await?.finished;
         if is_failure {
             // Best effort: on failure, the leader's background task moves the record later.
             let _ = unblock(context, (stream.info.id, cursor.name)).await;
@@ -201,70 +213,26 @@ fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Fa
         let owned = key.clone();
         let is_blocked =
             move |replica: &Replica| replica.stream_cursors().get(&owned).is_some_and(WorkQueue::awaits_dead_letter);
-        if look(context, is_blocked).await? {
+        if look(&context.log, is_blocked).await? {
             dead_letters::move_all(context, &key).await?;
         }
         Ok(())
     })
 }
 
-impl Execute for TakeWork {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
-        take_from_stream(context, caller, self, Order::Any).await
-    }
-}
-
-/// Leases records from the work queue of one stream. If no record is available and the request
-/// allows waiting, waits for records.
-fn take_from_stream<'a>(
-    context: &'a Arc<NodeContext>,
-    caller: &'a Caller,
-    TakeWork { cursor, terms, waits }: TakeWork,
-    order: Order,
-) -> BoxFuture<'a, Result<Taken, Refused>> {
-    Box::pin(async move {
-        let (stream, terms) = (stream_of(context, caller, &cursor).await?, of_caller(terms, caller));
-        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
-        let is_done = !waits || taken.is_drained || !taken.records.is_empty();
-        if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
-            return Ok(taken);
-        }
-        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
-        if taken.records.is_empty() {
-            // Pause so that the worker does not retry in a busy loop. Records may look available
-            // for a long time although none can be leased, for example while the replicated table
-            // is full or this node's clock is ahead.
-            tokio::time::sleep(EMPTY_PAUSE).await;
-        }
-        Ok(taken)
-    })
-}
-
-/// Prefixes the worker's name with the caller's name, so that no other caller can replay the
-/// worker's take requests.
-fn of_caller(terms: Terms, caller: &Caller) -> Terms {
-    let worker =
-        if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
-    Terms { worker, ..terms }
-}
-
 /// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
 /// at the deadline `until`.
-pub(super) async fn wait(
-    context: &NodeContext,
-    (stream, name): (&Stream, &str),
-    until: Instant,
-) -> Result<bool, Failure> {
-    let (key, mut followed) = ((stream.info.id, name.to_owned()), follow(context, stream.info.id).await?);
+pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, until: Instant) -> Result<bool, Failure> {
+    let key = (stream.info.id, name.to_owned());
+    let mut followed = follow(context, stream.info.id).await?;
     while Instant::now() < until {
-        let (key, end) =
-            (key.clone(), followed.stream.borrow_and_update().as_ref().map_or(0, |it| it.info.next_offset));
+        let key = key.clone();
+        let end = followed.stream.borrow_and_update().as_ref().map_or(0, |stream| stream.info.next_offset);
         // A deleted cursor ends the wait too, so that the worker's next request gets the error.
-        let has_work =
-            move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
-        if look(context, has_work).await? {
+        let has_work = move |replica: &Replica| {
+            replica.stream_cursors().get(&key).is_none_or(|queue| queue.has_work(end, now_ms()))
+        };
+        if look(&context.log, has_work).await? {
             return Ok(true);
         }
         let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), followed.stream.changed()).await;
@@ -274,43 +242,11 @@ pub(super) async fn wait(
 
 /// Whether the work queue has reached its limit of unfinished records, and so delivers no new
 /// records. The answer comes from this node's local state.
-pub(super) async fn is_full(context: &NodeContext, key: CursorKey) -> Result<bool, Failure> {
-    look(context, move |replica| {
-        replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it))
+pub(super) async fn is_full(log: &ReplicatedLog, key: CursorKey) -> Result<bool, Failure> {
+    look(log, move |replica| {
+        replica.stream_cursors().get(&key).is_some_and(|queue| replica.stream_cursors().is_full(queue))
     })
     .await
-}
-
-/// Leases the next records of the work queue to a worker, and reads them from the log.
-async fn take(
-    context: &Arc<NodeContext>,
-    caller: &Caller,
-    (stream, cursor): (&Stream, &CursorName),
-    terms: &Terms,
-    order: Order,
-) -> Result<Taken, Refused> {
-    let (at, mut first) = ((stream, cursor.name.as_str()), 0);
-    loop {
-        let take = CursorChange::Take { terms: terms.clone(), first, end: 0 };
-        let applied: Applied = match order {
-            Order::Any => change(context, caller, at, take).await?,
-            Order::ByOffset => {
-                let take = OrderedTake::Stream(CursorCommand::new(stream.info.id, cursor.name.clone(), take));
-                submit(context, caller, take).await?.typed()?
-            }
-        };
-        if applied.taken.is_empty() {
-            let is_drained = stream.info.is_closed && applied.offset == stream.info.next_offset;
-            return Ok(Taken { is_drained, ..Taken::default() });
-        }
-        let taken = deliver(context, caller, at, terms, applied).await?;
-        if !taken.records.is_empty() {
-            return Ok(taken);
-        }
-        // None of the leased records could be delivered. A trim of the whole log may have removed
-        // them without updating the work queue, so retry from the stream's real first offset.
-        first = first_offset(context, current(context, stream.info.id).await?).await?;
-    }
 }
 
 /// Reads the records that were just leased to a worker, and releases the lease if the read fails.
@@ -318,7 +254,8 @@ async fn take(
 fn deliver<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
-    (stream, name): (&'a Stream, &'a str),
+    stream: &'a Stream,
+    name: &'a str,
     terms: &'a Terms,
     Applied { hold, taken, .. }: Applied,
 ) -> BoxFuture<'a, Result<Taken, Failure>> {
@@ -327,26 +264,31 @@ fn deliver<'a>(
             let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
             CursorCommand::new(stream.info.id, name.to_owned(), report)
         };
+
         // If this request is cancelled, release the records only if the request has no take number.
         // A worker retries a numbered request under the same number, and so may already have
         // received the records.
         let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
-        let loaded = load(context, caller, (stream, name), (hold, taken)).await;
+        let loaded = load(context, caller, stream, name, hold, taken).await;
         abandoned.release = None;
         let failure = match loaded {
             Ok(records) => return Ok(Taken { hold, records, is_drained: false }),
             Err(failure) => failure,
         };
+
         // Delay the redelivery only if the work queue has other records to deliver. Otherwise
         // workers would be told that the queue is empty.
-        let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
-        let has_more =
-            move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
-        let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+        let key = (stream.info.id, name.to_owned());
+        let end = stream.info.next_offset;
+        let has_more = move |replica: &Replica| {
+            replica.stream_cursors().get(&key).is_some_and(|queue| queue.has_work(end, now_ms()))
+        };
+        let delay_ms = if look(&context.log, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+
         // No worker has seen the records, so release them without counting an attempt. If the
         // release fails too, the cluster has an outage, and a lease that expires in an outage
         // counts no attempt either.
-        let _ = submit(context, caller, release(delay_ms)).await;
+        let _ = submit(&context.log, caller, release(delay_ms)).await;
         // The records were leased, so the error must not claim that nothing has happened.
         Err(Failure { outcome: Outcome::Unknown, ..failure })
     })
@@ -363,14 +305,15 @@ struct Undelivered<'a> {
 impl Drop for Undelivered<'_> {
     fn drop(&mut self) {
         if let (Some(release), Ok(_)) = (self.release.take(), tokio::runtime::Handle::try_current()) {
-            let (context, caller) = (Arc::clone(self.context), self.caller.clone());
-            task::spawn(async move { submit(&context, &caller, release).await.is_ok() });
+            let context = Arc::clone(self.context);
+            let caller = self.caller.clone();
+            task::spawn(async move { submit(&context.log, &caller, release).await.is_ok() });
         }
     }
 }
 
-async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure> {
-    look(context, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
+async fn current(log: &ReplicatedLog, id: u64) -> Result<Arc<Stream>, Failure> {
+    look(log, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
 }
 
 /// Reads the records `taken`, which are leased under the lease id `hold`. Releases records that do
@@ -378,27 +321,36 @@ async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure>
 async fn load(
     context: &NodeContext,
     caller: &Caller,
-    at: (&Stream, &str),
-    (hold, taken): (u64, Vec<(u64, u32)>),
+    stream: &Stream,
+    name: &str,
+    hold: u64,
+    taken: Vec<(u64, u32)>,
 ) -> Result<Vec<WorkRecord>, Failure> {
-    let stream = current(context, at.0.info.id).await?;
-    let Records { mut found, trimmed, mut left } = read(context, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
-    let (mut skipped, mut error) = (trimmed, TRIMMED);
+    let latest = current(&context.log, stream.info.id).await?;
+    let Records { mut found, trimmed, mut left } =
+        read(&context.log, &context.storage, &context.work, latest, Some(name), taken, TAKE_BYTES_MAX).await?;
+
+    let mut skipped = trimmed;
+    let mut error = TRIMMED;
     if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
         tracing::warn!(
-            stream = at.0.info.name,
-            cursor = at.1,
+            stream = stream.info.name,
+            cursor = name,
             offset = found[0].offset,
             "a record above {TAKE_BYTES_MAX} bytes is too large for a work queue, and becomes a dead letter"
         );
         left.append(&mut skipped);
-        (skipped, error) = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
+        skipped = found.drain(..).map(|record| record.offset).collect();
+        error = "too large for a work queue";
     }
+
     if !left.is_empty() {
-        change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) }).await?;
+        let release = CursorChange::Report { hold, offsets: left, report: Report::Release(0) };
+        change(&context.log, caller, stream, name, release).await?;
     }
     if !skipped.is_empty() {
-        change(context, caller, at, CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 }).await?;
+        let skip = CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 };
+        change(&context.log, caller, stream, name, skip).await?;
     }
     Ok(found)
 }

@@ -7,21 +7,19 @@ use futures_util::future::{BoxFuture, select_all};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::streams::StreamStart;
-use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, ManageTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, TopicManagement,
-};
-use graven_protocol::work::{CursorName, TakeWork, Taken, Terms};
+use graven_protocol::topic_work::{CountPartitions, CreateTopicCursor, ManageTopicCursor, TopicManagement};
+use graven_protocol::work::CursorName;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::WorkQueue;
 use graven_replica::work::table::CursorKey;
-use graven_replica::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
+use graven_replica::work::topic::{Offsets, TopicChange, TopicCursorCommand, partitions_of};
 use graven_replica::{Answer, Rejection, Replica};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::topic_start::resolve;
-use super::{CHECK_EVERY, EMPTY_PAUSE, TAKE_WAIT, current, deliver, named, of_caller, stream_of, take_from_stream};
+use super::{CHECK_EVERY, named, stream_of};
 use crate::ask::{look, look_linearizable, read_index, submit};
 use crate::context::NodeContext;
 use crate::context::topic_waiters::Line;
@@ -29,7 +27,6 @@ use crate::range::now_ms;
 use crate::refused::Refused;
 use crate::service::Admitted;
 use crate::service::execute::{Change, Execute, Target};
-use crate::service::streams::feed::first_offset;
 
 /// The maximum number of partitions of `topic` in which `scope` permits the cursor `name`. The
 /// cursor must already be permitted in partition 0. A right to the name `T` also covers the streams
@@ -53,18 +50,19 @@ impl<'a> TopicCursor<'a> {
         caller: &'a Caller,
         cursor: &CursorName,
     ) -> Result<TopicCursor<'a>, Failure> {
-        let (topic, CursorName { stream, name }) = (stream_of(context, caller, cursor).await?, cursor);
+        let topic = stream_of(&context.log, caller, cursor).await?;
+        let CursorName { stream, name } = cursor;
         let partitions_max = partitions_max(caller.scope.as_deref(), stream, name);
         let what = || format!("use the cursor {name:?} in all partitions of {stream:?}");
         caller.check_scope(|_| topic.partitions() <= partitions_max, what)?;
         Ok(TopicCursor { context, caller, key: (topic.info.id, name.clone()), partitions_max })
     }
 
-    fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
+    pub(super) fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
         let command = TopicCursorCommand { key: self.key.clone(), partitions_max: self.partitions_max, change };
         match order {
-            Order::Any => Box::pin(submit(self.context, self.caller, command)),
-            Order::ByOffset => Box::pin(submit(self.context, self.caller, OrderedTake::Topic(command))),
+            Order::Any => Box::pin(submit(&self.context.log, self.caller, command)),
+            Order::ByOffset => Box::pin(submit(&self.context.log, self.caller, OrderedTake::Topic(command))),
         }
     }
 
@@ -72,36 +70,14 @@ impl<'a> TopicCursor<'a> {
         Ok(self.submit(change, Order::Any).await?.typed()?)
     }
 
-    /// Leases records from the topic's next partition in turn, and reads the records from the log.
-    fn take<'b>(&'b self, terms: &'b Terms, order: Order) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
-        Box::pin(async move {
-            let (TopicCursor { context, caller, key, .. }, mut trimmed) = (self, None);
-            loop {
-                let take = TopicChange::Take { terms: terms.clone(), trimmed };
-                let TakenFrom { leased, is_drained, is_full } = self.submit(take, order).await?.typed()?;
-                let Some((partition, stream, applied)) = leased else {
-                    return Ok(TakenFromTopic {
-                        partition: 0,
-                        taken: Taken { is_drained, ..Taken::default() },
-                        is_full,
-                    });
-                };
-                let taken = deliver(context, caller, (&stream, &key.1), terms, applied).await?;
-                if !taken.records.is_empty() {
-                    return Ok(TakenFromTopic { partition, taken, is_full });
-                }
-                trimmed = Some((partition, first_offset(context, current(context, stream.info.id).await?).await?));
-            }
-        })
-    }
-
     /// Waits until some partition has records to give out, as far as this node knows. Returns
     /// `None` at the deadline `until`.
-    async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+    pub(super) async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
         if Instant::now() >= until {
             return Ok(None);
         }
-        let line = self.context.topic_waiters.line(&self.key);
+
+        let line = self.context.work.topic_waiters.line(&self.key);
         let wait = async {
             let mut first = Arc::clone(&line).lock_owned().await;
             if first.passes == 0 {
@@ -120,15 +96,22 @@ impl<'a> TopicCursor<'a> {
     /// records.
     async fn available(&self, line: &mut Line) -> Result<u64, Failure> {
         loop {
-            line.followed.iter_mut().for_each(|partition| partition.stream.mark_unchanged());
-            let ((id, name), known) = (self.key.clone(), line.followed.len());
-            let followers = Arc::clone(&self.context.stream_followers);
+            for partition in &mut line.followed {
+                partition.stream.mark_unchanged();
+            }
+
+            let (id, name) = self.key.clone();
+            let known = line.followed.len();
+            let followers = Arc::clone(&self.context.streams.followers);
             let search = move |replica: &Replica| {
                 let partitions = partitions_of(replica.streams(), id);
-                let added = partitions.iter().skip(known).map(|it| followers.follow(it.info.id, Some(Arc::clone(it))));
+                let added = partitions
+                    .iter()
+                    .skip(known)
+                    .map(|stream| followers.follow(stream.info.id, Some(Arc::clone(stream))));
                 (added.collect::<Vec<_>>(), replica.stream_cursors().available(&partitions, &name, now_ms()))
             };
-            let (added, records) = look(self.context, search).await?;
+            let (added, records) = look(&self.context.log, search).await?;
             line.followed.extend(added);
             match records {
                 Some(0) => {}
@@ -136,6 +119,7 @@ impl<'a> TopicCursor<'a> {
                 // error.
                 records => return Ok(records.unwrap_or(1)),
             }
+
             let changes = line.followed.iter_mut().map(|partition| partition.stream.changed().boxed());
             // Without `unconstrained`, Tokio would yield before it has polled all partitions.
             let _ = timeout(CHECK_EVERY, tokio::task::unconstrained(select_all(changes))).await;
@@ -151,60 +135,13 @@ pub struct WorkTurn {
     _line: Option<OwnedMutexGuard<Line>>,
 }
 
-impl Execute for TakeFromTopic {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
-        take_from_topic(context, caller, self.0, Order::Any).await
-    }
-}
-
-impl Execute for TakeOrdered {
-    const CHECKS_SCOPE: bool = true;
-
-    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
-        match self {
-            TakeOrdered::Stream(request) => {
-                let taken = take_from_stream(context, caller, request, Order::ByOffset).await?;
-                Ok(TakenFromTopic { taken, ..TakenFromTopic::default() })
-            }
-            TakeOrdered::Topic(request) => take_from_topic(context, caller, request, Order::ByOffset).await,
-        }
-    }
-}
-
-/// Leases records from any partition of a topic's work queue. If no record is available and the
-/// request allows waiting, waits for records.
-fn take_from_topic<'a>(
-    context: &'a Arc<NodeContext>,
-    caller: &'a Caller,
-    TakeWork { cursor, terms, waits }: TakeWork,
-    order: Order,
-) -> BoxFuture<'a, Result<TakenFromTopic, Refused>> {
-    Box::pin(async move {
-        let (cursor, terms) = (TopicCursor::open(context, caller, &cursor).await?, of_caller(terms, caller));
-        let reply = cursor.take(&terms, order).await?;
-        if !waits || reply.taken.is_drained || !reply.taken.records.is_empty() {
-            return Ok(reply);
-        }
-        let Some(_turn) = cursor.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
-        let reply = cursor.take(&terms, order).await?;
-        if reply.taken.records.is_empty() {
-            // Pause so that the worker does not retry in a busy loop. Records may look available
-            // for a long time although none can be leased.
-            tokio::time::sleep(EMPTY_PAUSE).await;
-        }
-        Ok(reply)
-    })
-}
-
 impl Execute for CountPartitions {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u32, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        read_index(context).await?;
-        Ok(named(context, &self.0).await?.partitions())
+        read_index(&context.log).await?;
+        Ok(named(&context.log, &self.0).await?.partitions())
     }
 }
 
@@ -229,7 +166,7 @@ impl TopicCursor<'_> {
     async fn resolve(&self, start: StreamStart) -> Result<Vec<u64>, Failure> {
         let id = self.key.0;
         let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
-        let partitions: Vec<Arc<Stream>> = look_linearizable(self.context, list).await?;
+        let partitions: Vec<Arc<Stream>> = look_linearizable(&self.context.log, list).await?;
         resolve(self.context, &partitions, start).await
     }
 }
@@ -240,7 +177,7 @@ impl Execute for ManageTopicCursor {
     fn change(&self) -> Option<Change> {
         let ManageTopicCursor(CursorName { stream, name }, management) = self;
         (*management == TopicManagement::Drop)
-            .then(|| ("drop", Target::Other(format!("cursor {name} of topic {stream}"))))
+            .then(|| Change::new("drop", Target::Other(format!("cursor {name} of topic {stream}"))))
     }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
@@ -285,17 +222,18 @@ impl Admitted {
                 if queues.iter().all(Option::is_none) {
                     return Err(Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {name:?}")));
                 }
+
                 let first = |test: &dyn Fn(&WorkQueue) -> bool| {
                     queues.iter().take(partitions_max as usize).position(|queue| queue.is_some_and(test))
                 };
-                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|it| it.hold == hold);
+                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|delivery| delivery.hold == hold);
                 let has_retaken = |queue: &WorkQueue| {
                     let mut named = offsets.iter().filter_map(|offset| queue.unfinished.get(offset));
-                    named.any(|it| it.hold > hold && !it.error.is_empty())
+                    named.any(|delivery| delivery.hold > hold && !delivery.error.is_empty())
                 };
                 Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
             };
-            look_linearizable(context, find).await?
+            look_linearizable(&context.log, find).await?
         }))
     }
 }

@@ -1,0 +1,240 @@
+//! The replica's side of the archive: which nodes have which files, and when an archive step can be
+//! completed.
+//!
+//! Each node reports a number to the leader: the [fingerprint](FileList::fingerprint) of its file
+//! list plus the count of its missing files. A node that also has all files of the pending step
+//! reports that step's fingerprint too. The numbers are sent along with the snapshot ids.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use graven_frame::Kind;
+use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
+use graven_raft::{NodeId, quorum};
+
+use super::steps::Timing;
+use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, STREAM_FILES_LEVEL, Step};
+use crate::context::{Context, ControlEntry};
+use crate::id_map::IdMap;
+use crate::membership::change::ChangeRefused;
+use crate::membership::{Member, MemberRole, Members};
+use crate::replicate::follower_report::FollowerReports;
+use crate::snapshots::files::needed_by_snapshot;
+use crate::space::account::Pressure;
+use crate::streams::removals::Removals;
+use crate::streams::table::{Stream, StreamCommand, encode_commands};
+use crate::tables::Tables;
+
+/// The input of [`Archiver::round`](super::Archiver::round): committed state of a
+/// replica.
+#[derive(Debug)]
+pub struct ArchiveTask {
+    /// The committed archive table.
+    pub archive: Archive,
+    /// Whether a backup is reading from this node. If so, files are deleted only on a full disk.
+    pub is_backed_up: bool,
+    /// The schedule for archiving and compaction.
+    pub timing: Timing,
+    pub(super) leads: bool,
+    pub(super) is_full: bool,
+    /// The disk space that this node can spare for optional files.
+    pub(super) room: u64,
+    pub(super) has_streams: bool,
+    /// The inputs for planning an archive step; `None` if this node may not plan one.
+    pub(super) plan_input: Option<PlanInput>,
+}
+
+/// The committed state from which the leader plans an archive step.
+#[derive(Debug)]
+pub(super) struct PlanInput {
+    /// The index of the log entry whose state the other fields describe.
+    pub(super) as_of: u64,
+    pub(super) streams: Vec<Arc<Stream>>,
+    pub(super) last_id: u64,
+    pub(super) first_offset: u64,
+    /// Upper limits on the log offset up to which the log may be archived: `until` for automatic
+    /// archiving, `end` for archiving on request.
+    pub(super) until: u64,
+    pub(super) end: u64,
+    /// All records from this log offset on must be kept, because a named snapshot needs them.
+    pub(super) keeps_from: u64,
+    /// The timestamp of the entry `as_of`.
+    pub(super) timestamp_ms: u64,
+    /// Whether the feature level allows archive files in the packed format.
+    pub(super) packs: bool,
+    /// Whether any record was trimmed from its stream, was dropped, or has expired.
+    pub(super) has_dead_records: bool,
+    pub(super) expired_before: u64,
+    pub(super) pressure: Pressure,
+    /// For each compacted stream that has cursors, the offset of its slowest cursor.
+    pub(super) slowest: IdMap<u64>,
+}
+
+/// The report that the [`Archiver`](super::Archiver) sends to its replica after a round.
+#[derive(Debug, Default)]
+pub struct ArchiveReport {
+    /// Fingerprints that tell the leader which archive files this node has.
+    pub(crate) held: Vec<u64>,
+    /// The log offset up to which this node has the archive, so that it no longer needs the log
+    /// before that offset.
+    pub(crate) front: u64,
+    /// The size of the archive's files on this node's disk.
+    pub(crate) local_bytes: u64,
+    /// What `step` removes from each compacted stream, by its id.
+    pub(crate) removals: BTreeMap<u64, Removals>,
+    /// A new archive step for the leader to propose. The step's file is already durable on this
+    /// node.
+    pub step: Option<Step>,
+    /// Whether all records in the archive file written for `step` belong to streams.
+    pub(crate) has_only_streams: bool,
+}
+
+impl ArchiveTask {
+    /// Builds the archiver's task from the committed state. If `until` is set, a leader may plan a
+    /// step that archives the log up to that offset.
+    pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
+        let streams = &tables.streams;
+        let readable = ctx.log.readable();
+        let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
+        let expired_before = tables.expiry.visible().before;
+        let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
+        let packs = ctx.feature_level() >= PACKED_LEVEL;
+
+        let mut pressure = ctx.space.pressure();
+        if ctx.no_room().is_some() {
+            pressure = Pressure { room: 0, affords_step: false, ..pressure };
+        }
+
+        let end = readable.next_offset.min(front_max(tables));
+        let plan_input = until.filter(|_| has_streams || packs).map(|until| PlanInput {
+            as_of: readable.index,
+            streams: streams.all().cloned().collect(),
+            last_id: streams.committed_last_id(),
+            first_offset: tables.trims.visible().first_offset,
+            until: until.min(end),
+            end,
+            keeps_from: keeps_from(tables),
+            timestamp_ms: readable.timestamp_ms,
+            packs,
+            has_dead_records: streams.has_dead_records() || expired_before > 0,
+            expired_before,
+            pressure,
+            slowest: slowest_cursors(tables),
+        });
+
+        ArchiveTask {
+            archive: tables.archive.visible().clone(),
+            is_backed_up: false,
+            timing: Timing::default(),
+            leads: ctx.leads(),
+            is_full: ctx.is_starved(),
+            room: ctx.space.room_for_files(),
+            has_streams,
+            plan_input,
+        }
+    }
+}
+
+fn may_offer(ctx: &Context, tables: &Tables) -> bool {
+    let is_settled = tables.archive.pending().next().is_none();
+    ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
+}
+
+/// The offset up to which archiving can free space. The log is kept from the first staged entry of
+/// any unfinished transaction.
+pub(crate) fn front_max(tables: &Tables) -> u64 {
+    tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX)
+}
+
+/// The log offset from which named snapshots need every record; `u64::MAX` if none does.
+fn keeps_from(tables: &Tables) -> u64 {
+    needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
+}
+
+fn slowest_cursors(tables: &Tables) -> IdMap<u64> {
+    let compacted = tables.streams.all().filter(|stream| stream.is_compacted()).map(|stream| stream.info.id);
+    let slowest = |id| tables.stream_cursors.latest().of_stream(id, "").map(|(_, cursor)| cursor.offset()).min();
+    compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
+}
+
+/// The log entry that must precede the announcement of the step in `report`, if that step compacts.
+pub(crate) fn removals(ctx: &Context, tables: &Tables, report: &ArchiveReport) -> Option<ControlEntry> {
+    let is_news = |(id, removals): &(&u64, &Removals)| {
+        let known = tables.streams.latest(**id).and_then(|row| row.removals()).unwrap_or_default();
+        removals.in_stream.end > known.in_stream.end || removals.tombstones_as_of > known.tombstones_as_of
+    };
+    let news = report.removals.iter().filter(is_news).map(|(id, removals)| StreamCommand::Removed(*id, *removals));
+    let commands = Vec::from_iter(news);
+
+    let is_needed = !commands.is_empty() && ctx.feature_level() >= COMPACTED_LEVEL;
+    is_needed.then(|| ControlEntry::new(Kind::Trim, encode_commands(&commands)))
+}
+
+/// The log entry that announces the archive step in `report`; `None` if this node may no longer
+/// propose it.
+pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
+    let list = tables.archive.latest().list();
+    let end_max = front_max(tables).max(list.front);
+    let omits_max = keeps_from(tables).max(list.whole_from());
+    let is_allowed = |step: &Step| step.replaces.end <= end_max && step.omits_before() <= omits_max;
+    let step = report.step.filter(|step| may_offer(ctx, tables) && is_allowed(step))?;
+
+    let body = if report.has_only_streams && ctx.feature_level() >= STREAM_FILES_LEVEL {
+        ArchiveCommand::encode_stream_offer(step)
+    } else {
+        ArchiveCommand::Offer(step).encode()
+    };
+    Some(ControlEntry::new(Kind::Trim, body))
+}
+
+/// The log entry that completes the pending archive step; `None` until a majority of the voters has
+/// all archive files, including the step's new files.
+pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
+    let archive = tables.archive.latest();
+    let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;
+    let complete = ArchiveCommand::Complete(archive.list().serial);
+    quorum::agreed(ctx.core.membership(), |node| reports.archive_of(ctx, node).contains(&fingerprint))
+        .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
+}
+
+/// The archive's files, and the leader's knowledge of which nodes have them.
+#[derive(Clone, Copy)]
+pub(crate) struct Holders<'a> {
+    reports: &'a FollowerReports,
+    list: &'a FileList,
+}
+
+impl<'a> Holders<'a> {
+    pub(crate) fn new(reports: &'a FollowerReports, tables: &'a Tables) -> Holders<'a> {
+        Holders { reports, list: tables.archive.latest().list() }
+    }
+
+    /// Checks that a majority still has all archive files after a change of voters, and that each
+    /// new voter has them.
+    pub(crate) fn check_voters(self, ctx: &Context, next: &Members) -> Result<(), ChangeRefused> {
+        let Holders { reports, list } = self;
+        let voters = next.membership().voters;
+        if list.files.is_empty() || voters == ctx.core.membership().voters {
+            return Ok(());
+        }
+
+        let fingerprint = list.fingerprint();
+        let all = list.files.len() as u64;
+        let missing_files = |member: &Member| {
+            let reported = reports.archive_of(ctx, NodeId(member.id)).iter();
+            reported.map(|number| number.wrapping_sub(fingerprint)).fold(all, u64::min)
+        };
+        let lacking: Vec<&Member> =
+            next.present().filter(|member| voters.contains(&NodeId(member.id)) && missing_files(member) > 0).collect();
+
+        let joining = lacking.iter().find(|member| member.role == MemberRole::Joining);
+        let of_majority =
+            lacking.iter().min_by_key(|member| missing_files(member)).filter(|_| 2 * lacking.len() >= voters.len());
+        match joining.or(of_majority) {
+            Some(member) => {
+                Err(ChangeRefused::LacksArchive { name: member.name.clone(), files: missing_files(member) })
+            }
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Decides which records are live: those that the plain log, a stream or a fork can still return.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use graven_frame::{Frame, Group};
+use graven_protocol::streams::StreamHead;
+
+use super::packed::{PLAIN, Row};
+use crate::streams::entry::commands_of;
+use crate::streams::table::{Stream, StreamCommand, stream_of};
+use crate::tables::table::Table as _;
+use crate::trims::expiry::Expiry;
+use crate::trims::table::Trims;
+
+/// The set of live records as of one committed entry.
+#[derive(Debug)]
+pub(super) struct LiveRecords {
+    first_offset: u64,
+    last_id: u64,
+    /// The live offsets of each stream, by its id.
+    ranges: HashMap<u64, Vec<Range<u64>>>,
+    /// For each fork: the log offset of the source stream's append that the fork links to, and the
+    /// stream offset at which the fork's inherited records end.
+    links: BTreeMap<u64, u64>,
+    /// All records from this log offset on count as live, because a named snapshot needs them.
+    keeps_from: u64,
+    /// The records outside of streams are dead before this log offset.
+    expired_before: u64,
+    /// The ids of the streams in which scheduled records wait.
+    hidden: HashSet<u64>,
+}
+
+impl LiveRecords {
+    /// Computes the live records. `last_id` is the highest stream id assigned so far, and
+    /// `first_offset` is the log's first offset.
+    pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: u64) -> LiveRecords {
+        let mut ranges: HashMap<u64, Vec<Range<u64>>> = HashMap::new();
+        for stream in streams.iter().filter(|stream| !stream.info.is_dropped) {
+            // Start at the stream's `Mark`, which may lag behind its first offset: after a client's
+            // trim, the leader still reads the trimmed records to count their bytes.
+            let first = stream.mark().offset;
+            ranges.entry(stream.info.id).or_default().push(first..u64::MAX);
+            for source in stream.sources() {
+                let (offset, bytes) = source.end;
+                ranges.entry(source.id).or_default().push(first..offset + u64::from(bytes > 0));
+            }
+        }
+
+        let mut links = BTreeMap::new();
+        for source in streams.iter().filter_map(|stream| stream.info.source).filter(|source| source.place > 0) {
+            let end: &mut u64 = links.entry(source.place - 1).or_default();
+            *end = source.next_offset().max(*end);
+        }
+
+        let hidden = streams.iter().filter(|stream| stream.is_hidden()).map(|stream| stream.info.id).collect();
+        LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
+    }
+
+    /// Makes the records outside of streams dead before the log offset `expired_before`.
+    pub(super) fn expiring(self, expired_before: u64) -> LiveRecords {
+        LiveRecords { expired_before, ..self }
+    }
+
+    /// Whether an entry has nothing that readers of streams or of plain records ever see: only
+    /// commands, staged batches or scheduled records.
+    pub(super) fn is_housekeeping(&self, frame: &Frame) -> bool {
+        let is_hidden = |group: Group| self.place_in_stream(&group).is_some_and(|(id, _)| self.hidden.contains(&id));
+        frame.header().count == 0 || frame.groups().map_while(Result::ok).all(is_hidden)
+    }
+
+    /// Makes all records from the log offset `keeps_from` on live.
+    pub(super) fn keeping(self, keeps_from: u64) -> LiveRecords {
+        LiveRecords { keeps_from, ..self }
+    }
+
+    /// The appends in `frame` that must be archived, each with its log offset.
+    pub(super) fn appends(&self, frame: &Frame) -> Vec<(u64, Group)> {
+        let mut appends = Vec::new();
+        let mut log_offset = frame.header().base_offset;
+        for group in frame.groups().map_while(Result::ok) {
+            let count = u64::from(group.header().count);
+            appends.push((log_offset, group));
+            log_offset += count;
+        }
+
+        let links = self.links.range(frame.header().base_offset..frame.next_offset());
+        let linked: Vec<_> = links.filter_map(|(link, end)| self.linked(&appends, *link, *end)).collect();
+        appends.retain(|(offset, group)| self.has(*offset, group) || linked.iter().any(|range| range.contains(offset)));
+        appends
+    }
+
+    /// The range of log offsets from the append that a fork links to, up to the last live append
+    /// that the fork inherits.
+    ///
+    /// A fork created by an older release links to the source's first append in the entry, not to
+    /// the append at the fork point. Readers find the later appends only within the same frame, so
+    /// this whole range is kept, including dead appends.
+    fn linked(&self, appends: &[(u64, Group)], link: u64, end: u64) -> Option<RangeInclusive<u64>> {
+        let (_, linked) = appends.iter().find(|(offset, _)| *offset == link)?;
+        let source = linked.header().fence;
+        let is_inherited =
+            |group: &Group| group.header().fence == source && number_of(group).is_some_and(|number| number < end);
+        let (last, _) = appends.iter().rfind(|(offset, group)| is_inherited(group) && self.has(*offset, group))?;
+        Some(link..=*last)
+    }
+
+    fn has(&self, log_offset: u64, group: &Group) -> bool {
+        let count = u64::from(group.header().count);
+        if log_offset + count <= self.first_offset {
+            return false;
+        }
+        let Some((id, number)) = self.place_in_stream(group) else { return log_offset + count > self.expired_before };
+        self.has_any(id, number..number.saturating_add(count), log_offset + count)
+    }
+
+    /// Whether `stream` has a live record in `offsets`. `log_end` is the log offset after that
+    /// range.
+    pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
+        let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
+        let is_kept = || self.ranges.get(&stream).is_some_and(|ranges| ranges.iter().any(overlaps));
+        let is_plain = stream == PLAIN && log_end > self.expired_before;
+        log_end > self.first_offset && (is_plain || log_end > self.keeps_from || is_kept())
+    }
+
+    /// Estimates how many bytes of an index row's appends are dead, so that a rewrite would remove
+    /// them.
+    pub(super) fn dead_bytes(&self, row: &Row) -> u64 {
+        if !self.has_any(row.stream, row.offsets.clone(), row.log_end) {
+            return row.stored_bytes;
+        }
+
+        let share = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
+        let Range { start, end } = row.offsets.clone();
+        let begins = row.first - 1;
+        let ranges = self.ranges.get(&row.stream).filter(|_| row.log_end <= self.keeps_from).into_iter().flatten();
+        let live = ranges.map(|live| live.end.min(end).saturating_sub(live.start.max(start))).max();
+        let of_stream = live.map_or(0.0, |live| 1.0 - share(live, end - start));
+        let of_log = share(self.first_offset.saturating_sub(begins), row.log_end.saturating_sub(begins));
+        (row.stored_bytes as f64 * of_stream.max(of_log)) as u64
+    }
+
+    /// The id of an append's stream, and the stream offset of its first record. `None` for an
+    /// append outside of streams.
+    pub(super) fn place_in_stream(&self, group: &Group) -> Option<(u64, u64)> {
+        // An old append may have a fencing token that looks like the id of a stream.
+        let id = stream_of(group.header().fence).filter(|id| *id <= self.last_id)?;
+        Some((id, number_of(group)?))
+    }
+
+    /// The fraction of an entry's bytes that belong to dead records, from 0 to 1.
+    pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
+        let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
+
+        // Only appends are measured, so a transaction's commands count as dead in the same
+        // proportion as its records.
+        let all: usize = frame.groups().map_while(Result::ok).map(|group| group.body().len()).sum();
+        1.0 - live as f64 / all.max(1) as f64
+    }
+}
+
+/// The stream offset of an append's first record.
+fn number_of(group: &Group) -> Option<u64> {
+    Some(StreamHead::decode(&group.records().next()?.meta())?.0.number)
+}
+
+/// Whether an entry can make records dead: it trims the log, or it trims, drops or compacts a
+/// stream.
+#[must_use]
+pub fn removes_records(frame: &Frame) -> bool {
+    let removes = |command: &StreamCommand| {
+        matches!(command, StreamCommand::Drop(_) | StreamCommand::Trim { .. } | StreamCommand::Advance { .. })
+            || matches!(command, StreamCommand::Compact(_, true))
+    };
+    if frame.header().has_commands() {
+        return frame.commands().is_ok_and(|commands| commands.iter().any(removes_records));
+    }
+    Trims::concerns(frame)
+        || Expiry::concerns(frame)
+        || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
+
+    use super::*;
+    use crate::streams::front::Mark;
+
+    /// Builds an entry at log offset 0, with one record for each (stream id, stream offset) pair.
+    fn entry(appends: &[(u64, u64)]) -> Frame {
+        let mut body = Vec::new();
+        for (id, number) in appends {
+            let mut builder = GroupBuilder::new();
+            builder.push(&StreamHead { number: *number, ..StreamHead::default() }.encode(), b"a").expect("small");
+            let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | id), ..Default::default() });
+            body.extend(group.body().concat());
+        }
+        let (count, crc) = (appends.len() as u32, crc32fast::hash(&body));
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset: 0, count, timestamp_ms: 1 };
+        Frame::seal(spec, Chain::START, Body::from_chunks(vec![body.into()]), crc)
+    }
+
+    #[test]
+    fn an_old_fork_keeps_the_appends_between_its_link_and_its_records() {
+        // Streams 1 and 2 are dropped. Stream 3 is a fork of 1 after its third record.
+        let entry = entry(&[(2, 0), (1, 0), (2, 1), (1, 1), (2, 2), (1, 2), (2, 3), (1, 3)]);
+        let kept = |place: u64, first_offset: u64| -> Vec<u64> {
+            let stream = |id| Stream::new(id, "a", &StreamAttributes::default(), false, 0);
+            let mut fork = stream(3);
+            fork.fork(StreamSource { id: 1, offset: 3, bytes: 0, place }, &stream(1));
+            fork.advance(Mark { offset: first_offset, ..Mark::default() });
+            LiveRecords::new(&[Arc::new(fork)], 3, 0).appends(&entry).iter().map(|(offset, _)| *offset).collect()
+        };
+        assert_eq!(kept(6, 0), [1, 3, 5], "a link to the last append needs nothing dead");
+        assert_eq!(kept(2, 0), [1, 2, 3, 4, 5]);
+        assert_eq!(kept(2, 2), [1, 2, 3, 4, 5], "the linked append is trimmed");
+        assert_eq!(kept(2, 3), [0; 0], "all inherited records are trimmed");
+    }
+}

@@ -1,0 +1,647 @@
+//! The list of [archive](crate::archive) files, and the pending change of that list (a [`Step`]).
+//!
+//! Commands are stored in `Trim` entries, which a full disk accepts. The body: version 8 (`u32`,
+//! little-endian), then one [`ArchiveCommand`] in its encoding.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use graven_frame::{Frame, Kind};
+use serde::{Deserialize, Serialize};
+
+use super::encoding::{ONLY_STREAMS, Section, decode_command, decode_section, encode_command, encode_section};
+use crate::bucket::Findings;
+use crate::bucket::table::{BucketCommand, Claims};
+use crate::codec::Fields;
+use crate::staged::entry::changes_transactional_ids;
+use crate::streams::table::changes_streams;
+use crate::tables::table::Table;
+use crate::trims::expiry::is_expiry;
+use crate::trims::table::{ARCHIVE_VERSION, Trims};
+
+/// The lowest feature level at which the log may be archived.
+pub const ARCHIVE_LEVEL: u32 = 8;
+/// The lowest feature level at which the archive table records which files contain only stream
+/// records.
+pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
+/// Maximum number of files of format 1: between one and two TiB with segments of the default size.
+pub const FILES_MAX: usize = 32_768;
+/// This many packed files count as one format 1 file towards [`FILES_MAX`]. A packed file takes
+/// less room in the file list, because its chunk checksums are stored in the file instead.
+const PACKED_PER_FILE: usize = 5;
+/// Maximum size of a new archive file, which is held in memory while it is built or fetched. A file
+/// of this size has chunks of 1 MiB.
+pub const FILE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum size of a packed file. The limit has headroom, because a rewrite cannot split a file and
+/// may compress worse than before.
+pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
+/// Maximum size of a checksummed chunk of an archive file, and of a packed file's footer (its
+/// root).
+pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
+/// Upper bound of the archive table's size in a checkpoint.
+pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 2 + 5 * CHUNKS as usize);
+/// A file of up to [`FILE_BYTES_MAX`] has at most this many chunks, each with a checksum.
+const CHUNKS: u64 = 64;
+const CHUNK_BYTES_MIN: u64 = 512;
+
+/// The name of an archive file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileId {
+    /// Serial number of the archive step that wrote the file.
+    pub serial: u64,
+    /// CRC-32 of the whole file. It tells apart the files that two leaders wrote with the same
+    /// serial number.
+    pub crc: u32,
+}
+
+/// The metadata of an archive file, as stored in the file list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct ArchiveFile {
+    pub id: FileId,
+    /// Log offset of the first record.
+    pub first_offset: u64,
+    /// The log offset after the last record.
+    pub next_offset: u64,
+    /// Timestamp of the last record.
+    pub last_ms: u64,
+    pub bytes: u64,
+    /// CRC-32 of each chunk. Empty for a packed file, which stores the checksums in its own footer.
+    pub checksums: Vec<u32>,
+    /// The additional fields of a packed file; `None` for format 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packed: Option<Packed>,
+}
+
+/// The fields of an [`ArchiveFile`] that only a packed file has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Packed {
+    pub lane: FileClass,
+    /// Whether any record in the file belongs to no stream.
+    pub has_plain: bool,
+    /// Size of the appends without compression.
+    pub raw_bytes: u64,
+    /// Size of the file's index, including the footer (root). The index is the last part of the
+    /// file.
+    pub index_bytes: u64,
+    pub root_bytes: u64,
+    pub root_crc: u32,
+    /// 0 if the file is not in the bucket, else one more than the position of its folder's cluster
+    /// in [`FileList::homes`].
+    pub prefix: u16,
+}
+
+/// The class of an archive file. The files of each class form a sequence, and both sequences cover
+/// the same log offsets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FileClass {
+    /// Records outside of streams, and records of streams that never enabled compaction.
+    Main,
+    /// Records of compacted streams. They are kept apart, so that compaction rewrites only these
+    /// files.
+    Compacted,
+}
+
+impl ArchiveFile {
+    /// Splits a file of size `bytes` into the chunks in which it is verified and fetched.
+    pub fn chunks(bytes: u64) -> impl Iterator<Item = Range<u64>> {
+        let size = bytes.div_ceil(CHUNKS).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+        (0..bytes).step_by(size as usize).map(move |from| from..bytes.min(from + size))
+    }
+
+    /// The byte range and the CRC-32 of the footer at the end of this archive file. `None` for the
+    /// older file format 1, which has no such footer.
+    #[must_use]
+    pub fn root(&self) -> Option<(Range<u64>, u32)> {
+        self.packed.map(|packed| (self.bytes.saturating_sub(packed.root_bytes)..self.bytes, packed.root_crc))
+    }
+
+    /// The byte range of each chunk, followed by the range of the file's footer (root), if it has
+    /// one.
+    pub fn parts(&self) -> impl Iterator<Item = Range<u64>> + use<> {
+        let root = self.root().map(|(range, _)| range);
+        ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
+    }
+
+    /// The file's class. Format 1 files are always in the main class.
+    #[must_use]
+    pub fn lane(&self) -> FileClass {
+        self.packed.map_or(FileClass::Main, |packed| packed.lane)
+    }
+
+    /// Size of the file's appends without compression.
+    #[must_use]
+    pub fn raw_bytes(&self) -> u64 {
+        self.packed.map_or(self.bytes, |packed| packed.raw_bytes)
+    }
+
+    /// Whether the fields are within their bounds, and consistent.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let has_valid_sizes = match self.packed {
+            None => self.bytes <= FILE_BYTES_MAX && ArchiveFile::chunks(self.bytes).count() == self.checksums.len(),
+            Some(Packed { raw_bytes, index_bytes, root_bytes, .. }) => {
+                [root_bytes, index_bytes, self.bytes, PACKED_BYTES_MAX].is_sorted()
+                    && root_bytes <= CHUNK_BYTES_MAX
+                    && raw_bytes <= u32::MAX.into()
+                    && self.checksums.is_empty()
+            }
+        };
+        self.first_offset < self.next_offset && has_valid_sizes
+    }
+}
+
+/// The list of archive files. Together they hold all live records before `front`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileList {
+    /// Serial number of the last archive step announced in the log; 0 if the log was never
+    /// archived.
+    pub serial: u64,
+    /// The offset up to which the log is archived.
+    pub front: u64,
+    /// The index of the log entry whose state decided which records are live. Records that were
+    /// trimmed or dropped up to that entry may be missing from the files.
+    pub as_of: u64,
+    /// The number of offsets just before `front` for which the archive has every record, including
+    /// trimmed and dropped ones.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub whole_offsets: u64,
+    /// The files, sorted by class and then by offset.
+    pub files: Vec<ArchiveFile>,
+    /// The ids of the clusters whose folders in the [bucket](crate::bucket) hold listed files.
+    /// Empty in a backup to a directory.
+    #[serde(skip)]
+    pub homes: Vec<u128>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+impl FileList {
+    /// Whether the files are valid, sorted, and end at or before `front`.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let is_before =
+            |one: &ArchiveFile, next: &ArchiveFile| (one.lane(), one.next_offset) <= (next.lane(), next.first_offset);
+        self.weight() <= FILES_MAX * PACKED_PER_FILE
+            && self.whole_offsets <= self.front
+            && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
+            && self
+                .files
+                .iter()
+                .filter_map(|file| file.packed)
+                .all(|packed| usize::from(packed.prefix) <= self.homes.len())
+            && self.files.is_sorted_by(is_before)
+    }
+
+    fn weight(&self) -> usize {
+        self.files.iter().map(|file| if file.packed.is_some() { 1 } else { PACKED_PER_FILE }).sum()
+    }
+
+    /// The number of files as a percentage of the maximum number, rounded down.
+    #[must_use]
+    pub fn used_percent(&self) -> u64 {
+        ((self.weight() + PACKED_PER_FILE - 1) * 100 / (FILES_MAX * PACKED_PER_FILE)) as u64
+    }
+
+    /// Whether this file list requires the feature level
+    /// [`PACKED_LEVEL`](graven_protocol::archive::PACKED_LEVEL).
+    #[must_use]
+    pub fn is_packed(&self) -> bool {
+        self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())
+    }
+
+    /// The files of one class, ascending by offset.
+    #[must_use]
+    pub fn lane(&self, class: FileClass) -> &[ArchiveFile] {
+        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == FileClass::Main));
+        if class == FileClass::Main { main } else { compacted }
+    }
+
+    /// The files of both file classes, by descending end offset.
+    pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
+        let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.lane(class));
+        std::iter::from_fn(move || {
+            classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
+        })
+    }
+
+    /// The log offset from which the archive has every record, including trimmed and dropped ones.
+    /// A named snapshot may be taken at or after this offset.
+    #[must_use]
+    pub fn whole_from(&self) -> u64 {
+        self.front.saturating_sub(self.whole_offsets)
+    }
+
+    /// Total size of the files' appends without compression.
+    #[must_use]
+    pub fn raw_bytes(&self) -> u64 {
+        self.files.iter().map(ArchiveFile::raw_bytes).sum()
+    }
+
+    /// Total size of the files.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// The file list that results from applying `step`.
+    #[must_use]
+    pub fn after(&self, step: &Step) -> FileList {
+        let compacted = step.packed.clone().unwrap_or_default();
+        let mut files = Vec::with_capacity(self.files.len() + 2);
+        for (class, replaces, new) in [
+            (FileClass::Main, &step.replaces, &step.file),
+            (FileClass::Compacted, &compacted.replaces, &compacted.file),
+        ] {
+            let before = self.lane(class).iter().filter(|file| file.first_offset < replaces.start);
+            let after = self.lane(class).iter().filter(|file| file.first_offset >= replaces.end);
+            files.extend(before.chain(new).chain(after).cloned());
+        }
+
+        let front = self.front.max(step.replaces.end);
+        let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
+        let as_of = self.as_of.max(step.as_of);
+        FileList { serial: step.serial, front, as_of, whole_offsets, files, homes: self.homes.clone() }
+    }
+
+    /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
+    pub(super) fn is_split_by(&self, step: &Step) -> bool {
+        let splits = |class, range: &Range<u64>| {
+            self.lane(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
+        };
+        splits(FileClass::Main, &step.replaces)
+            || step.packed.as_ref().is_some_and(|packed| splits(FileClass::Compacted, &packed.replaces))
+    }
+
+    /// A hash of the file names. A node reports this hash to tell the leader that it has all these
+    /// files.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let mix = |sum: u64, number: u64| (sum ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
+        self.files.iter().fold(1 << 63, |sum, file| mix(mix(sum, file.id.serial), file.id.crc.into()))
+    }
+}
+
+/// A change of the archive: the live records in a range of offsets move into one new file in each
+/// class.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Step {
+    /// The step's serial number. The step is ignored unless this is one more than
+    /// [`FileList::serial`].
+    pub serial: u64,
+    /// The step replaces the main class's files in this range of log offsets. Afterwards the log is
+    /// archived at least up to the end of the range.
+    pub replaces: Range<u64>,
+    /// The index of the log entry whose state decided which records the step keeps.
+    pub as_of: u64,
+    /// The new file of the main class; `None` if no record in the range is live.
+    pub file: Option<ArchiveFile>,
+    /// The additional fields for packed files; `None` if older nodes must understand the step.
+    pub packed: Option<PackedStep>,
+}
+
+/// The fields that a [`Step`] has only if it writes packed files.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PackedStep {
+    /// The step replaces the compacted class's files in this range of log offsets.
+    pub replaces: Range<u64>,
+    /// The new file of the compacted class.
+    pub file: Option<ArchiveFile>,
+    /// The log offset after the last record that the step leaves out of its files; 0 if no record
+    /// is left out.
+    pub omits_before: u64,
+}
+
+impl Step {
+    /// The step's new files, main class first.
+    pub fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
+        self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
+    }
+
+    /// A log offset from which this step's files have every record, live or dead.
+    pub(super) fn omits_before(&self) -> u64 {
+        self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
+    }
+}
+
+/// A change of the archive table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ArchiveCommand {
+    /// Announces a step, replacing any pending step. A step without a file takes effect at once.
+    Offer(Step),
+    /// Completes the pending archive step with this serial number, after a majority of the voters
+    /// has all files.
+    Complete(u64),
+    /// Replaces the whole file list. Written when a backup is restored.
+    Set(FileList),
+    /// Records an upload to the bucket.
+    Bucket(BucketCommand),
+}
+
+impl ArchiveCommand {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        [&ARCHIVE_VERSION.to_le_bytes()[..], &encode_command(self)].concat()
+    }
+
+    /// Encodes an `Offer` command, marked to say that the file contains only stream records.
+    pub(crate) fn encode_stream_offer(step: Step) -> Vec<u8> {
+        [ArchiveCommand::Offer(step).encode(), vec![ONLY_STREAMS]].concat()
+    }
+
+    /// Decodes the archive command in a log entry; `None` if the entry has no such command, or the
+    /// command is malformed.
+    #[must_use]
+    pub fn of(frame: &Frame) -> Option<ArchiveCommand> {
+        match Change::of_archive(frame)? {
+            Change::Command(command) => Some(command),
+            Change::StreamOffer(step) => Some(ArchiveCommand::Offer(step)),
+            Change::Trim { .. } => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Change {
+    /// An [`ArchiveCommand::Offer`] whose file has only records of streams.
+    StreamOffer(Step),
+    Command(ArchiveCommand),
+    /// A trim of the log, made by the entry `index`.
+    Trim {
+        before: u64,
+        index: u64,
+    },
+}
+
+impl Change {
+    fn of_archive(frame: &Frame) -> Option<Change> {
+        let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
+        let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
+        let change = match decode_command(bytes)? {
+            (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
+            (command, _) => Change::Command(command),
+        };
+
+        let is_valid = match &change {
+            Change::Command(ArchiveCommand::Offer(step)) | Change::StreamOffer(step) => {
+                step.files().all(ArchiveFile::is_valid)
+            }
+            Change::Command(ArchiveCommand::Set(list)) => list.is_valid(),
+            _ => true,
+        };
+        is_valid.then_some(change)
+    }
+}
+
+/// The replicated archive table: the file list and the pending step. Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub struct Archive {
+    list: Arc<FileList>,
+    offered: Option<PendingStep>,
+    /// The files, in the file list or in the pending step, whose records are known to all belong to
+    /// streams.
+    stream_files: Arc<BTreeSet<FileId>>,
+    pub(crate) claims: Claims,
+    pub(crate) findings: Arc<Findings>,
+}
+
+/// An announced step. It is pending until a majority of the voters has its files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct PendingStep {
+    step: Arc<Step>,
+    /// The fingerprint that the file list will have after the step.
+    fingerprint: u64,
+}
+
+impl Archive {
+    /// The current file list, before any pending archive step is applied.
+    #[must_use]
+    pub fn list(&self) -> &Arc<FileList> {
+        &self.list
+    }
+
+    /// The archive step that was announced in the log but is not completed yet, if any.
+    #[must_use]
+    pub fn offered(&self) -> Option<&Step> {
+        self.offered.as_ref().map(|pending| &*pending.step)
+    }
+
+    /// The files that are listed or offered.
+    pub(crate) fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
+        self.list.files.iter().chain(self.offered().into_iter().flat_map(Step::files))
+    }
+
+    /// Whether `file` is known to have only records of streams. If so, the stream table shows
+    /// whether the file is still needed, even if the file is unreadable.
+    pub(crate) fn has_only_streams(&self, file: &ArchiveFile) -> bool {
+        file.packed.map_or_else(|| self.stream_files.contains(&file.id), |packed| !packed.has_plain)
+    }
+
+    /// The fingerprint that the file list will have once the pending archive step is completed.
+    pub(crate) fn offered_fingerprint(&self) -> Option<u64> {
+        self.offered.as_ref().map(|pending| pending.fingerprint)
+    }
+
+    /// The value that [`FileList::whole_from`] will have once the pending archive step is
+    /// completed.
+    pub(crate) fn next_whole_from(&self) -> u64 {
+        self.offered().map_or(0, Step::omits_before).max(self.list.whole_from())
+    }
+
+    /// Stores `step` as the pending archive step, unless it would result in an invalid file list.
+    fn offer(&mut self, step: Option<Arc<Step>>) {
+        self.offered = step.and_then(|step| {
+            let after = self.list.after(&step);
+            after.is_valid().then(|| PendingStep { step, fingerprint: after.fingerprint() })
+        });
+    }
+
+    /// Makes `step` the pending step, unless it was planned against an outdated file list.
+    fn announce(&mut self, step: &Step) {
+        if step.serial.checked_sub(1) == Some(self.list.serial) {
+            Arc::make_mut(&mut self.list).serial = step.serial;
+            self.offer(Some(Arc::new(step.clone())));
+            if step.files().next().is_none() {
+                self.complete();
+            }
+        }
+    }
+
+    /// Removes from `stream_files` each file that is neither in the file list nor in the pending
+    /// step.
+    fn prune(&mut self) {
+        if !self.stream_files.is_empty() {
+            let files = self.list.files.iter().chain(self.offered().and_then(|step| step.file.as_ref()));
+            self.stream_files =
+                Arc::new(files.map(|file| file.id).filter(|id| self.stream_files.contains(id)).collect());
+        }
+    }
+
+    fn complete(&mut self) {
+        if let Some(PendingStep { step, .. }) = self.offered.take() {
+            self.list = Arc::new(self.list.after(&step));
+        }
+    }
+
+    fn trim(&mut self, before: u64, index: u64) {
+        let is_trimmed = |class| self.list.lane(class).first().is_some_and(|file| file.next_offset <= before);
+        if is_trimmed(FileClass::Main) || is_trimmed(FileClass::Compacted) {
+            let list = Arc::make_mut(&mut self.list);
+            list.files.retain(|file| file.next_offset > before);
+            list.as_of = index;
+            let offered = self.offered.take();
+            self.offer(offered.map(|pending| pending.step));
+            self.prune();
+        }
+    }
+}
+
+impl Table for Archive {
+    type Command = Change;
+    const KIND: Kind = Kind::Trim;
+    const SECTION: Option<u32> = Some(11);
+
+    fn concerns(frame: &Frame) -> bool {
+        let is_other = |body: &[u8]| is_expiry(body) || changes_streams(body) || changes_transactional_ids(body);
+        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<Change> {
+        match Trims::command(frame) {
+            Some(before) => Some(Change::Trim { before, index: frame.header().index }),
+            None => Change::of_archive(frame),
+        }
+    }
+
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Command(ArchiveCommand::Offer(step)) => self.announce(step),
+            Change::StreamOffer(step) => {
+                self.announce(step);
+                Arc::make_mut(&mut self.stream_files).extend(step.file.as_ref().map(|file| file.id));
+            }
+            Change::Command(ArchiveCommand::Complete(serial)) if *serial == self.list.serial => self.complete(),
+            Change::Command(ArchiveCommand::Set(list)) => {
+                let serial = list.serial.max(self.list.serial);
+                self.list = Arc::new(FileList { serial, ..list.clone() });
+                self.offered = None;
+            }
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(home, files))) => {
+                Arc::make_mut(&mut self.list).set_home(*home, |file| files.contains(&file.id));
+            }
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Claim(base))) => self.claims.add(*base),
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Findings(findings))) => {
+                self.findings = Arc::new(findings.clone());
+            }
+            Change::Command(_) => {}
+            Change::Trim { before, index } => return self.trim(*before, *index),
+        }
+        self.prune();
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        (self.list.serial > 0 || !self.claims.is_empty() || !self.findings.is_empty())
+            .then(|| encode_section(&self.list, self.offered(), &self.stream_files, &self.claims, &self.findings))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Archive> {
+        let bytes = from.bytes(from.rest().len())?;
+        let Section { list, offered, stream_files, claims, findings } = decode_section(bytes)?;
+        let mut archive = Archive {
+            list: Arc::new(list),
+            offered: None,
+            stream_files: Arc::new(stream_files),
+            claims,
+            findings: Arc::new(findings),
+        };
+        archive.offer(offered.map(Arc::new));
+        archive.prune();
+        (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)
+    }
+}
+
+/// The former name of [`FileClass`].
+#[deprecated = "renamed to `FileClass`"]
+pub type Lane = FileClass;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(serial: u64, replaces: Range<u64>, records: Option<Range<u64>>) -> Change {
+        let file = records.map(|records| ArchiveFile {
+            id: FileId { serial, crc: 7 },
+            first_offset: records.start,
+            next_offset: records.end,
+            last_ms: 5,
+            bytes: 600,
+            checksums: vec![1, 2],
+            packed: None,
+        });
+        Change::Command(ArchiveCommand::Offer(Step { serial, replaces, as_of: serial, file, packed: None }))
+    }
+
+    fn complete(serial: u64) -> Change {
+        Change::Command(ArchiveCommand::Complete(serial))
+    }
+
+    fn after(changes: &[Change]) -> Archive {
+        let mut archive = Archive::default();
+        changes.iter().for_each(|change| archive.apply(change));
+        archive
+    }
+
+    fn shape(archive: &Archive) -> (u64, Vec<u64>) {
+        (archive.list.front, archive.list.files.iter().map(|file| file.id.serial).collect())
+    }
+
+    #[test]
+    fn a_step_with_a_file_counts_only_when_it_is_completed() {
+        assert_eq!(shape(&after(&[step(1, 0..10, Some(2..4))])), (0, vec![]));
+        assert_eq!(shape(&after(&[step(1, 0..10, Some(2..4)), complete(1)])), (10, vec![1]));
+        assert_eq!(shape(&after(&[step(1, 0..10, None)])), (10, vec![]));
+        let cancelled = after(&[step(1, 0..10, Some(2..4)), step(2, 0..0, None), complete(1), complete(2)]);
+        assert_eq!(shape(&cancelled), (0, vec![]));
+        assert_eq!(shape(&after(&[step(2, 0..10, None)])), (0, vec![]), "planned from another list");
+    }
+
+    #[test]
+    fn a_rewrite_replaces_the_files_in_its_range_and_a_trim_removes_whole_ones() {
+        let mut changes = vec![step(1, 0..10, Some(2..4)), complete(1), step(2, 10..20, Some(10..20)), complete(2)];
+        changes.extend([step(3, 2..4, Some(3..4)), complete(3), Change::Trim { before: 3, index: 70 }]);
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![3, 2]), 3));
+        changes.push(Change::Trim { before: 19, index: 80 });
+        assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![2]), 80));
+        changes.extend([step(4, 12..14, Some(12..14)), complete(4)]);
+        assert_eq!(shape(&after(&changes)), (20, vec![2]), "the files would overlap");
+    }
+
+    #[test]
+    fn a_file_is_noted_as_one_of_streams_while_it_is_listed() {
+        let Change::Command(ArchiveCommand::Offer(first)) = step(1, 0..10, Some(2..4)) else { unreachable!() };
+        let mut changes = vec![Change::StreamOffer(first), complete(1), step(2, 10..20, Some(10..20)), complete(2)];
+        let bytes = after(&changes).encode().expect("not empty");
+        assert!(bytes.ends_with(&[0, 1, 1, 7]), "no offered step, and one file: {bytes:?}");
+        let again = Archive::decode(&mut Fields::new(&bytes)).expect("valid");
+        assert_eq!([1, 2].map(|serial| again.stream_files.contains(&FileId { serial, crc: 7 })), [true, false]);
+        changes.push(step(3, 2..4, None));
+        assert!(after(&changes).stream_files.is_empty());
+    }
+
+    #[test]
+    fn the_table_has_the_documented_bytes_and_comes_back_from_them() {
+        assert_eq!(after(&[Change::Trim { before: 3, index: 7 }]).encode(), None);
+        let archive = after(&[step(1, 0..10, Some(2..4)), complete(1), step(2, 10..20, Some(10..20))]);
+        let bytes = archive.encode().expect("not empty");
+        let list = [2, 10, 1, 1, 1, 7, 2, 4, 5, 251, 88, 2, 2, 1, 2];
+        let offered = [1, 2, 10, 20, 2, 1, 2, 7, 10, 20, 5, 251, 88, 2, 2, 1, 2];
+        assert_eq!(bytes, [&list[..], &offered].concat());
+        let again = Archive::decode(&mut Fields::new(&bytes)).expect("valid");
+        assert_eq!((again.list, again.offered), (archive.list, archive.offered));
+        assert!((0..bytes.len()).all(|end| Archive::decode(&mut Fields::new(&bytes[..end])).is_none()));
+    }
+}

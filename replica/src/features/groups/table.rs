@@ -1,0 +1,198 @@
+//! Kafka's consumer groups: the members after the last rebalance, and the metadata of each
+//! committed offset. The offsets themselves are [cursors](crate::work::table) with the group's
+//! name, so groups and cursors share one table.
+//!
+//! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
+//! `GroupBatch` in bincode's standard encoding.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::shares::Owner;
+use crate::work::table::CursorKey;
+
+pub(crate) const ENTRY_VERSION: u32 = 6;
+/// The lowest feature level at which a commit beyond a stream's end does not move the cursor.
+const STALE_COMMITS_LEVEL: u32 = 13;
+/// Maximum length of a group's name.
+pub const GROUP_NAME_BYTES_MAX: usize = 255;
+/// Maximum size of a group's encoded members.
+pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of the metadata string that is committed with an offset; as in Kafka.
+pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
+/// A group without members is deleted with its cursors after this long without a commit.
+const IDLE_MS_MAX: u64 = 7 * 86_400_000;
+/// The value of [`Committed::cursor`] after a non-Kafka consumer has taken over the group's cursor.
+pub(crate) const CLAIMED: u64 = u64::MAX;
+/// Upper bound of the checkpoint bytes for the integer fields and length prefixes of one group or
+/// one committed offset.
+const FIXED_BYTES: usize = 40;
+
+/// A consumer group. Its fields and those of [`Committed`] are part of the checkpoint format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerGroup {
+    pub(crate) owner: Owner,
+    /// The protocol type of the group's last members, such as `consumer`; empty if it never had
+    /// any.
+    pub protocol_type: String,
+    /// Generation, members and assignments in their [stored form](super::stored); empty without
+    /// members.
+    pub members: Vec<u8>,
+    /// When the group was last changed, in milliseconds since 1970.
+    pub(crate) used_ms: u64,
+    /// The committed offsets, by stream id.
+    pub offsets: BTreeMap<u64, Committed>,
+}
+
+/// A committed offset.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    /// The offset exactly as the client committed it. It may be outside the stream's range of
+    /// offsets.
+    pub offset: i64,
+    /// The position to which the commit moved the cursor: the committed offset, if that is within
+    /// the stream. The leader sets this field. It is `u64::MAX` after a non-Kafka consumer has
+    /// taken over the cursor.
+    pub cursor: u64,
+    /// The metadata string that the client committed with the offset.
+    pub text: String,
+}
+
+/// A change of one group; see [`Replica::submit`](crate::Replica::submit). This type is part of the
+/// log format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCommand {
+    pub(crate) name: String,
+    pub(crate) change: GroupChange,
+    pub(crate) owner: Owner,
+}
+
+/// The operation of a [`GroupCommand`]. New variants go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GroupChange {
+    /// Stores [`ConsumerGroup::protocol_type`] and [`ConsumerGroup::members`].
+    Members(String, Vec<u8>),
+    /// Commits offsets: moves the group's cursor in each listed stream, forward or back.
+    Commit(Vec<(u64, Committed)>),
+    /// Drops the group's cursors in the streams with these ids.
+    Forget(Vec<u64>),
+    /// Drops the group and its cursors.
+    Delete,
+}
+
+/// The group commands in one log entry, and the timestamp that all nodes use when applying them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct GroupBatch {
+    pub(crate) time_ms: u64,
+    pub(crate) commands: Vec<GroupCommand>,
+}
+
+impl GroupCommand {
+    /// A change of the group `name`, which is created if necessary.
+    #[must_use]
+    pub fn new(name: String, change: GroupChange) -> GroupCommand {
+        GroupCommand { name, change, owner: Owner::default() }
+    }
+}
+
+impl ConsumerGroup {
+    /// Whether the group has committed an offset for `stream`, and no other consumer has taken over
+    /// the cursor since that commit.
+    pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
+        self.offsets.get(&stream).is_some_and(|committed| committed.cursor != CLAIMED)
+    }
+
+    /// Whether the group is due for deletion at `time_ms`.
+    pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
+        self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
+    }
+
+    /// Upper bound of this group's size in a checkpoint, including its `name`.
+    pub(crate) fn cost(&self, name: &str) -> usize {
+        let offsets: usize = self.offsets.values().map(|committed| committed.cost(name)).sum();
+        FIXED_BYTES + name.len() + self.protocol_type.len() + self.members.len() + offsets
+    }
+}
+
+impl Committed {
+    /// The position to which this commit moves a cursor from `current`, in a stream that ends at
+    /// `end`. An offset beyond the end stems from an earlier topic or from before a restore. It
+    /// does not show that any record was read, so it must not let `until-read` trim records.
+    pub(crate) fn next_cursor(&self, current: Option<u64>, end: u64, level: u32) -> u64 {
+        let offset = u64::try_from(self.offset).unwrap_or(0);
+        if offset > end && level >= STALE_COMMITS_LEVEL { current.unwrap_or(0) } else { offset.min(end) }
+    }
+
+    /// Upper bound of the size in a checkpoint. Includes the group's name, which may be longer than
+    /// an ordinary cursor's.
+    pub(crate) fn cost(&self, group: &str) -> usize {
+        FIXED_BYTES + group.len() + self.text.len()
+    }
+}
+
+/// All groups by name.
+#[derive(Debug, Clone, Default)]
+pub struct ConsumerGroups {
+    pub(crate) rows: BTreeMap<String, ConsumerGroup>,
+    /// The groups without members, as (time of last use, name).
+    idle: BTreeSet<(u64, String)>,
+}
+
+impl ConsumerGroups {
+    /// Looks up a group by name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&ConsumerGroup> {
+        self.rows.get(name)
+    }
+
+    /// All groups in order of name.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &ConsumerGroup)> {
+        self.rows.iter()
+    }
+
+    /// Whether a consumer group has committed an offset to this cursor, and no other consumer has
+    /// taken over the cursor since that commit.
+    pub(crate) fn is_unclaimed(&self, (stream, name): &CursorKey) -> bool {
+        self.get(name).is_some_and(|group| group.is_unclaimed(*stream))
+    }
+
+    pub(crate) fn claim(&mut self, (stream, name): &CursorKey) {
+        if let Some(committed) = self.rows.get_mut(name).and_then(|group| group.offsets.get_mut(stream)) {
+            committed.cursor = CLAIMED;
+        }
+    }
+
+    /// Subtracts an outage of `ms` milliseconds from the idle time of the groups without members.
+    pub(crate) fn exclude_time(&mut self, ms: u64, time_ms: u64) {
+        for (used_ms, name) in std::mem::take(&mut self.idle) {
+            if let Some(group) = self.rows.get_mut(&name) {
+                group.used_ms = used_ms.saturating_add(ms).min(time_ms.max(used_ms));
+                self.idle.insert((group.used_ms, name));
+            }
+        }
+    }
+
+    /// The time at which the next group expires.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.idle.first().map(|(used_ms, _)| used_ms.saturating_add(IDLE_MS_MAX))
+    }
+
+    /// The name of a group that is due for deletion at `time_ms`.
+    pub(crate) fn expired(&self, time_ms: u64) -> Option<&str> {
+        self.idle.first().map(|(_, name)| &**name).filter(|name| self.rows[*name].is_expired(time_ms))
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) -> Option<ConsumerGroup> {
+        let (name, group) = self.rows.remove_entry(name)?;
+        self.idle.remove(&(group.used_ms, name));
+        Some(group)
+    }
+
+    pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
+        if group.members.is_empty() {
+            self.idle.insert((group.used_ms, name.clone()));
+        }
+        self.rows.insert(name, group);
+    }
+}

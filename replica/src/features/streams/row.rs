@@ -1,0 +1,791 @@
+//! State of a single stream, and validation of its appends.
+//!
+//! A *place* is the log offset of an append group's first record plus one; 0 means none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use graven_protocol::record_time::NO_TIMESTAMP;
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
+use graven_protocol::streams::{
+    Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource,
+};
+use graven_protocol::topics::Settings;
+
+use super::entry::{Topic, put_text, read_name, read_text};
+use super::front::{Front, Mark, Reading};
+use super::removals::Removals;
+use crate::codec::{Fields, put_varint};
+use crate::scheduled::Schedule;
+use crate::shares::{Owner, Submitter};
+
+/// Maximum number of producers of a stream. Further producers are refused; existing producers are
+/// never evicted.
+pub const PRODUCERS_MAX: usize = 1024;
+/// Maximum length of a chain of forks: a fork of a fork of a stream has length 2.
+pub const SOURCES_MAX: usize = 64;
+
+/// Approximate size of a stream's fixed fields in a checkpoint.
+const ROW_BYTES: usize = 88;
+const LIMIT_BYTES: usize = 12;
+const PRODUCER_BYTES: usize = 12;
+/// Checkpoint flag: the stream's encoding includes its highest timestamp.
+const HAS_HIGHEST: u8 = 1;
+/// Checkpoint flag: compaction has been enabled for the stream at some time.
+const HAS_COMPACTION: u8 = 4;
+/// Checkpoint flag: compaction has removed records from the stream.
+const HAS_REMOVALS: u8 = 8;
+
+/// The prefix of a source stream that a fork inherits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limit {
+    /// Id of the stream from which the records are inherited.
+    pub id: u64,
+    /// The position in the source stream where the fork branched off. The fork inherits all records
+    /// before the offset `end.0`, and the first `end.1` bytes of the record at that offset.
+    pub end: (u64, u32),
+}
+
+impl Limit {
+    /// The stream offset after the last inherited record.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.end.0.saturating_add(u64::from(self.end.1 > 0))
+    }
+}
+
+/// The compaction state of a stream for which compaction has ever been enabled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Compaction {
+    is_on: bool,
+    /// The log position of the stream's newest append when compaction was first enabled.
+    since: u64,
+    removals: Option<Removals>,
+}
+
+/// The last epoch and sequence number of each producer, by its id.
+type Producers = BTreeMap<String, (u64, u64)>;
+
+/// The size of one append to a stream. Bytes count payloads and metadata, but no headers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AppendSize {
+    pub(super) count: u32,
+    pub(super) bytes: usize,
+    pub(super) first_record_bytes: usize,
+}
+
+/// A stream. Its memory use is kept small, because there may be very many.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stream {
+    /// The stream's name, shared with the table's indexes.
+    pub(super) name: Arc<str>,
+    /// The stream's public metadata, which clients can query.
+    pub info: StreamInfo,
+    /// Number of appends, including trimmed ones.
+    groups: u64,
+    /// Skip-list state: the serial number and log position of each append that a future append may
+    /// link to, oldest first. If the newest append has the number n, the list holds n and each
+    /// number that results from clearing the lowest set bits of n one by one.
+    places: Vec<(u64, u64)>,
+    /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
+    /// inherits the value from its source.
+    pub(super) highest_ms: Option<i64>,
+    /// The client that created the stream. The stream counts against this client's quota.
+    pub(crate) owner: Owner,
+    /// Number of existing forks of this stream.
+    pub(super) forks: u32,
+    rare: Option<Box<Rare>>,
+    /// Retention settings and trim position. `None` until the stream is trimmed or given a
+    /// retention.
+    front: Option<Box<Front>>,
+}
+
+/// The fields that most streams do not use, boxed separately to keep `Stream` small.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Rare {
+    producers: Option<Arc<Producers>>,
+    /// Size of the stream's producer state in a checkpoint.
+    producer_bytes: usize,
+    /// The producer whose append closed the stream.
+    closed_by: Option<Producer>,
+    /// The last ordering key given by an append. The next ordering key must be greater.
+    order: String,
+    sources: Vec<Limit>,
+    /// The topic's partition count and settings. Set only in partition 0, and only if the topic has
+    /// several partitions or any settings.
+    topic: Option<Arc<Topic>>,
+    /// The delivery state of scheduled records. Set only in a hidden stream in which scheduled
+    /// records are waiting.
+    schedule: Option<Arc<Schedule>>,
+    compaction: Option<Compaction>,
+}
+
+static UNUSED: Rare = Rare {
+    producers: None,
+    producer_bytes: 0,
+    closed_by: None,
+    order: String::new(),
+    sources: Vec::new(),
+    topic: None,
+    schedule: None,
+    compaction: None,
+};
+
+impl Stream {
+    pub(crate) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
+        let info = StreamInfo {
+            name: name.to_owned(),
+            id,
+            attributes: attributes.clone(),
+            next_offset: 0,
+            bytes: 0,
+            is_closed,
+            used_ms: now_ms,
+            source: None,
+            is_dropped: false,
+        };
+        Stream {
+            name: name.into(),
+            info,
+            groups: 0,
+            places: Vec::new(),
+            highest_ms: None,
+            owner: Owner::default(),
+            forks: 0,
+            rare: None,
+            front: None,
+        }
+    }
+
+    /// The stream's name, as a shared string.
+    #[must_use]
+    pub fn name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
+    fn rare(&self) -> &Rare {
+        self.rare.as_deref().unwrap_or(&UNUSED)
+    }
+
+    /// The streams that this one was forked from: its parent first, then the parent's ancestors.
+    pub(crate) fn sources(&self) -> &[Limit] {
+        &self.rare().sources
+    }
+
+    /// The id of the stream to which the record just before `offset` was appended: this stream, or
+    /// one of its fork sources. Streams with the same origin have the same records before `offset`.
+    #[must_use]
+    pub fn origin(&self, offset: u64) -> u64 {
+        self.sources().iter().rfind(|limit| offset <= limit.end.0).map_or(self.info.id, |limit| limit.id)
+    }
+
+    /// The topic's partition count, if this stream is partition 0 of a topic; otherwise 1.
+    #[must_use]
+    pub fn partitions(&self) -> u32 {
+        self.rare().topic.as_ref().map_or(1, |topic| topic.partitions)
+    }
+
+    /// The settings that a Kafka client gave this stream's topic.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        static NONE: Settings = Settings::new();
+        self.rare().topic.as_ref().map_or(&NONE, |topic| &topic.settings)
+    }
+
+    /// Size of the topic's settings in a checkpoint.
+    pub(super) fn topic_cost(&self) -> usize {
+        self.rare().topic.as_deref().map_or(0, Topic::cost)
+    }
+
+    pub(super) fn set_topic(&mut self, topic: &Topic) {
+        self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
+    }
+
+    /// Whether this stream holds the [scheduled](crate::scheduled) records of another stream.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.name.starts_with('/')
+    }
+
+    pub(crate) fn schedule(&self) -> Schedule {
+        self.rare().schedule.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(super) fn set_schedule(&mut self, schedule: Schedule) {
+        self.rare.get_or_insert_default().schedule = (schedule.records > 0).then(|| Arc::new(schedule));
+    }
+
+    pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+        self.front.as_ref().map(|front| front.reading(slowest, time_ms)).unwrap_or_default()
+    }
+
+    /// Whether the leader compacts this stream.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.rare().compaction.is_some_and(|compaction| compaction.is_on)
+    }
+
+    /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
+    #[must_use]
+    pub fn may_have_gaps(&self) -> bool {
+        self.rare().compaction.is_some()
+    }
+
+    /// The log position at which compaction was first enabled. Later appends to this stream are
+    /// archived in a separate class of files, which only compacted streams use.
+    pub(crate) fn compacted_since(&self) -> u64 {
+        self.rare().compaction.map_or(0, |compaction| compaction.since)
+    }
+
+    /// Whether the stream is a fork or has forks. Such a stream cannot be compacted, because a fork
+    /// shares records with its source.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.forks > 0 || self.info.source.is_some()
+    }
+
+    /// How far compaction has removed records; `None` if it has removed none.
+    #[must_use]
+    pub fn removals(&self) -> Option<Removals> {
+        self.rare().compaction?.removals
+    }
+
+    pub(super) fn note_removals(&mut self, removals: Removals) {
+        if let Some(compaction) = self.rare.as_mut().and_then(|rare| rare.compaction.as_mut()) {
+            compaction.removals.get_or_insert_default().add(removals);
+        }
+    }
+
+    pub(super) fn set_compacted(&mut self, is_on: bool) {
+        if is_on != self.is_compacted() && !self.is_forked() {
+            let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
+            let removals = self.removals();
+            self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since, removals });
+            // Give a compacted stream a `Mark`. The mark stops a trim of the log from removing
+            // offsets that compaction has emptied.
+            self.front.get_or_insert_default();
+        }
+    }
+
+    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+        if let Some(front) = &mut self.front {
+            front.note_read(slowest, now_ms);
+        }
+    }
+
+    /// Whether the stream's cursors decide how far it is trimmed.
+    pub(crate) fn is_kept_until_read(&self) -> bool {
+        matches!(self.retention().keep, Keep::UntilRead | Keep::AfterRead(_))
+    }
+
+    /// The time at which the next records kept by [`Keep::AfterRead`] may be trimmed.
+    pub(super) fn replay_end_ms(&self) -> Option<u64> {
+        self.front.as_ref()?.replay_end_ms()
+    }
+
+    /// Extends the time for which already read records are kept by `ms` milliseconds, to make up
+    /// for an outage.
+    pub(super) fn extend_replays(&mut self, ms: u64, now_ms: u64) {
+        if let Some(front) = &mut self.front {
+            front.exclude_time(ms, now_ms);
+        }
+    }
+
+    /// The first offset that no trim of this stream has removed. A trim of the whole log may have
+    /// removed more.
+    #[must_use]
+    pub fn first_offset(&self) -> u64 {
+        self.front.as_ref().map_or(0, |front| front.first_offset)
+    }
+
+    /// The stream's own retention limits. The default means that the log's retention applies.
+    #[must_use]
+    pub fn retention(&self) -> StreamRetention {
+        self.front.as_ref().map(|front| front.retention).unwrap_or_default()
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        self.front.as_ref().map(|front| front.mark).unwrap_or_default()
+    }
+
+    /// Bytes of the stream's untrimmed records, without those inherited from a fork's source.
+    #[must_use]
+    pub fn kept_bytes(&self) -> u64 {
+        self.info.bytes.saturating_sub(self.mark().bytes_before)
+    }
+
+    /// The client that created this stream. The leader uses this identity for commands that it
+    /// submits on the client's behalf.
+    #[must_use]
+    pub fn creator(&self) -> Submitter {
+        Submitter::for_owner(format!("the creator of stream {}", self.name).into(), self.owner)
+    }
+
+    /// Number of appends to this stream, including trimmed ones.
+    pub(super) fn appends(&self) -> u64 {
+        self.groups
+    }
+
+    /// When the leader must next check this stream for records to trim; see [`Front::due_ms`].
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.front.as_ref()?.due_ms(&self.info)
+    }
+
+    /// The log position from which the log must be kept for this stream; see [`Front::pin`].
+    pub(super) fn pin(&self) -> Option<u64> {
+        self.front.as_ref()?.pin(&self.info)
+    }
+
+    /// Subtracts an outage of `ms` milliseconds from the time since the last use.
+    pub(super) fn exclude_idle_time(&mut self, ms: u64, now_ms: u64) {
+        self.info.used_ms = self.info.used_ms.saturating_add(ms).min(now_ms.max(self.info.used_ms));
+    }
+
+    pub(super) fn set_retention(&mut self, retention: StreamRetention) {
+        if retention != self.retention() {
+            self.front.get_or_insert_default().set_retention(retention);
+        }
+    }
+
+    pub(super) fn change(&mut self, changes: &StreamChanges, now_ms: u64) {
+        let old = self.retention();
+        self.set_retention(StreamRetention {
+            keep: changes.keep.unwrap_or(old.keep),
+            keep_bytes: changes.keep_bytes.unwrap_or(old.keep_bytes),
+        });
+        if let Some(ttl_seconds) = changes.ttl_seconds {
+            self.info.attributes.ttl_seconds = ttl_seconds;
+            self.info.attributes.expires_ms = None;
+            self.info.used_ms = now_ms;
+        }
+    }
+
+    pub(super) fn trim(&mut self, offset: u64) {
+        if offset > self.first_offset() && offset <= self.info.next_offset {
+            self.front.get_or_insert_default().trim(offset, &self.info);
+        }
+    }
+
+    /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
+    /// record. Ignores an outdated `mark`.
+    pub(crate) fn advance(&mut self, mark: Mark) {
+        if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
+            self.trim(mark.offset);
+            self.front.get_or_insert_default().mark = mark;
+        }
+    }
+
+    /// Makes this new stream a fork of `parent`, so that it begins with the parent's records.
+    pub(crate) fn fork(&mut self, source: StreamSource, parent: &Stream) {
+        let end = (source.offset, source.bytes);
+        let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
+        self.rare.get_or_insert_default().sources =
+            std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
+        self.info.next_offset = source.next_offset();
+        self.info.source = Some(source);
+        self.highest_ms = parent.highest_ms;
+
+        // Put the source's last inherited append into the skip list as append number 0, so that the
+        // fork's appends link back into the source.
+        if source.place > 0 {
+            self.places.push((0, source.place));
+        }
+        self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
+    }
+
+    /// Whether `source` is a valid fork position in this stream.
+    pub(crate) fn has(&self, source: &StreamSource) -> bool {
+        let is_kept = source.offset >= self.first_offset();
+        is_kept
+            && source.next_offset() <= self.info.next_offset
+            && source.place <= self.newest()
+            && !self.may_have_gaps()
+    }
+
+    /// Log position (offset plus one) of the stream's newest append; 0 if there is none.
+    #[must_use]
+    pub fn newest(&self) -> u64 {
+        self.places.last().map_or(0, |(_, place)| *place)
+    }
+
+    /// The minimum value for the highest timestamp in the next append's header. Searches by time
+    /// require that the highest timestamp never decreases along the stream.
+    pub(super) fn timestamp_floor(&self) -> i64 {
+        if self.first_offset() == self.info.next_offset {
+            return NO_TIMESTAMP;
+        }
+        // An append whose header has no highest timestamp is treated as having the timestamp of its
+        // log entry, which is at most `used_ms`.
+        self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
+    }
+
+    /// The expiry time in milliseconds since the epoch; `None` if the stream does not expire.
+    #[must_use]
+    pub fn end_ms(&self) -> Option<u64> {
+        if self.info.is_dropped {
+            return None;
+        }
+        let StreamAttributes { ttl_seconds, expires_ms, .. } = &self.info.attributes;
+        let by_use = ttl_seconds.map(|ttl| self.info.used_ms + u64::from(ttl) * 1000);
+        by_use.into_iter().chain(*expires_ms).min()
+    }
+
+    /// Returns the stream's new state after an append that starts at the log offset `at`.
+    pub(super) fn appended(&self, head: &StreamHeadRef<'_>, size: AppendSize, at: u64, now_ms: u64) -> Stream {
+        let groups = self.groups + 1;
+        let linkable = self.places.partition_point(|(number, _)| *number <= groups & (groups - 1));
+        let mut row = Stream {
+            name: Arc::clone(&self.name),
+            info: self.info.clone(),
+            groups,
+            places: [&self.places[..linkable], &[(groups, at + 1)]].concat(),
+            rare: self.rare.clone(),
+            front: self.front.clone(),
+            ..*self
+        };
+
+        if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+            front.mark = Mark {
+                place: at + 1,
+                timestamp_ms: now_ms,
+                record_bytes: size.first_record_bytes as u64,
+                ..front.mark
+            };
+        }
+        row.info.next_offset += u64::from(size.count);
+        row.info.bytes += size.bytes as u64;
+        row.info.used_ms = now_ms;
+
+        row.take(head.named_producer(), head.closes);
+        if !head.order.is_empty() {
+            head.order.clone_into(&mut row.rare.get_or_insert_default().order);
+        }
+        row
+    }
+
+    /// The last epoch and sequence number of a producer.
+    #[must_use]
+    pub fn producer(&self, id: &str) -> Option<(u64, u64)> {
+        self.rare().producers.as_ref()?.get(id).copied()
+    }
+
+    /// The ids of the producers that have appended.
+    pub(crate) fn producer_ids(&self) -> impl Iterator<Item = &str> {
+        self.rare().producers.iter().flat_map(|producers| producers.keys().map(String::as_str))
+    }
+
+    /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.
+    pub(super) fn take(&mut self, producer: Option<ProducerRef<'_>>, closes: bool) {
+        if let Some(producer) = producer {
+            let rare = self.rare.get_or_insert_default();
+            let producers = Arc::make_mut(rare.producers.get_or_insert_default());
+            if producers.insert(producer.id.to_owned(), (producer.epoch, producer.sequence)).is_none() {
+                rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
+            }
+        }
+
+        if closes && !self.info.is_closed {
+            self.info.is_closed = true;
+            if let Some(rare) = &mut self.rare {
+                rare.closed_by =
+                    producer.map(|ProducerRef { id, epoch, sequence }| Producer { id: id.into(), epoch, sequence });
+            }
+        }
+    }
+
+    /// The two skip-list links for the next append: the log positions of the newest append, and of
+    /// an earlier append.
+    pub(super) fn next_places(&self) -> (u64, u64) {
+        let next = self.groups + 1;
+        let further = next & (next - 1);
+        let jump = self.places.iter().find(|(number, _)| *number == further).map_or(0, |(_, place)| *place);
+        (self.newest(), jump)
+    }
+
+    /// Approximate size in a checkpoint, charged against the stream table's limit. The size omits
+    /// the owner, the highest timestamp, compaction and the trim state, so that no trim or plain
+    /// append fails because the table is full.
+    pub(super) fn cost(&self) -> usize {
+        let info = &self.info;
+        let Rare { order, sources, producer_bytes, closed_by, .. } = self.rare();
+        let texts = info.name.len() + info.attributes.content_type.len() + order.len();
+        let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
+        let schedule = if self.is_hidden() { Schedule::BYTES_MAX } else { 0 };
+        ROW_BYTES + self.topic_cost() + schedule + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
+    }
+
+    /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
+    pub(super) fn growth(&self, head: &StreamHeadRef<'_>) -> usize {
+        let producer = |producer: ProducerRef<'_>| {
+            let is_new = self.producer(producer.id).is_none();
+            (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
+        };
+        head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
+    }
+
+    /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
+        let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
+        let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
+            | compaction.map_or(0, |_| HAS_COMPACTION)
+            | self.removals().map_or(0, |_| HAS_REMOVALS);
+
+        put_text(&info.name, out);
+        put_text(&info.attributes.content_type, out);
+        put_text(order, out);
+        let flags = [
+            info.is_closed,
+            info.is_dropped,
+            closed_by.is_some(),
+            info.source.is_some(),
+            owner.is_some(),
+            front.is_some(),
+            topic.is_some(),
+            extensions > 0,
+        ];
+        out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
+
+        let ttl = info.attributes.ttl_seconds.unwrap_or(0);
+        let expires = info.attributes.expires_ms.unwrap_or(0);
+        for number in
+            [info.id, info.next_offset, info.bytes, info.used_ms, ttl.into(), expires, (*forks).into(), *groups]
+        {
+            put_varint(out, number);
+        }
+
+        let mut later = 0;
+        for (_, place) in places.iter().rev().filter(|(number, _)| *number > 0) {
+            put_varint(out, place.abs_diff(later));
+            later = *place;
+        }
+
+        put_varint(out, producers.as_ref().map_or(0, |producers| producers.len() as u64));
+        let last = producers
+            .iter()
+            .flat_map(|producers| producers.iter())
+            .map(|(id, (epoch, sequence))| (id, *epoch, *sequence));
+        for (id, epoch, sequence) in last.chain(closed_by.iter().map(|by| (&by.id, by.epoch, by.sequence))) {
+            put_text(id, out);
+            put_varint(out, epoch);
+            put_varint(out, sequence);
+        }
+
+        if let Some(source) = info.source {
+            put_varint(out, sources.len() as u64);
+            for Limit { id, end: (offset, bytes) } in sources {
+                for number in [*id, *offset, (*bytes).into()] {
+                    put_varint(out, number);
+                }
+            }
+            put_varint(out, source.place);
+        }
+
+        if owner.is_some() {
+            owner.encode(out);
+        }
+        if let Some(front) = front {
+            front.encode(out);
+        }
+        if let Some(topic) = topic {
+            topic.encode(out);
+        }
+        if self.is_hidden() {
+            self.schedule().encode(out);
+        }
+
+        if extensions > 0 {
+            out.push(extensions);
+        }
+        out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
+        if let Some(Compaction { is_on, since, removals }) = compaction {
+            put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
+            if let Some(removals) = removals {
+                removals.encode(out);
+            }
+        }
+    }
+
+    pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
+        let name = read_name(from)?;
+        let content_type = read_text(from)?;
+        let order = read_text(from)?;
+        let flags = *from.bytes(1)?.first()?;
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
+            [1, 2, 4, 8, 16, 32, 64, 128].map(|flag| flags & flag > 0);
+
+        let id = from.varint_u64()?;
+        let next_offset = from.varint_u64()?;
+        let bytes = from.varint_u64()?;
+        let used_ms = from.varint_u64()?;
+        let ttl = from.varint_u64()?;
+        let expires = from.varint_u64()?;
+        let forks = u32::try_from(from.varint_u64()?).ok()?;
+        let groups = from.varint_u64()?;
+        let mut places = read_places(from, groups)?;
+
+        let count = from.varint_u64().filter(|count| *count <= PRODUCERS_MAX as u64)?;
+        let mut producer = || Some((read_text(from)?, (from.varint_u64()?, from.varint_u64()?)));
+        let producers = (0..count).map(|_| producer()).collect::<Option<BTreeMap<_, _>>>()?;
+        let closer = if has_closer { Some(producer()?) } else { None };
+
+        let mut sources = Vec::new();
+        let mut source = None;
+        if is_fork {
+            for _ in 0..from.varint_u64().filter(|count| (1..=SOURCES_MAX as u64).contains(count))? {
+                let id = from.varint_u64()?;
+                let offset = from.varint_u64()?;
+                sources.push(Limit { id, end: (offset, from.varint_u64()?.try_into().ok()?) });
+            }
+            let Limit { id, end: (offset, bytes) } = *sources.first()?;
+            let place = from.varint_u64()?;
+            if place > 0 {
+                places.push((0, place));
+            }
+            source = Some(StreamSource { id, offset, bytes, place });
+        }
+        places.reverse();
+
+        let ttl_seconds = Some(u32::try_from(ttl).ok()?).filter(|ttl| *ttl > 0);
+        let attributes = StreamAttributes { content_type, ttl_seconds, expires_ms: Some(expires).filter(|at| *at > 0) };
+        let info = StreamInfo { name, id, attributes, next_offset, bytes, is_closed, used_ms, source, is_dropped };
+        let producer_bytes = producers.keys().map(|id| id.len() + PRODUCER_BYTES).sum();
+        let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
+        let producers = (!producers.is_empty()).then(|| Arc::new(producers));
+        let name = info.name.as_str().into();
+
+        let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
+        let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
+        let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
+        let schedule = schedule.filter(|schedule| schedule.records > 0).map(Arc::new);
+
+        let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS) == 0;
+        let extensions = if is_extended { from.bytes(1)?.first().copied().filter(is_known)? } else { 0 };
+        let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
+        let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
+        let removals = if extensions & HAS_REMOVALS > 0 { Some(compaction.and(Removals::decode(from))?) } else { None };
+        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1, removals });
+
+        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
+            .filter(|rare| *rare != UNUSED);
+        Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
+    }
+
+    /// Checks whether the stream accepts an append.
+    ///
+    /// # Errors
+    /// The stream is closed, or the append has the wrong producer sequence or order.
+    pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        self.validate(&head.borrowed())
+    }
+
+    pub(super) fn validate(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
+        if self.info.is_closed {
+            if let Some(producer) = head.named_producer()
+                && let Some((epoch, sequence)) = self.producer(producer.id)
+                && producer.epoch == epoch
+                && producer.sequence <= sequence
+            {
+                return Err(StreamRefusal::Repeated { sequence });
+            }
+            return Err(StreamRefusal::Closed);
+        }
+
+        if let Some(producer) = head.named_producer() {
+            let known = self.producer(producer.id);
+            match known {
+                Some((epoch, _)) if producer.epoch < epoch => return Err(StreamRefusal::OldEpoch { epoch }),
+                Some((epoch, last)) if producer.epoch == epoch && producer.sequence <= last => {
+                    return Err(StreamRefusal::Repeated { sequence: last });
+                }
+                Some((epoch, last)) if producer.epoch == epoch && producer.sequence > last + 1 => {
+                    return Err(StreamRefusal::Gap { expected: last + 1 });
+                }
+                Some((epoch, _)) if producer.epoch > epoch && producer.sequence > 0 => {
+                    return Err(StreamRefusal::EpochBegins);
+                }
+                None if producer.sequence > 0 => return Err(StreamRefusal::Gap { expected: 0 }),
+                None if self.rare().producers.as_ref().is_some_and(|known| known.len() >= PRODUCERS_MAX) => {
+                    return Err(StreamRefusal::TooManyProducers);
+                }
+                _ => {}
+            }
+        }
+
+        if !head.order.is_empty() && head.order <= self.rare().order.as_str() {
+            return Err(StreamRefusal::Order);
+        }
+        Ok(())
+    }
+}
+
+/// Decodes the skip list of a stream with `groups` appends, newest first.
+///
+/// Only the log positions are stored. The serial numbers are implied: clearing the lowest set bit
+/// of one number gives the next.
+fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, u64)>> {
+    let mut places = Vec::new();
+    let mut number = groups;
+    let mut place = 0u64;
+    while number > 0 {
+        let delta = from.varint_u64()?;
+        place = if places.is_empty() { delta } else { place.checked_sub(delta)? };
+        places.push((number, place));
+        number &= number - 1;
+    }
+    Some(places)
+}
+
+/// Why a stream rejects an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamRefusal {
+    /// The stream was closed, and takes no more records.
+    Closed,
+    /// The producer has already started a later epoch.
+    OldEpoch {
+        /// The producer's current epoch.
+        epoch: u64,
+    },
+    /// The producer's append is already in the stream.
+    Repeated {
+        /// The producer's last accepted sequence number in its current epoch.
+        sequence: u64,
+    },
+    /// An earlier append of the producer is missing.
+    Gap {
+        /// The sequence number that the producer must send next.
+        expected: u64,
+    },
+    /// A new epoch must start with sequence number 0.
+    EpochBegins,
+    /// The limit of producers per stream is reached.
+    TooManyProducers,
+    /// The append's ordering key is not greater than that of the previous append.
+    Order,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appends_of_producers_are_taken_once_and_in_order() {
+        let mut row = Stream::new(1, "a", &StreamAttributes::default(), false, 0);
+        let head = |epoch, sequence| {
+            let producer = Some(Producer { id: "p".to_owned(), epoch, sequence });
+            StreamHead { producer, ..StreamHead::default() }
+        };
+        let take = |row: &mut Stream, head: StreamHead| {
+            let size = AppendSize { count: 1, bytes: 1, first_record_bytes: 1 };
+            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), size, 0, 0))
+        };
+        assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
+        assert_eq!(take(&mut row, head(3, 0)), Ok(()));
+        assert_eq!(take(&mut row, head(3, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));
+        assert_eq!(take(&mut row, head(3, 2)), Err(StreamRefusal::Gap { expected: 1 }));
+        assert_eq!(take(&mut row, head(2, 1)), Err(StreamRefusal::OldEpoch { epoch: 3 }));
+        assert_eq!(take(&mut row, head(4, 1)), Err(StreamRefusal::EpochBegins));
+        assert_eq!(take(&mut row, StreamHead { closes: true, ..head(4, 0) }), Ok(()));
+        assert_eq!(take(&mut row, head(4, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));
+        assert_eq!(take(&mut row, head(4, 1)), Err(StreamRefusal::Closed));
+        assert_eq!(take(&mut row, StreamHead::default()), Err(StreamRefusal::Closed));
+    }
+}

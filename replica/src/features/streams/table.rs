@@ -1,0 +1,693 @@
+//! Streams: named, independently numbered sequences of records within the log.
+//!
+//! A stream consists of a row in this table and of the append groups in the log that contain its
+//! id; see [`graven_protocol::streams`] for their format. The row contains the next record number
+//! and the positions of a few groups. Each group links to the previous group and to an earlier
+//! group, like a skip list, so that any group is reachable in a few steps. There is no other index
+//! of streams.
+//!
+//! Appends are validated before they are written, because record numbers must be contiguous. So the
+//! table exists in two versions: at the end of the log, and at the last readable entry. The two
+//! versions share unchanged rows.
+//!
+//! Commands: `super::entry`. Checkpoint format: `snapshot/FORMAT.md`.
+
+mod append;
+mod hidden;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use graven_frame::{Frame, FrameError, Kind};
+use graven_protocol::streams::{Producer, STREAM_BIT, STREAMS_LEVEL, is_of_stream};
+use graven_protocol::topics::partition_name;
+use graven_protocol::{ErrorCode, Failure};
+
+pub(crate) use self::append::{StreamAppend, each_append};
+use super::entry::commands_of;
+pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
+pub(crate) use super::entry::{changes_streams, encode_commands, excluded_ms};
+pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
+use crate::codec::Fields;
+use crate::effect::Rejection;
+use crate::id_map::IdMap;
+use crate::keys::table::lifted_revision;
+use crate::membership::{Members, voids_sessions};
+use crate::shares::{Capacity, Usage};
+use crate::tables::table::LogTable;
+use crate::topics::commands as topics;
+use crate::work::slowest::Slowest;
+use crate::work::table::outage_ms;
+
+const SECTION: u32 = 7;
+/// Maximum number of streams, including dropped streams that still have forks.
+pub const STREAMS_MAX: usize = 100_000;
+/// Maximum size of all streams in a checkpoint, including names and producers.
+pub const STREAMS_BYTES_MAX: usize = 12 << 20;
+pub(crate) const STREAM_COUNT: Capacity = Capacity { limit: STREAMS_MAX, of: "streams" };
+pub(crate) const STREAM_BYTES: Capacity =
+    Capacity { limit: STREAMS_BYTES_MAX, of: "bytes of stream names and producers" };
+
+/// Extracts the stream id from an append's fence field, which holds either a stream id or a fencing
+/// token. `None` if the append is not to a stream.
+#[must_use]
+pub fn stream_of(fence: Option<u64>) -> Option<u64> {
+    let marked = fence.filter(|fence| is_of_stream(*fence));
+    marked.map(|fence| fence & !STREAM_BIT)
+}
+
+/// The error for a change that would exceed the limits of the stream table.
+pub(crate) fn streams_full() -> Rejection {
+    let message = format!(
+        "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that nobody \
+         needs: `graven stream list`"
+    );
+    Failure::refused(ErrorCode::Conflict, message).with("limit", STREAMS_MAX as u64).into()
+}
+
+/// Streams by id and by name, as of one log entry.
+#[derive(Debug, Clone, Default)]
+struct Rows {
+    by_id: IdMap<Arc<Stream>>,
+    by_name: BTreeMap<Arc<str>, u64>,
+    last_id: u64,
+    forks: BTreeSet<u64>,
+}
+
+impl Rows {
+    fn set(&mut self, id: u64, row: Option<Arc<Stream>>) {
+        self.last_id = self.last_id.max(id);
+        let Some(row) = row else { return self.remove(id) };
+
+        if row.info.source.is_some() {
+            self.forks.insert(id);
+        }
+        match self.by_id.get_mut(&id) {
+            Some(before) => *before = row,
+            None => {
+                self.by_name.insert(Arc::clone(&row.name), id);
+                self.by_id.insert(id, row);
+            }
+        }
+    }
+
+    fn remove(&mut self, id: u64) {
+        self.forks.remove(&id);
+        if let Some(row) = self.by_id.remove(&id)
+            && self.by_name.get(&row.name) == Some(&id)
+        {
+            self.by_name.remove(&row.name);
+        }
+    }
+
+    fn named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.by_id.get(self.by_name.get(name)?)
+    }
+}
+
+/// Totals and sorted indexes over all streams, as of the end of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    /// Size of all streams in a checkpoint.
+    pub(crate) bytes: usize,
+    pub(crate) bytes_by_owner: Usage,
+    pub(crate) count_by_owner: Usage,
+    /// Expiry time and id of each stream that can expire, soonest first.
+    ending: BTreeSet<(u64, u64)>,
+    /// [`Stream::due_ms`] and id of each stream that is to be checked for records to trim.
+    due: BTreeSet<(u64, u64)>,
+    /// [`Stream::pin`] and id of each stream that keeps the log from being trimmed.
+    pins: BTreeSet<(u64, u64)>,
+    /// First offset and id of the streams that keep records until their cursors have passed them.
+    until_read: BTreeSet<(u64, u64)>,
+    /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
+    /// are read.
+    replays: BTreeSet<(u64, u64)>,
+    pub(crate) schedules: hidden::Schedules,
+}
+
+impl Summary {
+    /// Updates the totals and indexes when stream `id` changes from `before` to `after`. `None`
+    /// means that the stream does not exist.
+    fn replace(&mut self, id: u64, before: Option<&Stream>, after: Option<&Stream>) {
+        let [old, new] = [before, after].map(|row| row.map(|row| (row.owner, row.cost())));
+        if let Some((owner, cost)) = new.filter(|_| old != new) {
+            self.bytes += cost;
+            self.bytes_by_owner.add(owner, cost);
+            self.count_by_owner.add(owner, 1);
+        }
+        if let Some((owner, cost)) = old.filter(|_| old != new) {
+            self.bytes -= cost;
+            self.bytes_by_owner.remove(owner, cost);
+            self.count_by_owner.remove(owner, 1);
+        }
+
+        let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
+            let old = before.and_then(key);
+            let new = after.and_then(key);
+            if old != new {
+                if let Some(old) = old {
+                    order.remove(&(old, id));
+                }
+                if let Some(new) = new {
+                    order.insert((new, id));
+                }
+            }
+        };
+        reorder(&mut self.ending, Stream::end_ms);
+        reorder(&mut self.due, Stream::due_ms);
+        reorder(&mut self.pins, Stream::pin);
+        reorder(&mut self.until_read, |row| row.is_kept_until_read().then(|| row.first_offset()));
+        reorder(&mut self.replays, Stream::replay_end_ms);
+        self.schedules.replace(before, after);
+    }
+}
+
+/// The table of all streams, in two versions. `latest` is as of the end of the log, for validating
+/// commands; `visible` is as of the last committed and durable entry, for readers.
+#[derive(Debug)]
+pub struct Streams {
+    latest: Rows,
+    visible: Rows,
+    /// Changes that readers cannot see yet, in log order.
+    pending: VecDeque<Change>,
+    /// Changes of the stream id counter that skip ids and are not visible to readers yet. Each has
+    /// the log entry's index and the counter's new value.
+    lifted: VecDeque<(u64, u64)>,
+    pub(crate) summary: Summary,
+    /// Index of the last log entry applied to `latest`.
+    noted: u64,
+    /// Ids of the streams that changed for readers since the last [`Streams::take_changed`]; `None`
+    /// if any stream may have changed.
+    changed: Option<HashSet<u64>>,
+    dropped: Dropped,
+    version: u64,
+}
+
+/// A change of the stream `id` by the log entry `index`.
+#[derive(Debug)]
+struct Change {
+    index: u64,
+    id: u64,
+    /// The stream's new state; `None` if the stream was removed.
+    row: Option<Arc<Stream>>,
+}
+
+/// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
+#[derive(Debug, Default)]
+pub(crate) struct Dropped {
+    /// Name and expiry time of each dropped stream. Times are in milliseconds since the epoch.
+    pub(crate) streams: Vec<(Arc<str>, Option<u64>)>,
+    /// Number of dropped streams that are not listed, because the list had reached [`DROPPED_MAX`].
+    pub(crate) more: usize,
+}
+
+/// Maximum number of dropped streams remembered by name: twice the number of streams that one log
+/// entry can expire.
+const DROPPED_MAX: usize = 2 * ENDED_AT_ONCE;
+
+impl Default for Streams {
+    fn default() -> Streams {
+        Streams {
+            latest: Rows::default(),
+            visible: Rows::default(),
+            pending: VecDeque::new(),
+            lifted: VecDeque::new(),
+            summary: Summary::default(),
+            noted: 0,
+            changed: Some(HashSet::new()),
+            dropped: Dropped::default(),
+            version: 0,
+        }
+    }
+}
+
+impl Streams {
+    /// Whether the table has no change from the entry `index` or a later one.
+    pub(crate) fn ends_before(&self, index: u64) -> bool {
+        self.pending.back().is_none_or(|change| change.index < index)
+    }
+
+    /// Looks up a stream by name in the committed state. Includes a dropped stream that still has
+    /// forks.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.visible.named(name).filter(|stream| !stream.is_hidden())
+    }
+
+    /// Looks up a stream by id in the committed state. Includes a dropped stream that still has
+    /// forks.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<&Arc<Stream>> {
+        self.committed(id).filter(|stream| !stream.is_hidden())
+    }
+
+    /// The stream of a partition of `topic`, in the committed state.
+    #[must_use]
+    pub fn partition(&self, topic: &Stream, partition: u32) -> Option<&Arc<Stream>> {
+        let exists = !topic.info.is_dropped && partition < topic.partitions();
+        self.named(&partition_name(&topic.info.name, partition)).filter(|_| exists)
+    }
+
+    /// The offset ranges of stream `id` that must stay in the log, because the stream or one of its
+    /// forks can still return them. If the stream's creation is not committed yet, all offsets must
+    /// stay.
+    #[must_use]
+    pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
+        if id > self.visible.last_id {
+            return vec![Range { start: 0, end: u64::MAX }];
+        }
+        let Some(row) = self.committed(id) else { return Vec::new() };
+        let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
+
+        // Uncommitted forks can be ignored: a new fork inherits only records that its source still
+        // keeps.
+        let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
+        let inherited = forks.filter(|fork| !fork.info.is_dropped).filter_map(|fork| {
+            let (offset, bytes) = fork.sources().iter().find(|limit| limit.id == id)?.end;
+            Some(fork.first_offset()..offset + u64::from(bytes > 0))
+        });
+        own.into_iter().chain(inherited).collect()
+    }
+
+    /// All committed streams, including dropped ones that still have forks, in no order.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.visible.by_id.values()
+    }
+
+    /// The id of the last stream whose creation is committed; 0 if there never was one.
+    #[must_use]
+    pub fn committed_last_id(&self) -> u64 {
+        self.visible.last_id
+    }
+
+    /// Whether any stream was dropped or trimmed. Takes time in proportion to the table's size.
+    #[must_use]
+    pub fn has_dead_records(&self) -> bool {
+        let Rows { by_id, last_id, .. } = &self.visible;
+        *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
+    }
+
+    /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
+    /// beyond this offset.
+    #[must_use]
+    pub fn first_kept(&self) -> Option<u64> {
+        self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
+    }
+
+    /// Like [`Streams::first_kept`], but only for the streams that admins have created, and at most
+    /// `limit`. Hidden streams count too: they block a trim only until their scheduled records are
+    /// copied to the end of the log.
+    pub(crate) fn first_kept_for_admin(&self, limit: u64) -> u64 {
+        let stops_retention = |id| self.latest(id).is_none_or(|row| !row.owner.is_some() || row.is_hidden());
+        let mut pins = self.summary.pins.range(..=(limit, u64::MAX));
+        pins.find(|(_, id)| stops_retention(*id)).map_or(limit, |(place, _)| place.saturating_sub(1))
+    }
+
+    /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also
+    /// keep the offsets that compaction has emptied, or a consumer at such an offset would get an
+    /// out-of-range error. Takes time linear in the number of streams.
+    #[must_use]
+    pub fn first_in_use(&self) -> Option<u64> {
+        let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
+
+        // Readers of topics resume at offsets of the log, and a mark does not say where in the log
+        // the emptied offsets were.
+        let first_place = |row: &Arc<Stream>| if row.removals().is_some() { 0 } else { row.mark().place };
+        let marks = with_gaps.filter(|row| row.mark().offset < row.info.next_offset).map(first_place);
+        marks.map(|place| place.saturating_sub(1)).chain(self.first_kept()).min()
+    }
+
+    /// Up to `max_streams` streams to [check for trimming](super::trim), those with the oldest
+    /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
+    pub(crate) fn due(
+        &self,
+        time_ms: u64,
+        log_first: u64,
+        slowest: &Slowest<'_>,
+        max_streams: usize,
+    ) -> Vec<Arc<Stream>> {
+        let Summary { due, pins, until_read, .. } = &self.summary;
+        let read = until_read.iter().filter(|(first, id)| {
+            let reading = self.latest(*id).map(|row| row.reading(slowest.of(*id), time_ms)).unwrap_or_default();
+            reading.floor > *first || reading.needs_sample
+        });
+        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
+
+        // Trims are planned from committed state, so skip a stream whose last trim is still
+        // uncommitted.
+        let settled =
+            |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|latest| latest.mark() == row.mark()));
+        let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
+        found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
+        found.dedup_by_key(|row| row.info.id);
+        found.into_iter().take(max_streams).cloned().collect()
+    }
+
+    /// The committed, undropped streams whose names start with `prefix` and sort after `after`, in
+    /// order of name.
+    pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Arc<Stream>> {
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let later = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
+        let found = later
+            .take_while(move |(name, _)| name.starts_with(prefix))
+            .filter_map(|(_, id)| self.visible.by_id.get(id));
+        found.filter(|stream| !stream.info.is_dropped && !stream.is_hidden())
+    }
+
+    /// Looks up a stream by name, including uncommitted changes.
+    pub(crate) fn latest_named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.latest.named(name)
+    }
+
+    pub(crate) fn latest(&self, id: u64) -> Option<&Arc<Stream>> {
+        self.latest.by_id.get(&id)
+    }
+
+    pub(crate) fn latest_len(&self) -> usize {
+        self.latest.by_id.len()
+    }
+
+    pub(crate) fn last_id(&self) -> u64 {
+        self.latest.last_id
+    }
+
+    /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
+    pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
+        self.ending_by(now_ms).take(ENDED_AT_ONCE).map(|stream| stream.info.id).collect()
+    }
+
+    /// The streams that expire by `now_ms`, soonest first, including uncommitted changes.
+    pub(crate) fn ending_by(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Stream>> {
+        self.summary.ending.iter().take_while(move |(end, _)| *end <= now_ms).filter_map(|(_, id)| self.latest(*id))
+    }
+
+    /// The earliest expiry time of any stream, including uncommitted changes.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.summary.ending.first().map(|(end, _)| *end)
+    }
+
+    /// The next time after `after_ms` at which a stream's retention period for already read records
+    /// ends, so that some records may be trimmed.
+    pub(crate) fn next_replay_end(&self, after_ms: u64) -> Option<u64> {
+        self.summary.replays.range((after_ms.saturating_add(1), 0)..).next().map(|(end, _)| *end)
+    }
+
+    /// The streams with ids above `id` whose creation is not committed yet. A stream may appear
+    /// more than once.
+    pub(crate) fn uncommitted_after(&self, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
+        let last_id = id.max(self.visible.last_id);
+        self.pending.iter().filter(move |change| change.id > last_id).filter_map(|change| self.latest(change.id))
+    }
+
+    /// Ids of the streams with changes committed since the last call; `None` if any stream may have
+    /// changed.
+    pub fn take_changed(&mut self) -> Option<HashSet<u64>> {
+        self.changed.replace(HashSet::new())
+    }
+
+    /// The streams whose drop was committed since the last call.
+    pub(crate) fn take_dropped(&mut self) -> Dropped {
+        std::mem::take(&mut self.dropped)
+    }
+
+    fn note_dropped(&mut self, id: u64, row: Option<&Stream>) {
+        if row.is_some_and(|row| !row.info.is_dropped) {
+            return;
+        }
+        let Some(before) = self.get(id).filter(|before| !before.info.is_dropped).cloned() else { return };
+        if self.dropped.streams.len() < DROPPED_MAX {
+            self.dropped.streams.push((Arc::clone(&before.name), before.end_ms()));
+        } else {
+            self.dropped.more += 1;
+        }
+    }
+
+    fn set(&mut self, index: u64, id: u64, row: Option<Arc<Stream>>) {
+        self.set_latest(id, row.clone());
+        self.pending.push_back(Change { index, id, row });
+    }
+
+    fn set_latest(&mut self, id: u64, row: Option<Arc<Stream>>) {
+        self.summary.replace(id, self.latest.by_id.get(&id).map(Arc::as_ref), row.as_deref());
+        self.latest.set(id, row);
+    }
+
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.summary.bytes + bytes <= STREAMS_BYTES_MAX
+    }
+
+    fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
+        match command {
+            StreamCommand::Create(new) => self.create(index, new, now_ms),
+            StreamCommand::Drop(id) => {
+                if let Some(hidden) = self.hidden_of(*id).map(|hidden| hidden.info.id) {
+                    self.remove(index, hidden);
+                }
+                self.remove(index, *id);
+            }
+            StreamCommand::Schedule { id, schedule } => self.update(index, *id, |row| row.set_schedule(*schedule)),
+            StreamCommand::Exclude(ms) => self.exclude_idle_time(index, *ms, now_ms),
+
+            StreamCommand::Close { id, producer } => self.update(index, *id, |row| {
+                row.take(producer.as_ref().map(Producer::borrowed), true);
+                row.info.used_ms = now_ms;
+            }),
+            StreamCommand::Touch(id) => self.update(index, *id, |row| row.info.used_ms = now_ms),
+            StreamCommand::Set { id, changes } => self.update(index, *id, |row| row.change(changes, now_ms)),
+            StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
+            StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
+            StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
+
+            StreamCommand::Topic(name, topic) => {
+                if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
+                    self.update(index, id, |row| row.set_topic(topic));
+                }
+            }
+            StreamCommand::Removed(id, removals) => {
+                self.update(index, *id, |row| row.note_removals(*removals));
+            }
+            StreamCommand::Compact(name, is_on) => {
+                if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
+                    self.update(index, id, |row| row.set_compacted(*is_on));
+                }
+            }
+        }
+    }
+
+    fn create(&mut self, index: u64, new: &NewStream, now_ms: u64) {
+        if self.latest_named(&new.name).is_some() || self.latest_len() >= STREAMS_MAX {
+            return;
+        }
+
+        let id = self.latest.last_id + 1;
+        let mut row = Stream::new(id, &new.name, &new.attributes, new.is_closed, now_ms);
+        row.owner = new.owner;
+        row.set_retention(new.retention);
+
+        if let Some(source) = &new.source {
+            let parent = self.latest(source.id).filter(|parent| !parent.info.is_dropped && parent.has(source));
+            let Some(mut parent) = parent.map(|parent| Stream::clone(parent)) else { return };
+            row.fork(*source, &parent);
+            parent.forks += 1;
+            self.set(index, source.id, Some(Arc::new(parent)));
+        }
+        self.set(index, id, Some(Arc::new(row)));
+    }
+
+    /// Postpones the expiry of each stream with a time to live by an outage of `ms` milliseconds.
+    fn exclude_idle_time(&mut self, index: u64, ms: u64, now_ms: u64) {
+        let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
+        for id in ending {
+            if self.latest(id).is_some_and(|row| row.info.attributes.ttl_seconds.is_some()) {
+                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
+            }
+        }
+    }
+
+    fn update(&mut self, index: u64, id: u64, change: impl FnOnce(&mut Stream)) {
+        let Some(mut row) = self.latest(id).map(|row| Stream::clone(row)) else { return };
+        change(&mut row);
+        self.set(index, id, Some(Arc::new(row)));
+    }
+
+    /// Removes a stream, or marks it as dropped while it has forks. Removing the last fork also
+    /// removes sources that were already dropped.
+    fn remove(&mut self, index: u64, id: u64) {
+        let mut next = self.latest(id).cloned().filter(|row| !row.info.is_dropped);
+        while let Some(row) = next.take() {
+            if row.forks > 0 {
+                let mut kept = Stream::clone(&row);
+                kept.info.is_dropped = true;
+                return self.set(index, row.info.id, Some(Arc::new(kept)));
+            }
+
+            self.set(index, row.info.id, None);
+            let source = row.info.source.and_then(|source| self.latest(source.id));
+            let Some(mut source) = source.map(|source| Stream::clone(source)) else { return };
+            source.forks = source.forks.saturating_sub(1);
+            if source.forks > 0 || !source.info.is_dropped {
+                return self.set(index, source.info.id, Some(Arc::new(source)));
+            }
+            next = Some(Arc::new(source));
+        }
+    }
+
+    fn lift(&mut self, index: u64, to: u64) {
+        self.latest.last_id = self.latest.last_id.max(to);
+        self.lifted.push_back((index, to));
+    }
+}
+
+/// Maximum number of streams that expire in one entry.
+const ENDED_AT_ONCE: usize = 512;
+
+impl LogTable for Streams {
+    fn check(&self, frame: &Frame) -> Result<(), FrameError> {
+        commands_of(frame).map(drop)
+    }
+
+    fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        let header = frame.header();
+        let index = header.index;
+        let now_ms = header.timestamp_ms;
+        // Skip an entry that is already applied. The leader applies its own appends when it
+        // validates them.
+        if index <= self.noted {
+            return Ok(());
+        }
+        self.noted = index;
+
+        if let Some(commands) = commands_of(frame)? {
+            for command in &commands {
+                self.run(index, command, now_ms);
+            }
+        }
+
+        if let Some(ms) = outage_ms(frame) {
+            for (_, id) in self.summary.replays.clone() {
+                self.update(index, id, |row| row.extend_replays(ms, now_ms));
+            }
+            // Subtract the outage from the idle time of each topic's other partitions too. The
+            // `Exclude` command covers only partition 0, but a topic's expiry compares the last use
+            // of all its partitions.
+            for id in Vec::from_iter(topics::expiring_partitions(self)) {
+                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
+            }
+        }
+
+        if header.kind == Kind::Membership {
+            let body = frame.body().concat();
+            let has_streams = Members::decode(&body).is_ok_and(|members| members.feature_level >= STREAMS_LEVEL);
+            if has_streams && voids_sessions(&body) {
+                self.lift(index, lifted_revision(now_ms));
+            }
+        }
+
+        if header.kind != Kind::Records || self.latest.by_id.is_empty() {
+            return Ok(());
+        }
+        each_append(frame, &mut |at, append| self.append(index, append, at, now_ms))
+    }
+
+    fn truncate(&mut self, index: u64) {
+        self.noted = self.noted.min(index.saturating_sub(1));
+
+        let mut gone = BTreeSet::new();
+        while self.pending.back().is_some_and(|change| change.index >= index)
+            && let Some(change) = self.pending.pop_back()
+        {
+            gone.insert(change.id);
+        }
+
+        for id in gone {
+            let row = match self.pending.iter().rev().find(|change| change.id == id) {
+                Some(change) => change.row.clone(),
+                None => self.visible.by_id.get(&id).cloned(),
+            };
+            self.set_latest(id, row);
+        }
+
+        self.lifted.retain(|(at, _)| *at < index);
+        let made = self.pending.iter().map(|change| change.id);
+        let lifted = self.lifted.iter().map(|(_, to)| *to);
+        self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
+    }
+
+    fn pass(&mut self, index: u64) {
+        while self.lifted.front().is_some_and(|(at, _)| *at <= index)
+            && let Some((_, to)) = self.lifted.pop_front()
+        {
+            self.visible.last_id = self.visible.last_id.max(to);
+        }
+
+        while self.pending.front().is_some_and(|change| change.index <= index)
+            && let Some(Change { id, row, .. }) = self.pending.pop_front()
+        {
+            self.note_dropped(id, row.as_deref());
+            let is_hidden = row.as_ref().is_some_and(|row| row.is_hidden());
+            self.visible.set(id, row);
+            if let Some(changed) = self.changed.as_mut().filter(|_| !is_hidden) {
+                changed.insert(id);
+            }
+            self.version += 1;
+        }
+    }
+
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn go_on_from(&mut self, before: &dyn LogTable) {
+        self.version = self.version.max(before.version()) + 1;
+        self.changed = None;
+    }
+
+    fn section(&self) -> Option<(u32, Vec<u8>)> {
+        let Rows { by_id, by_name, last_id, .. } = &self.visible;
+        if *last_id == 0 {
+            return None;
+        }
+
+        let mut out = last_id.to_le_bytes().to_vec();
+        out.extend((by_name.len() as u32).to_le_bytes());
+        for row in by_name.values().filter_map(|id| by_id.get(id)) {
+            row.encode(&mut out);
+        }
+        Some((SECTION, out))
+    }
+
+    fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()> {
+        if tag != SECTION {
+            return None;
+        }
+
+        let mut rows = Rows { last_id: from.u64().filter(|last| *last > 0)?, ..Rows::default() };
+        for _ in 0..from.u32()? {
+            let row = Stream::decode(from)?;
+            let id = row.info.id;
+            if id > rows.last_id || rows.by_name.last_key_value().is_some_and(|(last, _)| *last >= row.name) {
+                return None;
+            }
+            rows.by_name.insert(Arc::clone(&row.name), id);
+            if row.info.source.is_some() {
+                rows.forks.insert(id);
+            }
+            if rows.by_id.insert(id, Arc::new(row)).is_some() {
+                return None;
+            }
+        }
+
+        self.summary = Summary::default();
+        for (id, row) in &rows.by_id {
+            self.summary.replace(*id, None, Some(row));
+        }
+        self.latest = rows.clone();
+        self.visible = rows;
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,538 @@
+//! The idempotent producers of Kafka's protocol: for each producer and stream, the epoch and the
+//! last five batches.
+//!
+//! A producer numbers its records in each stream from 0, and starts again at 0 with a new epoch. A
+//! batch carries the number of its first record. The table has no commands: it is derived from the
+//! stream headers of appends. Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
+use graven_protocol::streams::StreamHead;
+use graven_protocol::{ErrorCode, Failure, wire};
+use serde::{Deserialize, Serialize};
+
+use crate::Replica;
+use crate::codec::Fields;
+use crate::membership::{Members, voids_sessions};
+use crate::staged::ProducerEpoch;
+use crate::streams::entry::{changes_streams, dropped_by};
+use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
+use crate::tables::table::Table;
+
+/// Maximum number of (producer, stream) pairs in the table. Beyond that, the least recently used
+/// pair is evicted.
+pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
+/// Upper bound of the producer table's size in a checkpoint. An encoded integer takes at most 9
+/// bytes.
+pub(crate) const PRODUCERS_BYTES_MAX: usize =
+    KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 3 * 9;
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
+const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
+/// Kafka's clients keep at most this many batches of a partition in flight.
+const RECENT: usize = 5;
+/// Sequence numbers wrap to 0 at this value.
+const SEQUENCES: u32 = 1 << 31;
+/// A flag bit in a batch's sequence number, which says that the producer has no earlier batch in
+/// flight. If the stream has no state for the producer, a batch with this flag is accepted as the
+/// producer's first. Only the leader's validation reads this bit.
+pub const OLDEST_BIT: u64 = SEQUENCES as u64;
+
+/// The lowest feature level at which a producer may skip the batches that a restore has lost.
+const RESTORED_PRODUCERS_LEVEL: u32 = 13;
+
+/// Identifies a producer's state in one stream. Checkpoints depend on the order of the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+struct Key {
+    stream: u64,
+    producer: u64,
+}
+
+/// An append of an idempotent producer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Batch {
+    key: Key,
+    epoch: u64,
+    span: Span,
+    /// Whether the sequence number has [`OLDEST_BIT`].
+    is_oldest: bool,
+}
+
+/// The range of a batch's records: the first sequence number, the first stream offset, and the
+/// record count.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+struct Span {
+    sequence: u32,
+    count: u32,
+    offset: u64,
+}
+
+/// A producer's epoch and last batches in one stream.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Row {
+    epoch: u64,
+    /// Log offset of the producer's last batch. It determines the order of eviction.
+    used_at: u64,
+    recent: Recent,
+}
+
+/// The last batches, oldest first. An array, so that a batch causes no allocation.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(into = "Vec<Span>", try_from = "Vec<Span>")]
+struct Recent {
+    len: usize,
+    spans: [Span; RECENT],
+}
+
+impl Recent {
+    fn spans(&self) -> &[Span] {
+        &self.spans[..self.len]
+    }
+
+    fn push(&mut self, span: Span) {
+        if self.len == RECENT {
+            self.spans.copy_within(1.., 0);
+        } else {
+            self.len += 1;
+        }
+        self.spans[self.len - 1] = span;
+    }
+}
+
+impl From<Recent> for Vec<Span> {
+    fn from(recent: Recent) -> Vec<Span> {
+        recent.spans().to_vec()
+    }
+}
+
+impl TryFrom<Vec<Span>> for Recent {
+    type Error = &'static str;
+
+    fn try_from(spans: Vec<Span>) -> Result<Recent, &'static str> {
+        if !(1..=RECENT).contains(&spans.len()) {
+            return Err("a producer has one to five batches");
+        }
+        let mut recent = Recent { len: spans.len(), ..Recent::default() };
+        recent.spans[..spans.len()].copy_from_slice(&spans);
+        Ok(recent)
+    }
+}
+
+impl Batch {
+    /// `None` unless `append` is from one of Kafka's idempotent producers.
+    pub(crate) fn of(append: &StreamAppend<'_>) -> Option<Batch> {
+        let producer = append.head.producer?;
+        let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
+        let span = Span { sequence, count: append.count, offset: append.head.number };
+        let is_oldest = producer.sequence & OLDEST_BIT != 0;
+        let key = Key { stream: append.id, producer: producer.kafka_id()? };
+        Some(Batch { key, epoch: producer.epoch, span, is_oldest })
+    }
+
+    /// Like [`Batch::of`], for the append with this header and first record.
+    pub(crate) fn of_record(header: &GroupHeader, first: &RecordRef<'_>) -> Option<Batch> {
+        let meta = Some(first.borrowed_meta()).filter(|meta| StreamHead::has_producer(meta))?;
+        Batch::of(&StreamAppend::decode(header, first, &meta)?)
+    }
+
+    /// Like [`Batch::of`], for a whole group.
+    pub(crate) fn of_group(group: &Group) -> Option<Batch> {
+        Batch::of_record(group.header(), &group.first_record())
+    }
+
+    /// Returns a copy of this batch with its stream offset set to `offset`.
+    pub(crate) fn at(self, offset: u64) -> Batch {
+        Batch { span: Span { offset, ..self.span }, ..self }
+    }
+
+    pub(crate) fn stream(&self) -> u64 {
+        self.key.stream
+    }
+
+    pub(crate) fn count(&self) -> u32 {
+        self.span.count
+    }
+
+    /// The batch's producer id and epoch; `None` if the epoch does not fit Kafka's protocol.
+    pub(crate) fn producer(&self) -> Option<ProducerEpoch> {
+        Some(ProducerEpoch { id: self.key.producer, epoch: self.epoch.try_into().ok()? })
+    }
+}
+
+impl Row {
+    pub(crate) fn add(&mut self, batch: &Batch) {
+        if batch.epoch != self.epoch {
+            self.recent.len = 0;
+        }
+        self.epoch = batch.epoch;
+        self.recent.push(batch.span);
+    }
+
+    fn next_sequence(&self) -> u32 {
+        self.recent.spans().last().map_or(0, |last| last.sequence.wrapping_add(last.count) % SEQUENCES)
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Producers {
+    rows: HashMap<Key, Row>,
+    /// Eviction candidates with their [`Row::used_at`], least recently used last. The list is built
+    /// lazily, so that appends need not maintain an LRU order. A row that was used after the list
+    /// was built is newer than all candidates.
+    oldest: Vec<(u64, Key)>,
+    /// The ids of the streams from which a producer's state was evicted.
+    evicted: BTreeSet<u64>,
+    /// A row that was last used before this log offset may have lost its later batches in a restore
+    /// or a recovery.
+    restored_at: u64,
+    /// Only for monitoring; not in checkpoints.
+    window: ProducerWindow,
+}
+
+/// The range of log offsets whose batches still have their producers in the table.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct ProducerWindow {
+    /// One above the log offset of the newest evicted batch; 0 if this node has seen no eviction.
+    pub start: u64,
+    /// One above the log offset of the newest batch.
+    pub end: u64,
+}
+
+impl Replica {
+    /// The part of the log whose idempotent Kafka producers are remembered.
+    #[must_use]
+    pub fn kafka_producer_window(&self) -> ProducerWindow {
+        self.tables.producers.visible().window
+    }
+}
+
+/// The state of an idempotent producer in one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct KafkaProducer {
+    pub id: u64,
+    pub epoch: u64,
+    /// The sequence number of the producer's last record.
+    pub last_sequence: u32,
+}
+
+impl Producers {
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// The idempotent producers of each stream in `streams`, keyed by stream id. Scans the whole
+    /// table.
+    pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
+        let mut found: BTreeMap<u64, Vec<KafkaProducer>> = BTreeMap::new();
+        for (&Key { stream, producer: id }, row) in self.rows.iter().filter(|(key, _)| streams.contains(&key.stream)) {
+            let last_sequence = row.next_sequence().wrapping_sub(1) % SEQUENCES;
+            found.entry(stream).or_default().push(KafkaProducer { id, epoch: row.epoch, last_sequence });
+        }
+        found
+    }
+
+    /// The lowest log offset above every [`Row::used_at`].
+    fn used_end(&self) -> u64 {
+        self.rows.values().map(|row| row.used_at.saturating_add(1)).max().unwrap_or(0)
+    }
+
+    fn predates_restore(&self, row: &Row) -> bool {
+        row.used_at < self.restored_at
+    }
+
+    /// Evicts the least recently used (producer, stream) pair. The table must not be empty.
+    fn evict(&mut self) {
+        loop {
+            let Some((used_at, key)) = self.oldest.pop() else {
+                self.oldest.extend(self.rows.iter().map(|(key, row)| (row.used_at, *key)));
+                self.oldest.sort_unstable_by(|a, b| b.cmp(a));
+                continue;
+            };
+            if self.rows.get(&key).is_some_and(|row| row.used_at == used_at) {
+                self.rows.remove(&key);
+                self.evicted.insert(key.stream);
+                self.window.start = used_at.saturating_add(1);
+                return;
+            }
+        }
+    }
+}
+
+/// Validates the batches of one log entry against the table before that entry, and against each
+/// other.
+#[derive(Debug)]
+pub(crate) struct ProducerValidator<'a> {
+    table: &'a Producers,
+    changed: HashMap<Key, Row>,
+}
+
+impl ProducerValidator<'_> {
+    pub(crate) fn new(table: &Producers) -> ProducerValidator<'_> {
+        ProducerValidator { table, changed: HashMap::new() }
+    }
+
+    /// Checks a batch's sequence number; see [`validate_sequence`].
+    ///
+    /// A producer cannot resend acknowledged batches that a restore has lost. So if its first batch
+    /// after a restore leaves a gap, the producer is treated as unknown.
+    pub(crate) fn validate(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
+        let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
+        let verdict =
+            validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
+
+        let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
+        match verdict {
+            Err(gap) if gap.number("limit").is_some() && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
+                validate_sequence(None, batch, true)
+            }
+            verdict => verdict,
+        }
+    }
+
+    /// Records that `batch` was added to the log entry, at the stream offset `offset`.
+    pub(crate) fn accept(&mut self, mut batch: Batch, offset: u64) {
+        batch.span.offset = offset;
+        let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
+        self.changed.entry(batch.key).or_insert_with(before).add(&batch);
+    }
+}
+
+/// Checks a batch's sequence number. Returns `None` for the producer's next batch, or the stream
+/// offset of a duplicate. `known` is the producer's state in the stream, and `has_evicted` tells
+/// whether any producer was evicted from that stream.
+///
+/// # Errors
+/// An append's answer can carry only an error code and three numbers. They identify the cases as
+/// follows:
+///
+/// | case | code | detail |
+/// |---|---|---|
+/// | the producer has a later epoch | `fenced` | `fence` |
+/// | an earlier batch is missing | `conflict` | `limit` |
+/// | stored, but not among the last five | `conflict` | `next_offset` |
+/// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
+#[inline]
+pub(crate) fn validate_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bool) -> Result<Option<u64>, Failure> {
+    let Span { sequence, count, .. } = batch.span;
+    if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
+        let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
+        return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
+    }
+
+    let row = known.filter(|row| row.epoch == batch.epoch);
+    let recent = row.map_or(&[][..], |row| row.recent.spans());
+    if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
+        return Ok(Some(stored.offset));
+    }
+
+    let expected = row.map_or(0, Row::next_sequence);
+    if sequence == expected {
+        return Ok(None);
+    }
+
+    if known.is_none() {
+        // The stream has no state for this producer: either the stream was created after the
+        // producer started, or the state was evicted.
+        let knows = if has_evicted { "no longer knows" } else { "does not know" };
+        let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
+        return if batch.is_oldest { Ok(None) } else { Err(unknown) };
+    }
+
+    let behind = expected.wrapping_sub(sequence) % SEQUENCES;
+    let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
+    // Upper bound of the number of records that this producer has stored in the stream. If the list
+    // of recent batches is not full, it has all of the producer's batches; otherwise use the
+    // stream's length.
+    let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
+    if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
+        return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
+    }
+
+    let message = format!("the producer's next sequence number is {expected}, not {sequence}");
+    Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
+}
+
+/// A decoded log entry that changes producers.
+#[derive(Debug)]
+pub(crate) enum ProducerEntry {
+    /// Batches, each with its log offset.
+    Appended(Vec<(u64, Batch)>),
+    /// The ids of dropped streams.
+    Dropped(Vec<u64>),
+    /// A restore or a recovery, which may have lost the end of the log.
+    Restored,
+}
+
+impl Table for Producers {
+    type Command = ProducerEntry;
+    const KIND: Kind = Kind::Records;
+    const SECTION: Option<u32> = Some(9);
+
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Records => frame
+                .group_starts()
+                .map_while(Result::ok)
+                .any(|(header, first)| Batch::of_record(&header, &first).is_some()),
+            Kind::Cursor | Kind::Trim => changes_streams(&frame.body().concat()),
+            Kind::Membership => {
+                let body = frame.body().concat();
+                voids_sessions(&body)
+                    && Members::decode(&body).is_ok_and(|members| members.feature_level >= RESTORED_PRODUCERS_LEVEL)
+            }
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<ProducerEntry> {
+        if frame.header().kind == Kind::Membership {
+            return Some(ProducerEntry::Restored);
+        }
+        if frame.header().kind != Kind::Records {
+            return dropped_by(frame).map(ProducerEntry::Dropped);
+        }
+
+        let mut batches = Vec::new();
+        each_append(frame, &mut |at, append| batches.extend(Batch::of(append).map(|batch| (at, batch)))).ok()?;
+        Some(ProducerEntry::Appended(batches))
+    }
+
+    fn apply(&mut self, entry: &ProducerEntry) {
+        match entry {
+            ProducerEntry::Appended(batches) => {
+                for (at, batch) in batches {
+                    let row = self.rows.entry(batch.key).or_default();
+                    row.add(batch);
+                    row.used_at = *at;
+                    self.window.end = at.saturating_add(1);
+                }
+                while self.rows.len() > KAFKA_PRODUCERS_MAX {
+                    self.evict();
+                }
+            }
+            ProducerEntry::Restored => self.restored_at = self.used_end(),
+            ProducerEntry::Dropped(streams) if streams.is_empty() => {}
+            ProducerEntry::Dropped(streams) => {
+                let streams: BTreeSet<u64> = streams.iter().copied().collect();
+                self.rows.retain(|key, _| !streams.contains(&key.stream));
+                for id in &streams {
+                    self.evicted.remove(id);
+                }
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        let rows: BTreeMap<&Key, &Row> = self.rows.iter().collect();
+        if rows.values().any(|row| self.predates_restore(row)) {
+            let encoded = wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted, self.restored_at));
+            return Some(encoded.expect("the table is bounded"));
+        }
+
+        let is_used = !rows.is_empty() || !self.evicted.is_empty();
+        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted)).expect("the table is bounded"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Producers> {
+        let bytes = from.bytes(from.rest().len())?;
+        let usual = wire::decode::<DECODED_BYTES_MAX, (_, _)>(bytes).map(|(rows, evicted)| (rows, evicted, 0));
+        let (rows, evicted, restored_at) = usual.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
+        let mut table = Producers { rows, evicted, restored_at, ..Producers::default() };
+        table.window.end = table.used_end();
+
+        let uses: BTreeSet<u64> = table.rows.values().map(|row| row.used_at).collect();
+        (uses.len() == table.rows.len()).then_some(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch(epoch: u64, sequence: u32, count: u32) -> Batch {
+        Batch {
+            key: Key { stream: 1, producer: 7 },
+            epoch,
+            span: Span { sequence, count, offset: 100 + u64::from(sequence) },
+            is_oldest: false,
+        }
+    }
+
+    fn table(batches: &[Batch]) -> Producers {
+        let mut table = Producers::default();
+        table.apply(&ProducerEntry::Appended((0..).zip(batches.iter().copied()).collect()));
+        Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
+    }
+
+    /// Validates `batch`. Returns the offset of a duplicate, or the error code and detail key of a
+    /// refusal.
+    fn verdict(table: &Producers, batch: Batch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
+        ProducerValidator::new(table).validate(&batch).map_err(|failure| {
+            let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
+            (failure.code, detail.unwrap_or_default())
+        })
+    }
+
+    const GAP: Result<Option<u64>, (ErrorCode, &str)> = Err((ErrorCode::Conflict, "limit"));
+
+    #[test]
+    fn a_batch_is_next_repeated_early_or_fenced() {
+        let table = table(&[0, 2, 4, 6, 8, 10].map(|sequence| batch(3, sequence, 2)));
+        assert_eq!(verdict(&table, batch(3, 12, 9)), Ok(None));
+        assert_eq!(verdict(&table, batch(3, 2, 2)), Ok(Some(102)));
+        assert_eq!(verdict(&table, batch(3, 0, 2)), Err((ErrorCode::Conflict, "next_offset")));
+        assert_eq!(verdict(&table, batch(3, 10, 3)), GAP, "its last record is not stored");
+        assert_eq!(verdict(&table, batch(3, 13, 1)), GAP);
+        assert_eq!(verdict(&table, batch(3, SEQUENCES - 1000, 1)), GAP, "the stream is too short for a wrap");
+        assert_eq!(verdict(&table, batch(2, 12, 1)), Err((ErrorCode::Fenced, "fence")));
+        assert_eq!((verdict(&table, batch(4, 0, 1)), verdict(&table, batch(4, 12, 1))), (Ok(None), GAP));
+    }
+
+    #[test]
+    fn an_unknown_producer_begins_at_0_or_with_its_oldest_batch() {
+        let (empty, oldest) = (Producers::default(), |sequence| Batch { is_oldest: true, ..batch(0, sequence, 1) });
+        assert_eq!(verdict(&empty, batch(0, 5, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!((verdict(&empty, batch(0, 0, 1)), verdict(&empty, oldest(5))), (Ok(None), Ok(None)));
+        let table = table(&[oldest(5)]);
+        assert_eq!((verdict(&table, oldest(5)), verdict(&table, batch(0, 6, 1))), (Ok(Some(105)), Ok(None)));
+        assert_eq!(verdict(&table, oldest(7)), GAP, "a known producer cannot skip");
+        assert_eq!(verdict(&table, batch(0, 4, 1)), GAP, "this stream has never stored it");
+    }
+
+    #[test]
+    fn sequences_wrap_within_a_batch() {
+        let table = table(&[batch(0, SEQUENCES - 2, 5)]);
+        assert_eq!(verdict(&table, batch(0, 3, 1)), Ok(None));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(98 + u64::from(SEQUENCES))));
+        let table = self::table(&[SEQUENCES - 2, 3, 8, 13, 18].map(|sequence| batch(0, sequence, 5)));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err((ErrorCode::Conflict, "next_offset")));
+    }
+
+    #[test]
+    fn the_least_recently_used_producer_is_evicted_and_told_so() {
+        let other = |producer| Batch { key: Key { stream: 2, producer }, ..batch(0, 0, 1) };
+        let batches: Vec<Batch> =
+            [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
+        let mut table = table(&batches);
+        assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!(verdict(&table, Batch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
+        assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
+        for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
+            table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
+        }
+        let is_known = [0, 1, 2, 3].map(|producer| table.rows.contains_key(&Key { stream: 2, producer }));
+        assert_eq!(is_known, [false, true, false, true], "producer 1 was used while it was a candidate");
+        table.apply(&ProducerEntry::Dropped(vec![1, 2]));
+        assert!(table.encode().is_none());
+    }
+
+    #[test]
+    fn a_checkpoint_has_the_rows_in_the_order_of_their_keys() {
+        let batches = [9, 8, 7, 7].map(|producer| Batch { key: Key { stream: 1, producer }, ..batch(3, 2, 1) });
+        let (head, span) = (|id, used_at, len| [1, id, 3, used_at, len], [2, 1, 102]);
+        let expected = [&[3][..], &head(7, 3, 2), &span, &span, &head(8, 1, 1), &span, &head(9, 0, 1), &span, &[0]];
+        assert_eq!(table(&batches).encode(), Some(expected.concat()));
+    }
+}

@@ -1,0 +1,153 @@
+//! Transactions: atomic, conditional batches of appends to streams and commands for tables.
+//!
+//! Two adjacent log entries are not atomic, because a new leader may have only the first entry. So
+//! a transaction is a single entry, which holds its appends and then its commands ([`entry`]). A
+//! transaction waits in the same fair queue as appends. The leader validates every step against the
+//! tables, including uncommitted changes, and logs either all steps or none (`validate`).
+
+pub mod entry;
+#[cfg(test)]
+mod tests;
+pub(crate) mod validate;
+
+use std::fmt::Debug;
+use std::ops::Range;
+
+use graven_frame::Group;
+use graven_protocol::Failure;
+
+use self::entry::Attempt;
+use crate::commands::queue::Leader;
+use crate::effect::Rejection;
+use crate::keys::commands::KeyRequest;
+use crate::scheduled::leader::Scheduling;
+use crate::space::Demand;
+use crate::work::table::CursorKey;
+
+/// A transaction to submit with [`Replica::transact`](crate::Replica::transact). The answer is a
+/// [`Transacted`].
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// The transaction's steps. Each step has a number, which [`Rejection::Line`] reports if that
+    /// step fails.
+    pub steps: Vec<(u32, Step)>,
+    /// Identifies this transaction across retries. It may be `None` if the transaction's
+    /// preconditions already prevent it from being applied twice.
+    pub attempt: Option<Attempt>,
+    pub(crate) extension: Option<Box<dyn Extension>>,
+}
+
+/// One change or condition of a transaction. Conditions refer to the state before the transaction.
+#[derive(Debug, Clone)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum Step {
+    /// An append to a stream, without a session or an expected offset. The sequence numbers of a
+    /// Kafka producer are not checked.
+    Append(Group),
+    /// A precondition: the stream with this id must exist. If `next_offset` is given, it must equal
+    /// the stream's next offset.
+    Stream { id: u64, next_offset: Option<u64> },
+    /// A put or delete of a key in the key-value table.
+    Key(KeyRequest),
+    /// A precondition: the key must have this revision. Revision 0 means that the key must not
+    /// exist.
+    Revision { key: String, revision: u64 },
+    /// Moves a consumer's cursor forward to `offset`. A cursor that does not exist is treated as
+    /// being at offset 0, and is created.
+    Advance { cursor: CursorKey, offset: u64, expected: Option<u64>, by_admin: bool },
+    /// Acknowledges records of a work queue. Each record must still be unfinished and leased to the
+    /// worker under the lease id `hold`.
+    Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
+    /// A precondition: a lock must currently be held with this fencing token.
+    Lock(u64),
+    /// Schedules records for later delivery. A transaction has at most one such step.
+    Schedule(Scheduling),
+    /// Refuses the transaction with this error, unless an earlier attempt of the same transaction
+    /// is already committed.
+    Refuse(Failure),
+}
+
+/// Extends a transaction with a precondition and commands for a replicated table that has no
+/// variant in `Step`.
+pub(crate) trait Extension: Debug + Send {
+    /// Checks the extension's precondition before the transaction's steps are validated. The method
+    /// may add or remove steps. Returns commands for the transaction's log entry, each encoded like
+    /// the body of a `Cursor` entry.
+    fn validate(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
+
+    /// What the transaction needs disk space for.
+    fn demand(&self) -> Demand {
+        Demand::Owed
+    }
+}
+
+/// The answer to a [`Transaction`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Transacted {
+    /// This request has committed the transaction.
+    Committed(Effects),
+    /// An earlier attempt has already committed the transaction, in the log entry with this index;
+    /// see [`entry::effects_of`].
+    Repeated(u64),
+    /// The transaction was cancelled: an earlier, empty transaction has used up the same sequence
+    /// number.
+    Cancelled,
+}
+
+/// The offsets and the key revision that a committed transaction was assigned.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Effects {
+    /// For each append in the transaction, in step order: the stream's name and the offsets of the
+    /// appended records.
+    pub appended: Vec<(String, Range<u64>)>,
+    /// The revision of the transaction's last change to the key-value table; 0 if the transaction
+    /// changed no key.
+    pub revision: u64,
+}
+
+impl Transaction {
+    /// Creates a transaction that consists of `steps`. `attempt` identifies the transaction across
+    /// retries.
+    #[must_use]
+    pub fn new(steps: Vec<(u32, Step)>, attempt: Option<Attempt>) -> Transaction {
+        Transaction { steps, attempt, extension: None }
+    }
+
+    /// What the transaction needs disk space for.
+    pub(crate) fn demand(&self) -> Demand {
+        if let Some(extension) = &self.extension {
+            return extension.demand();
+        }
+
+        let has = |is_wanted: fn(&Step) -> bool| self.steps.iter().any(|(_, step)| is_wanted(step));
+        let schedules = has(|step| matches!(step, Step::Schedule(_)));
+        let appends = has(|step| matches!(step, Step::Append(_)));
+        let puts = has(|step| matches!(step, Step::Key(request) if request.change.value.is_some()));
+        let consumes = has(|step| matches!(step, Step::Ack { .. } | Step::Advance { .. }));
+
+        let bytes = self.len_bytes();
+        if !(schedules || appends || puts) {
+            Demand::Bookkeeping(bytes)
+        } else if consumes {
+            Demand::Output(if schedules { 2 * bytes } else { bytes })
+        } else if schedules {
+            Demand::Deferred(bytes)
+        } else {
+            Demand::Data(bytes)
+        }
+    }
+
+    /// The approximate size of the transaction's log entry, in bytes.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        const STEP_BYTES: usize = 64;
+        let bytes = |(_, step): &(u32, Step)| match step {
+            Step::Append(group) => group.body().len(),
+            Step::Key(request) => request.change.len_bytes(),
+            Step::Schedule(scheduling) => STEP_BYTES + scheduling.records.len_bytes(),
+            Step::Ack { offsets, .. } => STEP_BYTES + 8 * offsets.len(),
+            _ => STEP_BYTES,
+        };
+        self.steps.iter().map(bytes).sum()
+    }
+}

@@ -1,0 +1,657 @@
+//! One cursor of a stream, with the rules of a work queue.
+//!
+//! A cursor consists of the next offset to give out, and the unfinished records below that offset.
+//! A *take* leases records to a worker, and a *hold* is the id of that lease. There are no timers:
+//! the next take notices an expired lease. Times come from the logged commands, so every node
+//! computes the same state, and a change of leader affects no lease.
+//!
+//! A record that kills its worker also ends the leases of the worker's other records, and the queue
+//! cannot tell which leases belong to one process. So if the lease of a record's last attempt
+//! expires while it overlaps other leases, the attempt is *excused*: it does not count, and is
+//! repeated while the queue gives out nothing else.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::order::Order;
+use crate::shares::Owner;
+
+/// A cursor gives out no new records while this many are unfinished.
+pub const UNFINISHED_MAX: usize = 4096;
+/// The longest delay before a redelivery.
+const DELAY_MS_MAX: u64 = 3_600_000;
+/// Upper bound of the size of a [`Delivery`] in a checkpoint. It reserves room for the longest
+/// worker name and error text, so that a failure can be recorded even when the table is full.
+pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
+/// The error text for a record that was trimmed from its stream before a worker acknowledged it.
+pub const TRIMMED: &str = "trimmed before it was handled";
+/// The error text for a record whose lease expired before the worker reported a result.
+const LEASE_ENDED: &str = "the lease ended";
+/// The error text that marks a record as waiting to be retried in isolation, because its last
+/// attempt did not count.
+const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
+/// The error text that marks a leased record whose last attempt is being repeated in isolation.
+const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
+/// Upper limit for two durations: how long a queue waits for other leases to end before it retries
+/// a record in isolation, and how long the isolated attempt blocks the queue. One slow job must not
+/// stop a queue for hours.
+const PAUSE_MS_MAX: u64 = 600_000;
+
+/// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkQueue {
+    pub(crate) owner: Owner,
+    /// The lowest offset that was never delivered to a worker.
+    pub next: u64,
+    /// The records below `next` that are not acknowledged, by offset.
+    pub unfinished: BTreeMap<u64, Delivery>,
+    /// Number of records that were moved to the dead letter stream.
+    pub failed: u64,
+    /// Whether a worker has ever taken records. If so, only admins may move the cursor.
+    pub has_workers: bool,
+    /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
+    pub moved_ms: u64,
+    /// The delivery order, set when a worker first takes records. Checkpoints store the orders in a
+    /// separate list after the cursors.
+    #[serde(skip)]
+    pub(super) decided: Option<Order>,
+}
+
+/// The delivery state of a work queue's unacknowledged record, including its most recent lease.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Delivery {
+    pub state: State,
+    /// Id of the record's most recent lease. A worker must send this id when it acknowledges or
+    /// fails the record.
+    pub hold: u64,
+    /// Name of the worker that last leased the record. This name and the request id in `take`
+    /// together identify a retried request.
+    pub holder: String,
+    take: u64,
+    pub since_ms: u64,
+    /// The end of the lease, or of the delay before redelivery.
+    pub until_ms: u64,
+    pub failures: u32,
+    /// Number of failures after which the record becomes a dead letter, as set by the worker that
+    /// last leased the record.
+    attempts: u32,
+    retry_ms: u64,
+    /// Whether the record was leased together with others. A failure of such a batch does not count
+    /// against the record's attempts. See also [`Delivery::is_excused`].
+    is_in_batch: bool,
+    /// Whether the record has failed before, alone or in a batch. Such a record is always
+    /// redelivered on its own.
+    pub(super) is_suspect: bool,
+    /// The error text of the record's last failure; empty if it has not failed.
+    pub error: String,
+}
+
+/// The stage of an unfinished record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    /// The record is leased to a worker. An expired lease stays in this state until any worker next
+    /// asks the queue for records.
+    #[default]
+    Held,
+    /// The record failed or its worker released it. The record is redelivered after a delay.
+    Waiting,
+    /// The queue has given up on the record. The leader will move it to the stream `STREAM/failed`.
+    Failed {
+        /// Serial number of this dead letter. The number is used to order and deduplicate the
+        /// appends to `STREAM/failed`.
+        number: u64,
+        /// Number of records that this dead letter represents: usually 1, but a whole range of
+        /// trimmed records becomes a single dead letter.
+        records: u64,
+    },
+}
+
+/// The policy for a record whose last allowed attempt ends by lease expiry while other leases were
+/// running. Another record may have crashed the worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blame {
+    /// The record becomes a dead letter. This policy is used only below feature level 9.
+    Shared,
+    /// The record gets another attempt, during which the queue delivers no other record.
+    Isolated,
+}
+
+/// Which records a queue may deliver now. Delivery is restricted while a record has to be retried
+/// in isolation. `K` identifies a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn<K> {
+    Any,
+    Only(K),
+    Paused,
+}
+
+impl<K> Turn<K> {
+    /// Determines the `Turn` from the unfinished records of one queue, or of all partitions of a
+    /// topic.
+    pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
+        let mut leased = records
+            .clone()
+            .map(|(_, delivery)| delivery)
+            .filter(|delivery| delivery.state == State::Held && delivery.until_ms > now_ms);
+        let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
+        if leased.clone().any(|delivery| delivery.error == RUNS_ALONE && is_recent(delivery.since_ms)) {
+            return Turn::Paused;
+        }
+
+        match records.find(|(_, delivery)| delivery.error == WAITS_TO_RUN_ALONE && delivery.is_due(now_ms)) {
+            None => Turn::Any,
+            Some((_, delivery)) if is_recent(delivery.until_ms) && leased.next().is_some() => Turn::Paused,
+            Some((record, _)) => Turn::Only(record),
+        }
+    }
+}
+
+/// The time that one or more leases cover. The default is empty.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TimeSpan {
+    pub(super) since_ms: u64,
+    pub(super) until_ms: u64,
+}
+
+impl TimeSpan {
+    fn union(self, other: TimeSpan) -> TimeSpan {
+        TimeSpan { since_ms: self.since_ms.min(other.since_ms), until_ms: self.until_ms.max(other.until_ms) }
+    }
+}
+
+/// The time span covered by the expired leases among `records`; `None` unless several leases
+/// overlap that span. A lease that overlaps the span may belong to the same crashed worker, even if
+/// it has not expired yet.
+pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<TimeSpan> {
+    let expired = records.clone().filter(|delivery| delivery.has_expired(now_ms));
+    let spans = expired.map(|delivery| TimeSpan { since_ms: delivery.since_ms, until_ms: delivery.until_ms });
+    let span = spans.reduce(TimeSpan::union)?;
+    records.filter(|delivery| delivery.overlaps(span)).nth(1).map(|_| span)
+}
+
+/// The time of the command being applied, and the counter that assigns ids to leases and dead
+/// letters.
+pub(crate) struct Clock<'a> {
+    pub(crate) now_ms: u64,
+    pub(crate) counter: &'a mut u64,
+}
+
+impl Clock<'_> {
+    /// Returns a new id, greater than all earlier ones. Ids are based on the time, so that a
+    /// cluster restored from a backup does not reuse an id. Ids stay below 2^53, for JavaScript
+    /// clients.
+    pub(super) fn number(&mut self) -> u64 {
+        *self.counter = self.counter.saturating_add(1).max(self.now_ms.saturating_mul(1000));
+        *self.counter
+    }
+}
+
+impl Delivery {
+    /// The time from which the record may be redelivered; `None` if the queue has given up on it.
+    fn due_ms(&self) -> Option<u64> {
+        match self.state {
+            State::Held => Some(self.until_ms.saturating_add(self.delay_ms(self.failures))),
+            State::Waiting => Some(self.until_ms),
+            State::Failed { .. } => None,
+        }
+    }
+
+    pub(super) fn is_due(&self, now_ms: u64) -> bool {
+        self.due_ms().is_some_and(|due| due <= now_ms)
+    }
+
+    /// Whether the record's lease and retry delay have both ended, although its state does not show
+    /// that yet. The state is updated only when a worker next asks for records.
+    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+        self.state == State::Held && self.is_due(now_ms)
+    }
+
+    /// Whether the record's lease overlaps this time span.
+    pub(super) fn overlaps(&self, span: TimeSpan) -> bool {
+        self.state == State::Held && self.since_ms < span.until_ms && self.until_ms > span.since_ms
+    }
+
+    /// Whether the record was leased by the request described by `terms`, which means that the
+    /// worker is retrying that request.
+    pub(super) fn is_taken_by(&self, terms: &Terms) -> bool {
+        terms.take > 0 && self.state == State::Held && (self.take, &self.holder) == (terms.take, &terms.worker)
+    }
+
+    /// Exponential backoff: the delay before redelivering a record that had failed `failures` times
+    /// before.
+    fn delay_ms(&self, failures: u32) -> u64 {
+        self.retry_ms.saturating_mul(1 << failures.min(32)).min(DELAY_MS_MAX)
+    }
+
+    /// Leases the record to the worker of `terms`, under the lease id `hold`.
+    fn lease(&mut self, hold: u64, terms: &Terms, span: TimeSpan) {
+        self.state = State::Held;
+        self.hold = hold;
+        self.since_ms = span.since_ms;
+        self.until_ms = span.until_ms;
+
+        self.holder.clone_from(&terms.worker);
+        self.take = terms.take;
+        self.attempts = terms.attempts;
+        self.retry_ms = terms.retry_ms;
+    }
+
+    /// Records a failure at `at_ms`. Schedules a redelivery, or gives up if the attempts are used
+    /// up.
+    fn fail(&mut self, error: &str, at_ms: u64, clock: &mut Clock<'_>) {
+        self.state = State::Waiting;
+        self.until_ms = at_ms.saturating_add(self.delay_ms(self.failures));
+
+        let counts = !self.is_in_batch || self.is_excused();
+        self.is_suspect = true;
+        self.error = error.to_owned();
+        self.failures += u32::from(counts);
+        if counts && self.failures >= self.attempts {
+            self.give_up(error, 1, clock);
+        }
+    }
+
+    /// Handles the expiry of the lease, which counts as a failed attempt unless `is_excused` holds.
+    fn end_lease(&mut self, clock: &mut Clock<'_>) {
+        if self.is_excused() {
+            let error = if self.is_last_attempt() { WAITS_TO_RUN_ALONE } else { LEASE_ENDED };
+            self.state = State::Waiting;
+            self.until_ms = clock.now_ms;
+            self.error = error.to_owned();
+        } else {
+            self.fail(LEASE_ENDED, self.until_ms, clock);
+        }
+    }
+
+    /// Marks the current lease so that its expiry will not count as a failed attempt. A lease of a
+    /// batch needs no mark, because its expiry never counts.
+    fn excuse(&mut self) {
+        if !self.is_in_batch {
+            self.is_in_batch = true;
+            self.is_suspect = true;
+        }
+    }
+
+    /// Whether the current lease may expire without counting as a failed attempt. The checkpoint
+    /// format has no flag for this state. It is encoded by setting both `is_suspect` and
+    /// `is_in_batch`, a combination that cannot otherwise occur.
+    fn is_excused(&self) -> bool {
+        self.is_in_batch && self.is_suspect
+    }
+
+    fn is_last_attempt(&self) -> bool {
+        self.failures.saturating_add(1) >= self.attempts
+    }
+
+    fn give_up(&mut self, error: &str, records: u64, clock: &mut Clock<'_>) {
+        self.state = State::Failed { number: clock.number(), records };
+        self.error = error.to_owned();
+    }
+
+    pub(super) fn is_failed(&self) -> bool {
+        matches!(self.state, State::Failed { .. })
+    }
+}
+
+impl WorkQueue {
+    /// The offset of the first record that is not acknowledged.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
+    }
+
+    /// Whether a worker that asks at `now_ms` would find new records, or records due for
+    /// redelivery. `end` is the stream's next offset.
+    #[must_use]
+    pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
+        let has_new = self.has_new(end) && self.unfinished.len() < UNFINISHED_MAX;
+        (has_new || self.has_due(now_ms)) && self.turn(now_ms) != Turn::Paused
+    }
+
+    fn turn(&self, now_ms: u64) -> Turn<u64> {
+        Turn::among(self.unfinished.iter().map(|(offset, delivery)| (*offset, delivery)), now_ms)
+    }
+
+    /// Handles a cluster outage that began at `since_ms`. If a lease that was running at that time
+    /// expires, the expiry does not count as a failed attempt.
+    pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
+        for delivery in self.unfinished.values_mut() {
+            if delivery.state == State::Held && delivery.until_ms > since_ms {
+                delivery.excuse();
+            }
+        }
+    }
+
+    pub(crate) fn has_dead_letters(&self) -> bool {
+        self.unfinished.values().any(Delivery::is_failed)
+    }
+
+    /// Upper bound of the size of the unfinished records in a checkpoint.
+    pub(crate) fn cost(&self) -> usize {
+        self.unfinished.len() * DELIVERY_BYTES
+    }
+
+    /// Acknowledges all records before `offset`. Failed records stay until they are moved to
+    /// `STREAM/failed`.
+    pub(crate) fn advance(&mut self, offset: u64) {
+        self.unfinished.retain(|at, delivery| *at >= offset || delivery.is_failed());
+        self.next = self.next.max(offset);
+    }
+
+    /// Moves the cursor to `offset`, forwards or backwards, and discards its unfinished records.
+    /// Only failed records before `offset` are kept, until they are moved to `STREAM/failed`.
+    pub(crate) fn set(&mut self, offset: u64) {
+        self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
+        self.next = offset;
+    }
+
+    /// Leases records to a worker; `stored` is the stream's range of offsets. Returns the lease's
+    /// id, and each record's offset with its attempt number.
+    pub(crate) fn take(
+        &mut self,
+        terms: &Terms,
+        stored: Range<u64>,
+        blame: Blame,
+        clock: &mut Clock<'_>,
+    ) -> (u64, Vec<(u64, u32)>) {
+        let now_ms = clock.now_ms;
+
+        // A retried request gets the same records again.
+        if let Some(&Delivery { hold, .. }) = self.unfinished.values().find(|delivery| delivery.is_taken_by(terms)) {
+            self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
+            return (hold, self.held_by(hold).map(|(offset, delivery)| (offset, delivery.failures + 1)).collect());
+        }
+
+        if blame == Blame::Isolated
+            && let Some(span) = shared_span(self.unfinished.values(), now_ms)
+        {
+            self.excuse_last_attempts(span);
+        }
+        self.notice_losses(stored.start, clock);
+
+        let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
+        let offsets = match turn {
+            Turn::Any | Turn::Only(_) if self.is_ordered() => {
+                self.choose_in_order(terms.max as usize, stored.end, clock)
+            }
+            Turn::Any => self.choose(terms.max as usize, stored.end, now_ms),
+            Turn::Only(offset) => vec![offset],
+            Turn::Paused => Vec::new(),
+        };
+        if offsets.is_empty() {
+            return (0, Vec::new());
+        }
+
+        let hold = clock.number();
+        let until_ms = now_ms.saturating_add(terms.lease_ms);
+        self.has_workers = true;
+
+        let mut taken = Vec::with_capacity(offsets.len());
+        for &offset in &offsets {
+            let delivery = self.unfinished.entry(offset).or_default();
+            delivery.lease(hold, terms, TimeSpan { since_ms: now_ms, until_ms });
+            delivery.is_in_batch = offsets.len() > 1;
+            if turn != Turn::Any {
+                RUNS_ALONE.clone_into(&mut delivery.error);
+            } else if blame == Blame::Isolated && delivery.error == RUNS_ALONE {
+                // The worker released the record during its isolated attempt, so clear the
+                // isolation mark.
+                LEASE_ENDED.clone_into(&mut delivery.error);
+            }
+            taken.push((offset, delivery.failures + 1));
+        }
+        (hold, taken)
+    }
+
+    /// Picks the offsets to lease to a worker. A record that has failed before is leased alone.
+    /// Otherwise up to `max` records are leased, with redeliveries before new records.
+    fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
+        let mut due = self.unfinished.iter().filter(|(_, delivery)| delivery.is_due(now_ms)).peekable();
+        if let Some((offset, _)) = due.next_if(|(_, delivery)| delivery.is_suspect) {
+            return vec![*offset];
+        }
+        let mut offsets: Vec<u64> =
+            due.filter(|(_, delivery)| !delivery.is_suspect).map(|(offset, _)| *offset).take(max).collect();
+        self.add_new(&mut offsets, max, end);
+        offsets
+    }
+
+    /// Adds offsets of never delivered records, all below `end`, to `offsets` until it has `max`
+    /// elements.
+    pub(super) fn add_new(&mut self, offsets: &mut Vec<u64>, max: usize, end: u64) {
+        let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
+        let next = end.min(self.next + room as u64).max(self.next);
+        offsets.extend(self.next..next);
+        self.next = next;
+    }
+
+    /// Finds the records on their last attempt whose leases overlap `span` (see [`shared_span`]).
+    /// Marks them so that an expiry of the lease does not count as a failed attempt.
+    fn excuse_last_attempts(&mut self, span: TimeSpan) {
+        for delivery in self.unfinished.values_mut().filter(|delivery| delivery.overlaps(span)) {
+            if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
+                delivery.excuse();
+            }
+        }
+    }
+
+    /// Ends the expired leases without leasing any record. `span` is the [`shared_span`] of all
+    /// partitions of a topic, or empty.
+    pub(crate) fn end_leases(&mut self, span: TimeSpan, clock: &mut Clock<'_>) {
+        self.excuse_last_attempts(span);
+        self.notice_losses(0, clock);
+    }
+
+    /// Counts expired leases as failures. Also turns into dead letters the unfinished records
+    /// before `first`, the stream's first untrimmed offset.
+    fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
+        let now_ms = clock.now_ms;
+        for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, delivery)| delivery.is_due(now_ms)) {
+            if *offset < first {
+                delivery.give_up(TRIMMED, 1, clock);
+            } else if delivery.state == State::Held {
+                delivery.end_lease(clock);
+            }
+        }
+
+        if self.next < first && self.unfinished.len() < UNFINISHED_MAX {
+            self.unfinished.entry(self.next).or_default().give_up(TRIMMED, first - self.next, clock);
+            self.next = first;
+        }
+    }
+
+    fn held_by(&self, hold: u64) -> impl Iterator<Item = (u64, &Delivery)> {
+        self.unfinished
+            .iter()
+            .filter(move |(_, delivery)| delivery.hold == hold && delivery.state == State::Held)
+            .map(|(at, delivery)| (*at, delivery))
+    }
+
+    /// Applies a worker's report (ack, fail, release or extend) to `offsets` of the lease `hold`.
+    /// Empty `offsets` means all records of that lease.
+    pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
+        let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
+        let offsets = if offsets.is_empty() { all() } else { offsets.to_vec() };
+        let ack_limit = self.ack_limit(&offsets);
+        let mut foreign = Vec::new();
+
+        for offset in offsets {
+            let Some(delivery) = self.unfinished.get_mut(&offset) else {
+                // A record that is not among the unfinished records was either acknowledged, or the
+                // cursor was moved back to before it. In the second case, tell the worker that it
+                // no longer holds the record.
+                if offset >= self.next {
+                    foreign.push(offset);
+                }
+                continue;
+            };
+
+            match (report, delivery.state) {
+                _ if delivery.hold != hold => foreign.push(offset),
+                (Report::Ack, _) if offset > ack_limit => foreign.push(offset),
+                (Report::Ack, State::Held | State::Waiting) => drop(self.unfinished.remove(&offset)),
+                (Report::Extend(ms), State::Held) => {
+                    delivery.until_ms = delivery.until_ms.max(clock.now_ms.saturating_add(*ms))
+                }
+                (Report::Fail(error), State::Held) => delivery.fail(error, clock.now_ms, clock),
+                (Report::Release(ms), State::Held) => {
+                    delivery.state = State::Waiting;
+                    delivery.until_ms = clock.now_ms.saturating_add(*ms);
+                }
+                (Report::Ack | Report::Extend(_), _) => foreign.push(offset),
+                // The record is no longer leased, so this is a retry of an earlier report. Ignore
+                // it.
+                (Report::Fail(_) | Report::Release(_), _) => {}
+            }
+        }
+
+        if self.is_ordered() && matches!(report, Report::Fail(_) | Report::Release(_)) {
+            self.release_later(clock.now_ms);
+        }
+        Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
+    }
+
+    /// Gives up on the records at `offsets`, so that they move to `STREAM/failed`. An offset is
+    /// ignored unless its record is unfinished or is the next record to deliver. `end` is the
+    /// stream's next offset.
+    pub(crate) fn skip(&mut self, offsets: &[u64], error: &str, end: u64, clock: &mut Clock<'_>) {
+        for offset in offsets {
+            if *offset == self.next && *offset < end {
+                self.unfinished.entry(*offset).or_default();
+                self.next += 1;
+            }
+            if let Some(delivery) = self.unfinished.get_mut(offset).filter(|delivery| !delivery.is_failed()) {
+                delivery.give_up(error, 1, clock);
+            }
+        }
+    }
+
+    /// Ends the redelivery delay of the records at `offsets`, so that they are due now. Empty
+    /// `offsets` means all records that wait for redelivery.
+    pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
+        let waiting = self.unfinished.iter_mut().filter(|(_, delivery)| delivery.state == State::Waiting);
+        for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
+            delivery.until_ms = delivery.until_ms.min(now_ms);
+        }
+    }
+
+    /// Removes the failed records with serial numbers up to `last`, after the leader has appended
+    /// them to `STREAM/failed`.
+    pub(crate) fn moved(&mut self, last: u64) {
+        self.unfinished.retain(|_, delivery| match delivery.state {
+            State::Failed { number, records } if number <= last => {
+                self.failed += records;
+                false
+            }
+            _ => true,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at<T>(now_ms: u64, act: impl FnOnce(&mut Clock<'_>) -> T) -> T {
+        act(&mut Clock { now_ms, counter: &mut 0 })
+    }
+
+    fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(u64, u32)>) {
+        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, 0..3, Blame::Isolated, clock))
+    }
+
+    #[test]
+    fn ten_minutes_of_failures_make_no_dead_letter_and_twelve_attempts_do() {
+        let mut queue = WorkQueue::default();
+        let mut first_dead_ms = None;
+        for now_ms in (1..4000).map(|seconds| seconds * 1000) {
+            let (hold, _) = take(&mut queue, 3, now_ms);
+            at(now_ms, |clock| queue.report(hold, &[], &Report::Fail("down".to_owned()), clock));
+            first_dead_ms = first_dead_ms.or(queue.has_dead_letters().then_some(now_ms));
+        }
+        assert!(first_dead_ms > Some(30 * 60_000), "{first_dead_ms:?}");
+        assert!(queue.unfinished.values().all(|it| it.is_failed() && it.failures == 12));
+        queue.moved(u64::MAX);
+        assert_eq!((queue.offset(), queue.failed), (3, 3));
+    }
+
+    #[test]
+    fn a_late_worker_keeps_its_records_until_another_one_takes_them() {
+        let mut queue = WorkQueue::default();
+        let (late, _) = take(&mut queue, 3, 1);
+        assert_eq!(take(&mut queue, 3, 61_000).1, []);
+        assert_eq!(take(&mut queue, 3, 61_001).1, [(0, 1)], "alone, and the batch's failure does not count");
+        let finished = at(70_000, |clock| queue.report(late, &[0, 1], &Report::Ack, clock));
+        assert_eq!((finished.foreign, Vec::from_iter(queue.unfinished.keys())), (vec![0], vec![&0, &2]));
+    }
+
+    #[test]
+    fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
+        let mut queue = WorkQueue::default();
+        let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
+        let first = at(1, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock));
+        assert_eq!(
+            (&first.1, &first),
+            (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, 5..9, Blame::Isolated, clock)))
+        );
+        assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
+    }
+
+    /// Runs a worker that has up to four leases at once, and that crashes on every seventh record.
+    /// Returns the dead letters.
+    fn dead_letters_of_poison(terms: &Terms, blame: Blame) -> Vec<u64> {
+        let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());
+        for now_ms in (1..3000).map(|step| step * 300) {
+            let clock = &mut Clock { now_ms, counter: &mut counter };
+            let (hold, taken) = queue.take(terms, 0..30, blame, clock);
+            if taken.iter().any(|(offset, _)| offset % 7 == 3) {
+                held.clear();
+                continue;
+            }
+            held.push(hold);
+            if held.len() == 4 {
+                queue.report(held.remove(0), &[], &Report::Ack, clock);
+            }
+        }
+        assert!(queue.next == 30 && queue.unfinished.values().all(Delivery::is_failed), "{queue:?}");
+        queue.unfinished.into_keys().collect()
+    }
+
+    #[test]
+    fn only_the_records_that_kill_their_worker_become_dead_letters() {
+        for (max, attempts, retry_ms) in [(1, 1, 0), (1, 2, 1000), (1, 3, 200), (1, 5, 0), (3, 1, 0), (3, 3, 200)] {
+            let terms = Terms { max, attempts, retry_ms, lease_ms: 2000, ..Terms::default() };
+            assert_eq!(dead_letters_of_poison(&terms, Blame::Isolated), [3, 10, 17, 24], "{terms:?}");
+        }
+        let terms = Terms { attempts: 1, lease_ms: 2000, ..Terms::default() };
+        assert!(dead_letters_of_poison(&terms, Blame::Shared).contains(&2), "old entries keep their effect");
+    }
+
+    #[test]
+    fn a_slow_job_delays_a_record_that_must_run_alone_for_a_bounded_time() {
+        let (mut queue, terms) = (WorkQueue::default(), Terms { attempts: 1, retry_ms: 0, ..Terms::default() });
+        let mut take = |lease_ms, now_ms| {
+            let has_work = queue.has_work(9, now_ms);
+            let terms = Terms { lease_ms, ..terms.clone() };
+            (has_work, at(now_ms, |clock| queue.take(&terms, 0..9, Blame::Isolated, clock)).1)
+        };
+        assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(0, 1)], vec![(1, 1)]));
+        assert_eq!((take(1000, 2000).1, take(1000, 3000)), (vec![], (false, vec![])));
+        assert_eq!(take(3_600_000, 2000 + PAUSE_MS_MAX), (true, vec![(1, 1)]));
+        assert_eq!(take(1000, 3000 + PAUSE_MS_MAX), (false, vec![]));
+        assert_eq!(take(1000, 2000 + 2 * PAUSE_MS_MAX), (true, vec![(2, 1)]));
+    }
+
+    #[test]
+    fn an_outage_excuses_the_end_of_a_lease_but_no_reported_failure() {
+        let mut queue = WorkQueue::default();
+        let (_, (failing, _)) = (take(&mut queue, 1, 1), take(&mut queue, 1, 2));
+        queue.excuse_outage(10);
+        at(90_000, |clock| queue.report(failing, &[], &Report::Fail("bad".to_owned()), clock));
+        assert_eq!((take(&mut queue, 1, 99_000).1, take(&mut queue, 1, 99_001).1), (vec![(0, 1)], vec![(1, 2)]));
+    }
+}

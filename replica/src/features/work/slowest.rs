@@ -1,0 +1,152 @@
+//! Finds the slowest consumer of a stream that keeps its records until they are read.
+//!
+//! A consumer can depend on a stream before it has a cursor there:
+//!
+//! | consumer | stream | kept by |
+//! |---|---|---|
+//! | a group with members | each partition of its topics | [`Slowest::of`] |
+//! | a cursor name in all partitions of a topic | a new partition | [`inherited_cursors`] |
+//! | a work queue with dead letters | `STREAM/failed` | [`Slowest::of`] |
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use graven_protocol::ErrorCode;
+use graven_protocol::topics::{partition_name, split_partition};
+
+use super::table::{CursorChange, CursorCommand, StreamCursors};
+use crate::effect::Rejection;
+use crate::shares::Submitter;
+use crate::streams::table::{Stream, Streams};
+use crate::tables::Tables;
+
+/// Finds the slowest consumers of streams, from a fixed state of the stream and cursor tables.
+pub(crate) struct Slowest<'a> {
+    streams: &'a Streams,
+    cursors: &'a StreamCursors,
+    /// For each topic, the names of the consumer groups that have members, and that subscribe to
+    /// the topic or have committed an offset in it. Built lazily.
+    groups: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
+}
+
+impl<'a> Slowest<'a> {
+    pub(crate) fn new(streams: &'a Streams, cursors: &'a StreamCursors) -> Slowest<'a> {
+        Slowest { streams, cursors, groups: OnceCell::new() }
+    }
+
+    /// The offset that all consumers of stream `id` have reached; 0 if the stream has no consumers.
+    pub(crate) fn of(&self, id: u64) -> u64 {
+        let offset = self.cursors.slowest(id);
+        let stream =
+            self.streams.latest(id).filter(|stream| stream.is_kept_until_read() && offset > stream.first_offset());
+        if stream.is_some_and(|stream| self.awaits_group(stream) || self.awaits_redrive(stream)) { 0 } else { offset }
+    }
+
+    fn has_cursor(&self, stream: &Stream, name: &str) -> bool {
+        self.cursors.get(&(stream.info.id, name.to_owned())).is_some()
+    }
+
+    /// Whether a consumer group with members reads the stream's topic, but has not committed an
+    /// offset for this stream yet.
+    fn awaits_group(&self, stream: &Stream) -> bool {
+        let groups = self.groups.get_or_init(|| self.groups_by_topic()).get(topic_of(self.streams, stream));
+        groups.is_some_and(|groups| groups.iter().any(|group| !self.has_cursor(stream, group)))
+    }
+
+    fn groups_by_topic(&self) -> HashMap<String, BTreeSet<&'a str>> {
+        let mut by_topic = HashMap::<_, BTreeSet<_>>::new();
+        for (name, group) in self.cursors.groups().iter().filter(|(_, group)| !group.members.is_empty()) {
+            let committed = group.offsets.keys().filter_map(|id| self.streams.latest(*id));
+            let committed = committed.map(|stream| topic_of(self.streams, stream).to_owned());
+            for topic in committed.chain(group.subscriptions()) {
+                by_topic.entry(topic).or_default().insert(name.as_str());
+            }
+        }
+        by_topic
+    }
+
+    /// Whether several work queues write to the dead letter stream `letters`, and only some of them
+    /// have a cursor on that stream yet. The stream must not be trimmed then, because the existing
+    /// cursors also advance past the dead letters of the other queues.
+    fn awaits_redrive(&self, letters: &Stream) -> bool {
+        // A queue's dead letters have the producer id `cursor NAME`, or as a fallback `cursor NAME
+        // N`.
+        let queues = || letters.producer_ids().filter_map(|id| id.strip_prefix("cursor ")?.split(' ').next());
+        letters.info.name.ends_with("/failed")
+            && queues().any(|name| self.has_cursor(letters, name))
+            && queues().any(|name| !self.has_cursor(letters, name))
+    }
+}
+
+/// Checks that `by` may create or advance the cursor `name`.
+///
+/// If the stream deletes records once they are read, a read-only caller may move only its own
+/// cursors, and may create a cursor only if the stream already has one.
+pub(crate) fn check_consumer(tables: &Tables, by: &Submitter, stream: u64, name: &str) -> Result<(), Rejection> {
+    if by.may_consume || !tables.streams.latest(stream).is_some_and(|row| row.is_kept_until_read()) {
+        return Ok(());
+    }
+
+    let cursors = tables.stream_cursors.latest();
+    let is_allowed = match cursors.get(&(stream, name.to_owned())) {
+        Some(cursor) => cursor.owner == by.owner,
+        None => cursors.of_stream(stream, "").next().is_some(),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+
+    let message = format!(
+        "moving the cursor {name:?} would delete records, because the stream keeps them until they are read; {} needs \
+        the role append, or credentials with --read and --cursor",
+        by.name
+    );
+    Err(Rejection::refused(ErrorCode::Forbidden, message))
+}
+
+/// The name of the topic that `stream` is a partition of; the stream's own name if it is not a
+/// partition.
+pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
+    let (topic, partition) = split_partition(&stream.info.name);
+    if streams.latest_named(topic).is_some_and(|first| partition < first.partitions()) {
+        topic
+    } else {
+        &stream.info.name
+    }
+}
+
+/// Builds the commands that create cursors in a topic's new partitions, if the topic keeps records
+/// until they are read. A new partition gets each cursor that exists in all older partitions,
+/// except those of consumer groups. A partition is new if it is uncommitted and its id is above
+/// `known_id`.
+pub(super) fn inherited_cursors<'a>(
+    streams: &'a Streams,
+    cursors: &'a StreamCursors,
+    known_id: u64,
+) -> impl Iterator<Item = CursorCommand> + 'a {
+    let mut grown = BTreeMap::<&str, BTreeSet<u64>>::new();
+    for stream in streams.uncommitted_after(known_id).filter(|stream| stream.is_kept_until_read()) {
+        grown.entry(topic_of(streams, stream)).or_default().insert(stream.info.id);
+    }
+
+    grown.into_iter().flat_map(move |(topic, new)| {
+        let partitions = 0..streams.latest_named(topic).map_or(0, |first| first.partitions());
+        let ids = partitions.filter_map(|at| Some(streams.latest_named(&partition_name(topic, at))?.info.id));
+        let old: Vec<u64> = ids.filter(|id| !new.contains(id)).collect();
+        let first = old.first().copied().unwrap_or(0);
+
+        let of_all = cursors.of_stream(first, "").filter(move |(name, row)| {
+            cursors.group_of(first, name, row).is_none()
+                && old.iter().all(|id| cursors.get(&(*id, (*name).to_owned())).is_some())
+        });
+
+        of_all.flat_map(move |(name, row)| {
+            let create = move |id| CursorCommand {
+                key: (id, name.to_owned()),
+                change: CursorChange::Create(0),
+                owner: row.owner,
+            };
+            new.clone().into_iter().map(create)
+        })
+    })
+}

@@ -1,0 +1,557 @@
+//! The cursors of all streams; each is a [`WorkQueue`].
+//!
+//! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
+//! `Batch` in bincode's standard encoding. An entry that drops a stream removes its cursors.
+//! Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::wire;
+use graven_protocol::work::{Finished, Report, Terms};
+use serde::{Deserialize, Serialize};
+
+use super::order::Order;
+use super::queue::{Blame, Clock, TimeSpan, WorkQueue};
+use crate::codec::Fields;
+use crate::groups::table as consumer_groups;
+use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::shares::{Owner, Usage};
+use crate::streams::entry::{changes_streams, dropped_by};
+use crate::tables::table::Table;
+
+const ENTRY_VERSION: u32 = 5;
+/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`],
+/// [`CursorChange::Claim`] and [`CursorChange::EndLeases`].
+pub(crate) const ISOLATION_LEVEL: u32 = 9;
+/// Upper bound of the size of an entry from [`encode_outage`].
+const OUTAGE_BYTES_MAX: usize = 32;
+/// Maximum size of all cursors in a checkpoint.
+pub const STREAM_CURSORS_BYTES_MAX: usize = 32 << 20;
+/// Upper bound of the size of a cursor in a checkpoint, without its unfinished records.
+pub(crate) const CURSOR_BYTES: usize = 128;
+/// Memory limit for bincode when it decodes cursors. It exceeds the encoded size, because bincode
+/// counts each varint at its full in-memory width.
+const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
+
+/// The id of a cursor's stream, and the cursor's name.
+pub type CursorKey = (u64, String);
+
+/// A change of one cursor. This type is part of the log format, so new variants must go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant is a method of `WorkQueue`")]
+pub enum CursorChange {
+    /// Creates the cursor at this offset, unless it exists.
+    Create(u64),
+    /// Moves the cursor forward to `offset`. If `expected` is set, the cursor moves only if it is
+    /// currently at `expected`. If `expected` is `None`, a missing cursor is created.
+    Advance {
+        offset: u64,
+        expected: Option<u64>,
+        by_admin: bool,
+    },
+    Set(u64),
+    Drop,
+    /// Leases records to a worker. The leader fills in `first..end`, the stream's committed
+    /// offsets.
+    Take {
+        terms: Terms,
+        first: u64,
+        end: u64,
+    },
+    Report {
+        hold: u64,
+        offsets: Vec<u64>,
+        report: Report,
+    },
+    Skip {
+        offsets: Vec<u64>,
+        error: String,
+        end: u64,
+    },
+    Retry(Vec<u64>),
+    Moved(u64),
+    /// Like `Take`, but retries a record in isolation before making it a dead letter, if a
+    /// different record may have crashed the worker. The leader logs this command in place of
+    /// `Take`.
+    TakeIsolating {
+        terms: Terms,
+        first: u64,
+        end: u64,
+    },
+    /// Takes the cursor over from the consumer group with the same name, until the group's next
+    /// commit. Only the leader proposes this command.
+    Claim,
+    /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. The command
+    /// applies to all cursors. Only the leader proposes it.
+    Outage(u64),
+    /// Ends the expired leases. `since_ms..until_ms` is a time span in which leases of several
+    /// partitions of the topic overlapped. A record's last attempt does not count as a failure if
+    /// its lease overlaps that span. Only the leader proposes this command.
+    EndLeases {
+        since_ms: u64,
+        until_ms: u64,
+    },
+    /// Sets the delivery order of a cursor that has no order yet. Only the leader proposes this
+    /// command, before a worker first takes records.
+    Decide(Order),
+}
+
+/// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
+/// an [`Applied`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorCommand {
+    pub(crate) key: CursorKey,
+    pub(crate) change: CursorChange,
+    /// The client whose quota is charged if this command creates the cursor.
+    pub(crate) owner: Owner,
+}
+
+/// The result of a [`CursorCommand`]. Fields that do not apply to the command have their defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// The cursor's first unacknowledged offset after the command. If the command dropped the
+    /// cursor, the offset that the cursor had last.
+    pub offset: u64,
+    /// Whether the command created the cursor.
+    pub is_new: bool,
+    /// When the command was applied, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// If the command leased records to a worker: the id of that lease. Otherwise 0.
+    pub hold: u64,
+    /// The offsets of the records leased to the worker, each with its attempt number, counted from
+    /// 1.
+    pub taken: Vec<(u64, u32)>,
+    /// For a command that acknowledges, fails, releases or extends records: which records the
+    /// worker still holds, and which leases it had already lost.
+    pub finished: Finished,
+}
+
+impl CursorCommand {
+    /// A change of the cursor `name` of the stream with the id `stream`.
+    #[must_use]
+    pub fn new(stream: u64, name: String, change: CursorChange) -> CursorCommand {
+        CursorCommand { key: (stream, name), change, owner: Owner::default() }
+    }
+
+    /// The offset at which this command creates its cursor if the cursor does not exist. `None` if
+    /// the command needs an existing cursor.
+    pub(crate) fn creates_at(&self) -> Option<u64> {
+        match self.change {
+            CursorChange::Create(offset)
+            | CursorChange::Set(offset)
+            | CursorChange::Advance { offset, expected: None, .. } => Some(offset),
+            _ => None,
+        }
+    }
+
+    /// Applies the command to its cursor. Returns `None` if there is no such cursor.
+    pub(crate) fn run(&self, row: &mut Option<WorkQueue>, clock: &mut Clock<'_>) -> Option<Applied> {
+        let mut applied = Applied { is_new: row.is_none(), time_ms: clock.now_ms, ..Applied::default() };
+        if row.is_none() {
+            *row = Some(WorkQueue {
+                owner: self.owner,
+                next: self.creates_at()?,
+                moved_ms: clock.now_ms,
+                ..WorkQueue::default()
+            });
+        }
+
+        let queue = row.as_mut()?;
+        let before = queue.offset();
+        match &self.change {
+            CursorChange::Create(_) | CursorChange::Claim | CursorChange::Outage(_) => {}
+            CursorChange::Advance { expected: Some(expected), .. } if *expected != before => {}
+            CursorChange::Advance { offset, .. } => queue.advance(*offset),
+            CursorChange::Set(offset) => queue.set(*offset),
+            CursorChange::Drop => {
+                *row = None;
+                return Some(Applied { offset: before, ..applied });
+            }
+            CursorChange::Take { terms, first, end } => {
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Shared, clock)
+            }
+            CursorChange::TakeIsolating { terms, first, end } => {
+                (applied.hold, applied.taken) = queue.take(terms, *first..*end, Blame::Isolated, clock)
+            }
+            CursorChange::Report { hold, offsets, report } => {
+                applied.finished = queue.report(*hold, offsets, report, clock)
+            }
+            CursorChange::Skip { offsets, error, end } => queue.skip(offsets, error, *end, clock),
+            CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
+            CursorChange::Decide(order) => queue.decided = Some(*order),
+            CursorChange::Moved(last) => queue.moved(*last),
+            &CursorChange::EndLeases { since_ms, until_ms } => queue.end_leases(TimeSpan { since_ms, until_ms }, clock),
+        }
+
+        if queue.offset() != before {
+            queue.moved_ms = clock.now_ms;
+        }
+        Some(Applied { offset: queue.offset(), ..applied })
+    }
+}
+
+/// The cursor commands in one log entry.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The timestamp that all nodes use when applying the commands, in milliseconds since 1970. The
+    /// leader picks a time that a majority of the clocks has reached.
+    pub(crate) time_ms: u64,
+    pub(crate) commands: Vec<CursorCommand>,
+}
+
+impl Batch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        Some([&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
+impl GroupBatch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let version = consumer_groups::ENTRY_VERSION.to_le_bytes();
+        Some([&version[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
+/// Encodes a log entry that records an outage of `ms` milliseconds, ending at `time_ms`. The outage
+/// does not count towards the idle time of consumer groups, the expiry of workers' leases, or the
+/// retention of already read records. Requires the feature level
+/// [`OUTAGE_LEVEL`](crate::OUTAGE_LEVEL).
+///
+/// # Panics
+/// Never: the entry has a few bytes.
+#[must_use]
+pub fn encode_outage(ms: u64, time_ms: u64) -> Vec<u8> {
+    let commands = vec![CursorCommand::new(0, String::new(), CursorChange::Outage(ms))];
+    Batch { time_ms, commands }.encode().expect("small")
+}
+
+/// The length of the outage in an entry from [`encode_outage`]; `None` for any other entry.
+pub(crate) fn outage_ms(frame: &Frame) -> Option<u64> {
+    if frame.header().kind != Kind::Cursor || frame.body().len() > OUTAGE_BYTES_MAX {
+        return None;
+    }
+    let CursorEntry::Batch(batch) = StreamCursors::command(frame)? else { return None };
+    if let [CursorCommand { change: CursorChange::Outage(ms), .. }] = batch.commands[..] { Some(ms) } else { None }
+}
+
+pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
+    [ENTRY_VERSION, consumer_groups::ENTRY_VERSION].iter().any(|version| body.starts_with(&version.to_le_bytes()))
+}
+
+/// The cursors of all streams, as of one log entry.
+#[derive(Debug, Clone, Default)]
+pub struct StreamCursors {
+    rows: BTreeMap<CursorKey, WorkQueue>,
+    /// The last id assigned to a worker's lease or to a dead letter. Leases and dead letters share
+    /// this counter.
+    pub(crate) counter: u64,
+    /// Upper bound of the size of all cursors and groups in a checkpoint.
+    pub(crate) bytes: usize,
+    pub(crate) usage: Usage,
+    /// The cursors that have failed records which are not yet moved to the dead letter stream.
+    failing: BTreeSet<CursorKey>,
+    groups: ConsumerGroups,
+}
+
+impl StreamCursors {
+    /// Looks up a cursor by stream id and name. Dropping a stream deletes its cursors.
+    #[must_use]
+    pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
+        self.rows.get(key)
+    }
+
+    /// The cursors of `stream` whose names sort after `after`, in ascending order of name.
+    pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
+        let later = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
+        later.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
+    }
+
+    /// All cursors, by stream id and name.
+    pub fn iter(&self) -> impl Iterator<Item = (&CursorKey, &WorkQueue)> {
+        self.rows.iter()
+    }
+
+    /// The cursors that have failed records which are not yet moved to the dead letter stream.
+    pub fn failing(&self) -> impl Iterator<Item = &CursorKey> {
+        self.failing.iter()
+    }
+
+    /// Kafka's consumer groups, whose committed offsets are cursors in this table.
+    #[must_use]
+    pub fn groups(&self) -> &ConsumerGroups {
+        &self.groups
+    }
+
+    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Cursors of
+    /// consumer groups without members are ignored. Retention uses [`super::slowest::Slowest`].
+    pub(super) fn slowest(&self, stream: u64) -> u64 {
+        let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| !group.members.is_empty());
+        self.of_stream(stream, "")
+            .filter(|(name, row)| counts(name, row))
+            .map(|(_, row)| row.offset())
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// The consumer group that the cursor `row` belongs to. `None` if a non-Kafka consumer has used
+    /// or moved the cursor since the group's last commit.
+    #[must_use]
+    pub fn group_of(&self, stream: u64, name: &str, row: &WorkQueue) -> Option<&ConsumerGroup> {
+        let group = self.groups.get(name)?;
+        (group.offsets.get(&stream)?.cursor == row.offset() && !row.has_workers).then_some(group)
+    }
+
+    /// Whether any group or lease has a timeout that an outage could affect.
+    pub(crate) fn has_timeouts(&self) -> bool {
+        self.groups.next_end().is_some() || self.rows.values().any(|row| !row.unfinished.is_empty())
+    }
+
+    fn apply_batch(&mut self, Batch { time_ms, commands }: &Batch) {
+        // Remove each cursor from the table once, run all its commands, and reinsert it.
+        // Reinserting per command would scan its unfinished records each time.
+        let mut touched = BTreeMap::new();
+        for command in commands {
+            match command.change {
+                CursorChange::Claim => self.groups.claim(&command.key),
+                CursorChange::Outage(ms) => self.exclude_outage(ms, *time_ms),
+                _ => {}
+            }
+            let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
+            command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
+        }
+
+        for (key, row) in touched {
+            match row {
+                Some(row) => {
+                    self.insert(key.clone(), row);
+                    self.keep_group(key, *time_ms);
+                }
+                None => self.forget_commit(key),
+            }
+        }
+    }
+
+    fn exclude_outage(&mut self, ms: u64, time_ms: u64) {
+        self.groups.exclude_time(ms, time_ms);
+        for row in self.rows.values_mut() {
+            row.excuse_outage(time_ms.saturating_sub(ms));
+        }
+    }
+
+    fn change_group(&mut self, GroupCommand { name, change, owner }: &GroupCommand, time_ms: u64) {
+        let mut group = self.remove_group(name).unwrap_or(ConsumerGroup { owner: *owner, ..ConsumerGroup::default() });
+        let mut forgotten = Vec::new();
+        match change {
+            GroupChange::Members(protocol_type, members) => {
+                group.protocol_type = protocol_type.clone();
+                group.members = members.clone();
+            }
+            GroupChange::Commit(offsets) => {
+                for (stream, committed) in offsets {
+                    let key = (*stream, name.clone());
+                    let mut row = self.remove(&key).unwrap_or(WorkQueue { owner: *owner, ..WorkQueue::default() });
+                    if row.offset() != committed.cursor || row.moved_ms == 0 {
+                        row.set(committed.cursor);
+                        row.moved_ms = time_ms;
+                    }
+                    self.insert(key, row);
+                    group.offsets.insert(*stream, committed.clone());
+                }
+            }
+            GroupChange::Forget(streams) => forgotten.clone_from(streams),
+            GroupChange::Delete => forgotten.extend(group.offsets.keys()),
+        }
+
+        for stream in forgotten {
+            // Keep a cursor that a work queue or another consumer has taken over from the group.
+            let key = (stream, name.clone());
+            let is_own = group.offsets.remove(&stream).is_some_and(|committed| committed.cursor != CLAIMED);
+            if is_own && self.get(&key).is_some_and(|row| !row.has_workers) {
+                self.remove(&key);
+            }
+        }
+
+        if *change != GroupChange::Delete {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
+    /// Restarts a consumer group's idle time when a non-Kafka consumer uses the group's cursor.
+    /// Otherwise the group could expire, which would delete that cursor.
+    fn keep_group(&mut self, (stream, name): &CursorKey, time_ms: u64) {
+        if self.groups.get(name).is_some_and(|group| group.offsets.contains_key(stream))
+            && let Some(group) = self.remove_group(name)
+        {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
+    /// Deletes a group's committed offset after its cursor was dropped.
+    fn forget_commit(&mut self, (stream, name): &CursorKey) {
+        if let Some(mut group) = self.remove_group(name) {
+            group.offsets.remove(stream);
+            self.insert_group(name.clone(), group);
+        }
+    }
+
+    fn remove_group(&mut self, name: &str) -> Option<ConsumerGroup> {
+        let group = self.groups.remove(name)?;
+        self.bytes -= group.cost(name);
+        self.usage.remove(group.owner, group.cost(name));
+        Some(group)
+    }
+
+    fn insert_group(&mut self, name: String, group: ConsumerGroup) {
+        self.bytes += group.cost(&name);
+        self.usage.add(group.owner, group.cost(&name));
+        self.groups.insert(name, group);
+    }
+
+    fn remove(&mut self, key: &CursorKey) -> Option<WorkQueue> {
+        let row = self.rows.remove(key)?;
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes -= bytes;
+        self.usage.remove(row.owner, bytes);
+        self.failing.remove(key);
+        Some(row)
+    }
+
+    fn insert(&mut self, key: CursorKey, row: WorkQueue) {
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes += bytes;
+        self.usage.add(row.owner, bytes);
+        self.failing.extend(row.has_dead_letters().then(|| key.clone()));
+        self.rows.insert(key, row);
+    }
+}
+
+/// A decoded log entry that changes stream cursors: cursor commands, or the drop of streams.
+#[derive(Debug)]
+pub(crate) enum CursorEntry {
+    Batch(Batch),
+    Groups(GroupBatch),
+    /// The ids of dropped streams, whose cursors must be deleted.
+    Dropped(Vec<u64>),
+}
+
+impl Table for StreamCursors {
+    type Command = CursorEntry;
+    const KIND: Kind = Kind::Cursor;
+    const SECTION: Option<u32> = Some(8);
+
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Cursor => [changes_stream_cursors, changes_streams].iter().any(|is| is(&frame.body().concat())),
+            Kind::Trim => changes_streams(&frame.body().concat()),
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<CursorEntry> {
+        let body = frame.body().concat();
+        match body.split_first_chunk::<4>().map(|(version, rest)| (u32::from_le_bytes(*version), rest))? {
+            (ENTRY_VERSION, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Batch),
+            (consumer_groups::ENTRY_VERSION, rest) => {
+                wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups)
+            }
+            _ => dropped_by(frame).map(CursorEntry::Dropped),
+        }
+    }
+
+    fn apply(&mut self, entry: &CursorEntry) {
+        match entry {
+            CursorEntry::Dropped(streams) => {
+                let keys =
+                    |id: &u64| self.of_stream(*id, "").map(|(name, _)| (*id, name.to_owned())).collect::<Vec<_>>();
+                for key in streams.iter().flat_map(keys).collect::<Vec<_>>() {
+                    self.remove(&key);
+                    self.forget_commit(&key);
+                }
+            }
+            CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
+                for command in commands {
+                    self.change_group(command, *time_ms);
+                }
+            }
+            CursorEntry::Batch(batch) => self.apply_batch(batch),
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        // Omit this checkpoint section while it is unused, so that older releases can read the
+        // checkpoint.
+        let encoded = if self.rows.values().any(|row| row.decided.is_some()) {
+            let orders: Vec<_> = self.rows.values().map(|row| row.decided).collect();
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows, orders))
+        } else if !self.groups.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows))
+        } else if self.counter > 0 || !self.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows))
+        } else {
+            return None;
+        };
+        Some(encoded.expect("the table has a budget"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
+        let Section { counter, rows, groups, orders } = Section::decode(from.bytes(from.rest().len())?)?;
+
+        let mut table = StreamCursors { counter, ..StreamCursors::default() };
+        if !rows.is_sorted_by(|one, next| one.0 < next.0) || orders.len() != rows.len() {
+            return None;
+        }
+        for ((key, row), decided) in rows.into_iter().zip(orders) {
+            table.insert(key, WorkQueue { decided, ..row });
+        }
+        for (name, group) in groups {
+            table.insert_group(name, group);
+        }
+        Some(table)
+    }
+}
+
+/// The table's section of a checkpoint.
+struct Section {
+    counter: u64,
+    rows: Vec<(CursorKey, WorkQueue)>,
+    groups: BTreeMap<String, ConsumerGroup>,
+    /// The delivery order of each of `rows`.
+    orders: Vec<Option<Order>>,
+}
+
+impl Section {
+    /// Tries the three layouts, longest first. A section omits its last fields while they are
+    /// unused.
+    fn decode(bytes: &[u8]) -> Option<Section> {
+        if let Ok((counter, rows, groups, orders)) = wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+            return Some(Section { counter, rows, groups, orders });
+        }
+        if let Ok((counter, rows, groups)) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>, _)>(bytes) {
+            return Some(Section { orders: vec![None; rows.len()], counter, rows, groups });
+        }
+        let (counter, rows) = wire::decode::<DECODED_BYTES_MAX, (_, Vec<_>)>(bytes).ok()?;
+        Some(Section { orders: vec![None; rows.len()], counter, rows, groups: BTreeMap::new() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::table::Committed;
+
+    #[test]
+    fn a_group_is_in_use_while_its_cursor_is_moved_over_another_protocol() {
+        let (mut table, name) = (StreamCursors::default(), "billing".to_owned());
+        let commit = GroupCommand::new(name.clone(), GroupChange::Commit(vec![(1, Committed::default())]));
+        table.apply(&CursorEntry::Groups(GroupBatch { time_ms: 10, commands: vec![commit] }));
+        for (stream, time_ms) in [(1, 20), (2, 30)] {
+            let advance = CursorChange::Advance { offset: 5, expected: None, by_admin: false };
+            let commands = vec![CursorCommand::new(stream, name.clone(), advance)];
+            table.apply(&CursorEntry::Batch(Batch { time_ms, commands }));
+        }
+        let used_ms = table.groups().get(&name).map(|group| group.used_ms);
+        assert_eq!(used_ms, Some(20), "the group has no offset in stream 2");
+    }
+}
