@@ -71,9 +71,13 @@ impl Execute for Transact {
                 {
                     lookup = Lookup::Fresh;
                 }
-                Err(Refused::Rejected(rejection))
-                    if !has_created && let Some(create) = CreateHidden::asked_by(&rejection) =>
-                {
+                // Report the expired session as refused. Only the client knows whether an earlier
+                // attempt of this transaction may have committed.
+                Err(Refused::Rejected(Rejection::SessionExpired)) => {
+                    return Err(Failure::refused(ErrorCode::SessionExpired, "the session has expired").into());
+                }
+                Err(Refused::Rejected(rejection)) if !has_created => {
+                    let create = CreateHidden::asked_by(&rejection).ok_or(Refused::Rejected(rejection))?;
                     has_created = true;
                     // If the target stream was dropped meanwhile, the transaction's next attempt
                     // reports the error.
@@ -81,11 +85,6 @@ impl Execute for Transact {
                         Ok(_) | Err(Refused::Rejected(Rejection::StreamGone)) => {}
                         Err(refused) => return Err(refused),
                     }
-                }
-                // Report the expired session as refused. Only the client knows whether an earlier
-                // attempt of this transaction may have committed.
-                Err(Refused::Rejected(Rejection::SessionExpired)) => {
-                    return Err(Failure::refused(ErrorCode::SessionExpired, "the session has expired").into());
                 }
                 answered => break answered?,
             }

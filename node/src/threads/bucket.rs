@@ -1,4 +1,4 @@
-//! The bucket thread: runs the lanes of the [uploader](graven_replica::bucket), the verification on
+//! The bucket thread: runs the tasks of the [uploader](graven_replica::bucket), the verification on
 //! demand, and a last upload when the node stops.
 //!
 //! Uploads of the log are not recorded in the log, so followers poll the leader for its progress.
@@ -116,19 +116,19 @@ fn run(context: &BucketContext, section: &BucketSection, mut stopped: watch::Rec
     };
 
     let mut ages = Ages::open(&context.local);
-    let mut lane = ages.resume(thread.time());
+    let mut uploads = ages.resume(thread.time());
     runtime.block_on(async {
         tokio::select! {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             _ = thread.upload_log() => {}
-            _ = thread.upload_files(&mut lane, &mut ages) => {}
+            _ = thread.upload_files(&mut uploads, &mut ages) => {}
             _ = thread.mend() => {}
             _ = thread.watch() => {}
             _ = thread.ask_others() => {}
             _ = thread.verify() => {}
         }
 
-        ages.save(&lane, thread.time());
+        ages.save(&uploads, thread.time());
         thread.maybe_save_extent(Duration::ZERO);
         if let Err(cause) = thread.upload_rest().await {
             warn!("the last entries may not be in the bucket: {cause}");
@@ -174,14 +174,14 @@ impl Ages {
     }
 
     fn resume(&self, time: Time) -> FileUploads {
-        let mut lane = FileUploads::resuming(self.unneeded.load(time.steady_ms));
-        lane.resume_ahead(self.ahead.load(time.steady_ms));
-        lane
+        let mut uploads = FileUploads::resuming(self.unneeded.load(time.steady_ms));
+        uploads.resume_ahead(self.ahead.load(time.steady_ms));
+        uploads
     }
 
-    fn save(&mut self, lane: &FileUploads, time: Time) {
-        self.unneeded.save(lane.unneeded(), time.steady_ms, GRACE_MS);
-        self.ahead.save(lane.ahead(), time.steady_ms, u64::MAX);
+    fn save(&mut self, uploads: &FileUploads, time: Time) {
+        self.unneeded.save(uploads.unneeded(), time.steady_ms, GRACE_MS);
+        self.ahead.save(uploads.ahead(), time.steady_ms, u64::MAX);
     }
 }
 
@@ -247,31 +247,31 @@ impl BucketThread<'_> {
     }
 
     async fn mend(&self) -> Option<()> {
-        let mut lane = Repairs::default();
+        let mut repairs = Repairs::default();
         loop {
             let time = self.time();
             let task = look(&self.context.log, Replica::repair_task).await.ok()?;
-            lane.suspect(self.context.storage.records.take_suspects());
-            let is_busy = self.uploader.repair_round(&mut lane, &self.bucket, &task, time).await;
+            repairs.suspect(self.context.storage.records.take_suspects());
+            let is_busy = self.uploader.repair_round(&mut repairs, &self.bucket, &task, time).await;
             sleep(if is_busy { BUSY } else { MEND_IDLE }).await;
         }
     }
 
-    async fn upload_files(&self, lane: &mut FileUploads, ages: &mut Ages) -> Option<()> {
+    async fn upload_files(&self, uploads: &mut FileUploads, ages: &mut Ages) -> Option<()> {
         let mut saved = Instant::now();
         loop {
             if saved.elapsed() >= SAVE_EVERY {
-                ages.save(lane, self.time());
+                ages.save(uploads, self.time());
                 saved = Instant::now();
             }
 
             let Ok(task) = timeout(SAVE_EVERY, self.task()).await else { continue };
             let (task, time) = task?;
             let term = task.term();
-            if let Some(command) = self.uploader.files_round(lane, &self.bucket, &task, time).await {
+            if let Some(command) = self.uploader.files_round(uploads, &self.bucket, &task, time).await {
                 self.change(move |replica, now| replica.bucket_kept(now, term, command)).await?;
             }
-            sleep(if lane.is_busy { BUSY } else { IDLE }).await;
+            sleep(if uploads.is_busy { BUSY } else { IDLE }).await;
         }
     }
 
