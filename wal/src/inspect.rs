@@ -260,7 +260,9 @@ fn prepared_info(segment: &Surveyed) -> SegmentInfo {
 pub fn entries<D: Disk>(disk: &D) -> Result<Entries<D>, OpenError> {
     let disk = TolerantDisk::new(disk.clone());
     let surveyed = survey(&disk, &list_segments(&disk)?)?;
-    let openings = surveyed.iter().filter_map(Surveyed::good).copied().collect::<Vec<_>>();
+    // A recycled file still has the header of the segment that it once was.
+    let in_use = surveyed.iter().filter(|file| file.is_own());
+    let openings = in_use.filter_map(Surveyed::good).copied().collect::<Vec<_>>();
     Ok(Entries { disk, openings: openings.into_iter(), batch: Vec::new().into_iter() })
 }
 

@@ -315,4 +315,5 @@ fn dev_refuses_what_is_not_its_own() {
     assert!(!dir.exists(), "a wrong setting leaves no trace");
     dev(&["--nodes", "8"]).expect(2);
     dev(&["--base-port", "65530"]).expect(2);
+    dev(&["--base-port", "65513"]).expect(2);
 }

@@ -460,8 +460,13 @@ impl AnswerReceiver {
                 Ok(Some(chunk)) => self.bytes.extend_from_slice(&chunk.bytes),
                 Ok(None) | Err(_) => return answers,
             }
-            while let Ok(Some(answer)) = decode_answer(&mut self.bytes) {
-                answers.push((answer.sequence, answer.result));
+            loop {
+                match decode_answer(&mut self.bytes) {
+                    Ok(Some(answer)) => answers.push((answer.sequence, answer.result)),
+                    Ok(None) => break,
+                    // Nothing after a malformed answer can be decoded, so the stream ends.
+                    Err(_) => return Vec::new(),
+                }
             }
         }
         answers

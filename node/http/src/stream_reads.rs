@@ -406,7 +406,7 @@ impl Reader {
                     if messages.next == from {
                         until = until.min(Instant::now() + REST_WAIT);
                     }
-                    messages.add(frames).map_err(|cause| HttpError::usage(cause.0))?;
+                    messages.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
                 }
                 Ok(FeedItem::End(failure)) if failure.code == ErrorCode::Closed => has_closed = true,
                 // Return the messages read so far instead of the error. The client's next request

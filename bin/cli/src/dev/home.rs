@@ -283,7 +283,7 @@ impl Record {
     }
 
     fn on_free_ports(nodes: u16, base_port: u16) -> CliResult<Record> {
-        let last = u32::from(base_port) + u32::from(PORT_STEP) * u32::from(nodes.saturating_sub(1)) + 2;
+        let last = u32::from(base_port) + u32::from(PORT_STEP) * u32::from(nodes.saturating_sub(1)) + 3;
         if base_port == 0 || last > u32::from(u16::MAX) {
             let message = format!("--base-port {base_port} leaves no room for the ports of {nodes} nodes");
             return Err(Failure::usage(message));
