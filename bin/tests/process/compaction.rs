@@ -111,6 +111,15 @@ fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
 
 #[test]
 fn a_replay_that_compaction_overtakes_has_every_key() {
+    overtake_replays(&["stream", "create", "users", "--compact"]);
+}
+
+#[test]
+fn a_replay_has_every_key_if_compaction_is_turned_on_meanwhile() {
+    overtake_replays(&["stream", "create", "users"]);
+}
+
+fn overtake_replays(create: &[&str]) {
     // More bytes than the buffers between the node and the test hold.
     const KEYS: usize = 1200;
     let dev = Dev::start(1, &["wal.segment_bytes=4M"]);
@@ -118,7 +127,7 @@ fn a_replay_that_compaction_overtakes_has_every_key() {
     let archive = ["archive", "now", "--timeout", "60s"];
     let text = "x".repeat(50_000);
     let records = Vec::from_iter((0..KEYS).map(|key| format!(r#"{{"key":"{key}","text":"{text}"}}"#)));
-    dev.run(&["stream", "create", "users", "--compact"]).expect(0);
+    dev.run(create).expect(0);
     dev.run_with(&append, records.join("\n").as_bytes()).expect(0);
     dev.run(&archive).expect(0);
 
@@ -129,6 +138,7 @@ fn a_replay_that_compaction_overtakes_has_every_key() {
         output.fill_buf().expect("the read has begun");
         (child, output)
     });
+    dev.run(&["stream", "set", "users", "--compact"]).expect(0);
     dev.run_with(&append, &keyed(KEYS - 2..KEYS - 1, 1)).expect(0);
     dev.run(&archive).expect(0);
 

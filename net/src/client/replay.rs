@@ -12,19 +12,20 @@ use graven_protocol::{ErrorCode, Failure};
 
 use super::{Client, Consistency, RequestError, SubscribeOptions};
 
-/// The state of a subscription to streams of which at least one is compacted.
+/// The state of a subscription to streams that are compacted, or may become so while it runs.
 pub(super) struct Replay {
     client: Client,
     source: DescribeCompacted,
-    at_start: Compacted,
+    /// `None` if no stream was compacted at the start.
+    at_start: Option<Compacted>,
     /// The removals that the subscription has been checked against.
     checked: RemovedTombstones,
     moves: u32,
 }
 
 impl Replay {
-    /// Returns `None` if `options` ask for no checks, or if no stream is compacted. Sets the first
-    /// end of a subscription with a moving end.
+    /// Returns `None` if `options` ask for no checks. Sets the first end of a subscription with a
+    /// moving end.
     pub(super) async fn begin(client: Client, options: &mut SubscribeOptions) -> Result<Option<Replay>, RequestError> {
         if !options.moving_end && !options.check_tombstones {
             return Ok(None);
@@ -43,21 +44,17 @@ impl Replay {
             options.until = Some(present_end(&client, &source).await?);
         }
 
-        let compacted = default_if_unknown(client.run(&source).await)?;
-        Ok(compacted.map(|at_start| Replay {
-            client,
-            source,
-            at_start,
-            checked: RemovedTombstones::default(),
-            moves: 0,
-        }))
+        let at_start = default_if_unknown(client.run(&source).await)?;
+        Ok(Some(Replay { client, source, at_start, checked: RemovedTombstones::default(), moves: 0 }))
     }
 
     /// Records the tombstones that `node` has removed, before the first subscription. A lagging
     /// node may still have the values whose tombstones the leader has removed, so the baseline must
     /// come from the node that is read.
     pub(super) async fn take_baseline(&mut self, node: &str) -> Result<(), Failure> {
-        self.checked = self.removed_at(node).await?;
+        if self.at_start.is_some() {
+            self.checked = self.removed_at(node).await?;
+        }
         Ok(())
     }
 
@@ -74,15 +71,19 @@ impl Replay {
 
     /// Returns a later end if the subscription, which has reached `end`, must continue.
     pub(super) async fn next_end(&mut self, end: u64) -> Result<Option<u64>, Failure> {
-        let compacted = default_if_unknown(self.client.run(&self.source).await)?;
+        let compacted = match default_if_unknown(self.client.run(&self.source).await) {
+            // The read of a plain stream must not fail because the cluster has lost its leader.
+            Err(_) if self.at_start.is_none() && self.moves == 0 => None,
+            compacted => compacted?,
+        };
         let next_end = compacted.unwrap_or_default().next_end(end, self.moves)?;
         self.moves += 1;
         Ok(next_end)
     }
 
     /// The offset after the highest tombstone that is known to be removed.
-    pub(super) fn tombstones_end(&self) -> u64 {
-        self.at_start.tombstones_end.max(self.checked.end)
+    pub(super) fn tombstones_end(&self) -> Option<u64> {
+        self.at_start.map(|at_start| at_start.tombstones_end.max(self.checked.end))
     }
 
     async fn removed_at(&self, node: &str) -> Result<RemovedTombstones, Failure> {

@@ -322,7 +322,7 @@ pub(super) fn open(
         let mut task_state = SubscriptionTask::new(inner.clone(), options, replay);
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
-        let tombstones_end = task_state.replay.as_ref().map(Replay::tombstones_end);
+        let tombstones_end = task_state.replay.as_ref().and_then(Replay::tombstones_end);
 
         let from = task_state.next_offset();
         let is_beginning = matches!(task_state.options.start, Start::Beginning) && task_state.options.set.is_none();

@@ -150,13 +150,10 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     }
 
     let may_have_gaps = removed.is_some();
+    // Compaction may be turned on during the read, so plain streams get a moving end too.
     let has_open_end = range.until.is_none() && range.count.is_none();
-    let replay = streams.filter(|_| may_have_gaps && has_open_end).map(|streams| Replay {
-        by: by.clone(),
-        streams,
-        end: next,
-        moves: 0,
-    });
+    let replay =
+        streams.filter(|_| has_open_end).map(|streams| Replay { by: by.clone(), streams, end: next, moves: 0 });
 
     // Report compaction only in the response header: clients treat a `trimmed` line as data loss,
     // and stop.
