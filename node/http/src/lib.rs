@@ -138,7 +138,7 @@ impl HttpServer {
             started: *STARTED.get_or_init(SystemTime::now),
         });
 
-        let threads = PortThreads::new("graven-http", config.limits.port_threads, NICE);
+        let threads = PortThreads::new("graven-http", config.limits.port_threads);
         let accept = Box::pin(connections::accept(listener, Arc::clone(&port), stopped));
         let thread = threads.start(accept, Box::new(())).map_err(StartError::Thread)?;
         Ok(Some(HttpServer { port, stop, thread: Some(thread) }))
@@ -188,11 +188,6 @@ impl HttpPort {
     }
 }
 
-/// Niceness of the HTTP threads, so that the log's threads win when CPUs are scarce.
-///
-/// Measured on two busy cores: 5,000 HTTP subscribers raise the p99 latency of native clients
-/// 1.6-fold with this setting, and 2.5-fold without. HTTP appends lose under a tenth of their rate.
-const NICE: i32 = 10;
 /// How long [`HttpServer::close`] waits for the HTTP thread to end. Generous, because a node that
 /// is restarted in the same process needs the port to be free.
 const CLOSE_MAX: Duration = Duration::from_secs(5);

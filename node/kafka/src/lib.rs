@@ -92,7 +92,7 @@ impl KafkaServer {
             let _ = stopping.await;
         };
 
-        let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads, 0);
+        let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads);
         threads.start(Box::pin(serve), Box::new(running)).map_err(StartError::Thread)?;
         Ok(Some(KafkaServer { stop, stopped }))
     }

@@ -28,20 +28,19 @@ fn threads_for(processors: usize) -> usize {
     processors.saturating_sub(SERIAL_THREADS).clamp(1, DEFAULT_THREADS_MAX)
 }
 
-/// The threads that serve the connections of the HTTP port or the Kafka port.
+/// The threads that serve the connections of the HTTP port or the Kafka port. They have the normal
+/// priority: at a lower one, renewals and health checks would starve on a busy host.
 #[derive(Debug, Clone, Copy)]
 pub struct PortThreads {
     name: &'static str,
     count: usize,
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has it for each thread"))]
-    nice: i32,
 }
 
 impl PortThreads {
-    /// Prepares `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
+    /// Prepares `count` threads, all called `name`.
     #[must_use]
-    pub fn new(name: &'static str, count: usize, nice: i32) -> PortThreads {
-        PortThreads { name, count, nice }
+    pub fn new(name: &'static str, count: usize) -> PortThreads {
+        PortThreads { name, count }
     }
 
     /// Runs `serve` on a new thread. When `serve` returns, the thread cancels the spawned tasks and
@@ -52,11 +51,6 @@ impl PortThreads {
     pub fn start(self, serve: BoxFuture<'static, ()>, running: Box<dyn Send>) -> io::Result<JoinHandle<()>> {
         let (tell, started) = mpsc::sync_channel(1);
         let run = move || {
-            // On Linux, `nice` affects only the calling thread and the threads that it starts
-            // afterwards.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::nice(self.nice);
-
             let runtime = match self.runtime() {
                 Ok(runtime) => runtime,
                 Err(cause) => return drop(tell.send(Err(cause))),
@@ -102,7 +96,7 @@ mod tests {
             futures_util::future::join_all(tasks).await;
         };
         let (running, ended) = mpsc::channel::<()>();
-        PortThreads { name: "port", count: 3, nice: 0 }.start(Box::pin(serve), Box::new(running)).expect("started");
+        PortThreads { name: "port", count: 3 }.start(Box::pin(serve), Box::new(running)).expect("started");
         assert_eq!(ended.recv_timeout(Duration::from_secs(60)), Err(mpsc::RecvTimeoutError::Disconnected));
     }
 }
