@@ -20,6 +20,7 @@ use graven_net::server::{ErrorCode, Failure, Feed as Source, FeedItem};
 use graven_protocol::record_meta::limited_bytes;
 use graven_replica::Rejection;
 use graven_replica::append::sessions::Placed;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::counters::Counters;
@@ -126,9 +127,12 @@ impl<M: StateMachine> Machine<M> {
 
     /// Stops the node at once, as a crash would.
     pub fn stop_node(&self) {
-        // A failed send is fine. If the queue is full, the protocol thread ends once its last
-        // sender is dropped. If the queue is closed, the thread has ended already.
-        let _ = self.context.log.inputs.try_send(Input::Stop);
+        let inputs = self.context.log.inputs.clone();
+        // A closed queue means that the protocol thread has ended already.
+        if let Err(TrySendError::Full(stop)) = inputs.try_send(Input::Stop) {
+            // The caller may be a destructor on a runtime's thread, which must not block.
+            std::thread::spawn(move || drop(inputs.blocking_send(stop)));
+        }
     }
 }
 
