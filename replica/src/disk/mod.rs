@@ -1,4 +1,11 @@
 //! Disk jobs, checkpoints, and recovery at startup.
+//!
+//! # Where the code is
+//!
+//! - **A leader with a slow disk**: `slow_leader.rs`.
+//! - **Damage**: `recovery_mode.rs` (no vote until the log is complete). Elsewhere:
+//!   `wal/src/repair.rs`; at start `node/src/transfer/startup_repair.rs`, while running
+//!   `node/src/threads/scrub.rs`.
 
 pub(crate) mod checkpoint;
 pub mod found;

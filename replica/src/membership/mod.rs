@@ -3,6 +3,14 @@
 //! [`Members`] is the body of a membership entry. `graven init` writes a byte-identical first
 //! membership entry into each node's log, so that all nodes start with the same entry 1. The leader
 //! proposes all later membership entries; see [`change`].
+//!
+//! # Where the code is
+//!
+//! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when). Elsewhere:
+//!   `node/src/service/members.rs`.
+//! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
+//! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/moved_members.rs` asks the
+//!   leader to write its new addresses.
 
 pub mod change;
 pub(crate) mod change_members;

@@ -1,5 +1,11 @@
 //! Replication between the leader and its followers: entries, checkpoints, status reports, and
 //! detection of diverged logs.
+//!
+//! # Where the code is
+//!
+//! - **Checkpoint for a follower that needs deleted entries**: `install_checkpoint.rs`. Elsewhere:
+//!   `node/src/transfer/checkpoints.rs`.
+//! - **Divergence**: `divergence.rs`. Elsewhere: `node/src/transfer/divergence.rs`.
 
 pub mod divergence;
 pub mod follower_lag;

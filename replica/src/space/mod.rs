@@ -10,6 +10,12 @@
 //! `account` decides what is admitted, `obligations` says what must stay free, and `holds` lists
 //! what keeps old data. The state *full* is tracked by [`graven_raft::ClusterSpace`]. Reasons:
 //! `docs/decisions/space.md`.
+//!
+//! # Where the code is
+//!
+//! - **Disk space**: `account.rs` (what is admitted), `obligations.rs`, `holds.rs`; pressure in
+//!   `archive/steps.rs`. Elsewhere: measured in `node/src/threads/log.rs`;
+//!   `node/src/service/space.rs`.
 
 pub(crate) mod account;
 mod holds;

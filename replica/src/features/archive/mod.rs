@@ -21,6 +21,21 @@
 //!   neither in the log nor in the archive here, is an error ([`RecordReadError::Missing`]).
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
+//!
+//! # Where the code is
+//!
+//! - **The archive**: `mod.rs` (the stages of a step), `table.rs` (the list of files), `plan.rs`
+//!   and `steps.rs` (when), `packer.rs` and `packed/` (files), `lost.rs` (whether a lost file is
+//!   needed); `streams/archived.rs` (cursors in its index). Elsewhere:
+//!   `node/src/threads/archive.rs`, `node/src/service/archive.rs`.
+//! - **Compaction**: `compaction/mod.rs` (passes; `compact` removes tombstones,
+//!   `has_expired_tombstones` makes a pass due), `compaction/policy.rs` (settings),
+//!   `packed/batch.rs` and `row.rs` (tombstones' ages), `topics/compaction.rs` (on and off),
+//!   `streams/removals.rs` (what readers may have missed). Elsewhere:
+//!   `node/src/service/streams/feed.rs` (gaps); replays in `net/src/client/replay.rs` and
+//!   `node/http/src/replay.rs`.
+//! - **Reads from the bucket**: `archiver/placement.rs` (which files stay on the disk), `remote.rs`
+//!   (index files). Elsewhere: `node/src/bucket/objects.rs` (read-ahead).
 
 pub mod archiver;
 mod compaction;

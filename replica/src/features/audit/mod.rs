@@ -1,4 +1,9 @@
 //! The audit log.
+//!
+//! # Where the code is
+//!
+//! - **Audit log**: `table.rs`; the lines in each node's log: `journal.rs`. Elsewhere:
+//!   `node/src/service/audit.rs`.
 
 pub mod commands;
 pub mod table;

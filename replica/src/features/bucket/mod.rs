@@ -14,6 +14,16 @@
 //! - An object outlives every base that needs it by at least [`Settings::grace_ms`].
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/bucket.md`.
+//!
+//! # Where the code is
+//!
+//! - **Uploads to the bucket**: `keeper.rs` (shared state), `log.rs` and `files.rs` (uploads),
+//!   `findings.rs` and `mend.rs` (scrub and repair), `sweep.rs` (deletion), `table.rs` (replicated
+//!   state). Elsewhere: `node/src/threads/bucket.rs`; the S3 client in `node/src/bucket/client.rs`;
+//!   simulated in `tests/src/bucket.rs`.
+//! - **Restore from the bucket**: `restore.rs` (which objects are needed), `histories.rs` (which
+//!   positions of readers outlast a restore). Elsewhere: `node/src/bucket/restore.rs` fetches them
+//!   into a temporary backup; `bin/cli/src/restore/bucket.rs`.
 
 mod backoff;
 mod files;

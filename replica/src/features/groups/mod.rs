@@ -1,4 +1,9 @@
 //! Kafka's consumer groups. Their committed offsets are stored as [stream cursors](crate::work).
+//!
+//! # Where the code is
+//!
+//! - **Topics and groups as a whole, for operators**: `members.rs` (members by topic), `stored.rs`
+//!   (their bytes). Elsewhere: `node/src/service/topic_info/`; over HTTP `node/http/src/topics.rs`.
 
 pub mod commands;
 pub mod members;

@@ -20,6 +20,12 @@
 //! - The hidden stream keeps its records forever, so retention and the archive spare the batches.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
+//!
+//! # Where the code is
+//!
+//! - **Scheduled records**: `leader.rs` (admission, moves), `mover.rs` (the heaps), `batch.rs`
+//!   (bytes); `streams/table/hidden.rs`. Elsewhere: `node/src/service/scheduled.rs` moves them;
+//!   requests are transactions, over HTTP from `node/http/src/schedule.rs`.
 
 pub(crate) mod batch;
 pub mod leader;

@@ -1,4 +1,9 @@
 //! Named snapshots, and the snapshots of embedded state machines.
+//!
+//! # Where the code is
+//!
+//! - **Named snapshots**: `table.rs`, `files.rs`. Elsewhere: `node/src/service/snapshots.rs`,
+//!   `node/src/transfer/snapshot_files.rs`.
 
 pub mod files;
 pub mod table;

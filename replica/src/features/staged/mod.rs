@@ -15,6 +15,12 @@
 //! - Every node that can be elected has all staged entries of all unfinished transactions.
 //!
 //! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/kafka.md`.
+//!
+//! # Where the code is
+//!
+//! - **Kafka's transactions**: `table.rs`, `judge.rs` (requests), `copy.rs` (commits),
+//!   `deadlines.rs`. Elsewhere: `node/src/service/staged/`; `node/kafka/src/transactions.rs`,
+//!   `end_order.rs`.
 
 pub mod copy;
 pub(crate) mod deadlines;

@@ -4,6 +4,13 @@
 //! a transaction is a single entry, which holds its appends and then its commands ([`entry`]). A
 //! transaction waits in the same fair queue as appends. The leader validates every step against the
 //! tables, including uncommitted changes, and logs either all steps or none (`validate`).
+//!
+//! # Where the code is
+//!
+//! - **Transactions**: `validate.rs` (conditions, the entry), `entry.rs` (retries),
+//!   `work/transaction.rs` (cursors). Elsewhere: `node/src/service/transactions.rs` (rights, names,
+//!   limits); JSON in `node/src/render/transactions.rs`; sessions in
+//!   `net/src/client/transactions.rs`; `bin/cli/src/work/output.rs` for `--to`.
 
 pub mod entry;
 #[cfg(test)]
