@@ -79,8 +79,8 @@ impl<M: StateMachine> Machine<M> {
         let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
         let input = Input::Append(group, PendingAppend::new(ReplyTo::Local(Box::new(waiting)), charge));
         self.context.log.inputs.try_send(input).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => NodeError::Busy,
-            mpsc::error::TrySendError::Closed(_) => NodeError::Stopped,
+            TrySendError::Full(_) => NodeError::Busy,
+            TrySendError::Closed(_) => NodeError::Stopped,
         })?;
         Ok(Proposal { offset, responded })
     }

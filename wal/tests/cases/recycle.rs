@@ -44,6 +44,7 @@ fn log_that_is_trimmed_as_it_grows_makes_no_new_files() {
     wal.close().expect("no fault");
     let found = inspect::verify(&disk).expect("closed");
     assert!(found.damage.is_empty() && found.healed.is_empty() && found.torn_bytes == 0, "{found:?}");
+    assert!(inspect::entries(&disk).expect("closed").all(|entry| entry.is_ok()), "a spare file has no entries");
     let (wal, recovered) = Wal::open(disk, options).expect("clean");
     assert_eq!(read_all(&wal.reader()), kept);
     assert_eq!((recovered.report.torn_bytes, recovered.report.rewritten_bytes), (0, 64), "{:?}", recovered.report);
