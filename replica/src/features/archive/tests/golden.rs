@@ -26,7 +26,7 @@ pub(crate) const CLUSTER: u128 = 0x68eb_5f87_91be_fe28_ca53_9cd3_298e_ae49;
 pub(crate) struct Golden(pub(crate) BTreeMap<String, Vec<u8>>);
 
 fn path(name: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "src/archive/tests/golden", name].iter().collect()
+    [env!("CARGO_MANIFEST_DIR"), "src/features/archive/tests/golden", name].iter().collect()
 }
 
 impl Golden {
