@@ -17,10 +17,6 @@ use super::table::{ArchiveFile, FileId};
 const SLACK_PARTS: u64 = 8;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
-/// Archiving a compacted stream frees little until a pass has rewritten its files. So under
-/// pressure, each new file is followed by enough rounds for a short pass.
-const PRESSED_ROUNDS: u32 = 16;
-
 /// The schedule by which a leader archives and compacts records. The default disables both.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
@@ -71,8 +67,8 @@ pub struct Demand {
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     compaction: Compaction,
-    /// The rounds that compaction may take before more of the log is archived.
-    compaction_rounds: u32,
+    /// Whether the last step archived more of the log. If so, compaction goes next.
+    has_advanced: bool,
     /// The archive files that were not rewritten because too little space would be freed, each with
     /// its estimated dead bytes.
     declined: BTreeMap<FileId, u64>,
@@ -104,10 +100,10 @@ impl Steps {
             return Ok(None);
         }
 
-        let may_begin_pass = self.compaction_rounds == PRESSED_ROUNDS && !policies.is_empty();
+        let may_begin_pass = planner.is_pressed && !policies.is_empty();
         let wants_turn = self.is_compacting() || may_begin_pass;
-        if self.compaction_rounds == 0 || !wants_turn {
-            self.compaction_rounds = 0;
+        if !self.has_advanced || !wants_turn {
+            self.has_advanced = false;
             let demanded = timing.demand.map_or(0, |demand| demand.until.min(input.end));
             let mut target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?;
 
@@ -116,11 +112,11 @@ impl Steps {
                 target = target.max(target_for_size(planner, log_bytes_max(input))?);
             }
             if let Some(built) = packer.advance(target.min(input.until).max(demanded), pace)? {
-                self.compaction_rounds = if planner.is_pressed { PRESSED_ROUNDS } else { 1 };
+                self.has_advanced = true;
                 return Ok(Some(built));
             }
         } else {
-            self.compaction_rounds -= 1;
+            self.has_advanced = false;
             round.is_busy = true;
         }
 
