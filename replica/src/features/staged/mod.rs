@@ -18,7 +18,7 @@
 //!
 //! # Where the code is
 //!
-//! - **Kafka's transactions**: `table.rs`, `judge.rs` (requests), `copy.rs` (commits),
+//! - **Kafka's transactions**: `table.rs`, `validate.rs` (requests), `copy.rs` (commits),
 //!   `deadlines.rs`. Elsewhere: `node/src/service/staged/`; `node/kafka/src/transactions.rs`,
 //!   `end_order.rs`.
 
