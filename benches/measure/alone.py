@@ -19,11 +19,12 @@ LIMIT_ROWS = [
     Row("64 callers on four connections", "records/s", "many", "many limit"),
     Row("bulk, 1,000 records a call", "MB/s", "bulk", "bulk limit"),
     Row("a subscriber catches up", "MB/s", "read", "quic"),
-    Row("a throttled follower catches up", "MB/s", "catch up", "quic"),
+    Row("a follower catches up, almost without load", "MB/s", "idle catch up", "copy"),
+    Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy"),
     Row("from a killed leader to the next append", "ms", "failover", "election"),
 ]
 # The figures of the README.
-HEADLINE_ROWS = [row for row in LIMIT_ROWS if row.figure != "catch up"]
+HEADLINE_ROWS = [row for row in LIMIT_ROWS if "catch up" not in row.figure]
 
 
 def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
@@ -32,17 +33,21 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
 
     seconds = f"--seconds {bench.size(2)}"
     for _round in range(bench.rounds):
-        with figures.attempt("quic", "one limit"):
+        with figures.attempt("quic", "one limit", "copy"):
             quic = bench.measure(f"quic --mtu 65000 --window 1M --rounds 1 --seconds 0.3 --bytes {bench.size(256, 4)}M")
             figures.add("quic", quic["settings"][0]["receive_mb_per_second"])
             disk = bench.measure("fsync --writers 3 --size 24M --seconds 0.2")
             figures.add("one limit", 2 * quic["settings"][0]["p50_us"] + disk["raw"][0]["p50_us"])
+            one_writer = bench.measure(f"fsync --size {bench.size(256, 24)}M --seconds 0.2")
+            disk_mb_per_second = max(row["raw_same_method"]["mb_per_second"] for row in one_writer["wal"])
+            figures.add("copy", min(disk_mb_per_second, quic["settings"][0]["receive_mb_per_second"]))
         take("one", f"{callers(1, 1)} --dev --seconds 1", "p50_us")
         take("many limit", f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second")
         take("many", f"{callers(64, 4)} --dev {seconds}", "records_per_second")
         take("bulk limit", f"floor --batch 1000 {seconds}", "mb_per_second")
         take("bulk", f"{BULK} --dev {seconds}", "mb_per_second")
-    take("read", f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second")
+        take("read", f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second")
+    take("idle catch up", f"catch-up --missed {bench.size(1024, 16)}M --rate 16", "mb_per_second")
     take("catch up", f"catch-up --missed {bench.size(256, 16)}M --rate {bench.size(20_000, 500)}", "mb_per_second")
     take("failover", f"failover --runs {bench.rounds}", "median_ms")
     figures.add("election", ELECTION_MS)
@@ -50,6 +55,8 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
 
 # Their number grows with the processors, so they do not limit a leader.
 PORT_THREADS = ("graven-clients", "graven-http", "graven-kafka", "graven-tls")
+# As on a larger machine. With two processors, the protocol thread would also serve the sockets.
+SEPARATE_THREADS = "limits.port_threads=2"
 LEADER_HEAD = ["load", "records/s here", "us a record", "ceiling, records/s"]
 LEADER_LOADS = {
     "single": "256 callers, a connection each",
@@ -76,7 +83,7 @@ def measure_leader(bench: Bench, _: Peers, figures: Figures) -> None:
 
     seconds = bench.size(4)
     for name, load in (("single", callers(bench.size(256, 8), bench.size(256, 8))), ("bulk", BULK)):
-        with figures.attempt(f"{name} rate", f"{name} us"), bench.cluster() as cluster:
+        with figures.attempt(f"{name} rate", f"{name} us"), bench.cluster(SEPARATE_THREADS) as cluster:
             before = thread_seconds(cluster.pids[0])
             # Without a warm-up, whose records would not be counted.
             found = cluster.measure(f"{load} --cold --seconds {seconds}")
@@ -84,7 +91,7 @@ def measure_leader(bench: Bench, _: Peers, figures: Figures) -> None:
                 raise Failed("n1 did not lead all the time")
             used = [(it[0], total - before.get(it, 0)) for it, total in thread_seconds(cluster.pids[0]).items()]
             add(name, found["records_per_second"], [(thread, it * 1e6 / found["records"]) for thread, it in used])
-    with figures.attempt("kafka rate", "kafka us"), bench.cluster() as cluster:
+    with figures.attempt("kafka rate", "kafka us"), bench.cluster(SEPARATE_THREADS) as cluster:
         live = pipeline(bench, cluster.broker, f"--pids {cluster.pids[0]} --partitions 100 --seconds {seconds}")["live"]
         add("kafka", live["records_per_second"], list(live["threads_us"][0].items()))
 

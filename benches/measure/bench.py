@@ -61,10 +61,11 @@ class Bench:
             yield Path(name)
 
     @contextmanager
-    def cluster(self) -> Iterator["Cluster"]:
+    def cluster(self, *settings: str) -> Iterator["Cluster"]:
         self.settle()
         with self.directory() as home, ExitStack() as running:
             cluster = Cluster(self.program("graven"), home, running, self.segment_mib())
+            cluster.options += [f"--set={setting}" for setting in settings]
             cluster.restart()
             cluster.wait_until_idle()
             yield cluster

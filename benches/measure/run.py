@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the figures of docs/performance.md, and rewrites its tables and the README's figures.
 
-Needs Linux, Python 3.11, and about 10 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
+Needs Linux, Python 3.11, and about 40 GB of disk. NATS is installed with Go, Kafka with Maven and Java 17,
 and its client with pip; a peer that cannot be installed is SKIPPED. The samples are kept in
 benches/measure/results.json, so a run of some sections keeps the others. The exit status is 1 if a
 measurement has failed.
@@ -27,10 +27,12 @@ sys.dont_write_bytecode = True
 
 import alone  # noqa: E402
 import archive  # noqa: E402
+import batching  # noqa: E402
 import beside  # noqa: E402
 import bucket  # noqa: E402
 import chart  # noqa: E402
 import disk  # noqa: E402
+import growth  # noqa: E402
 import languages  # noqa: E402
 import regions  # noqa: E402
 from bench import Bench, output  # noqa: E402
@@ -54,6 +56,8 @@ SECTIONS: dict[str, tuple[Callable[[Bench, Peers, Figures], None], list[Callable
     "leader": (alone.measure_leader, []),
     "features": (alone.measure_features, []),
     "limits": (alone.measure_limits, []),
+    "batching": (batching.measure, []),
+    "growth": (growth.measure, []),
     "nats": (beside.measure_nats, [Peers.nats_server]),
     "clients": (languages.measure, [Peers.nats_server, languages.libraries]),
     "kafka": (beside.measure_kafka, [Peers.client, Peers.jars]),
@@ -122,6 +126,8 @@ def blocks(results: dict[str, Any]) -> dict[str, str]:
         "machine": "; ".join(machines) + (f"; {builds} different builds" if builds > 1 else ""),
         "disk": table(disk.HEAD, disk.cells(figures_of(results, "disk"))),
         "limits": table(["", "graven", "limit", "ratio"], cells("limits", alone.LIMIT_ROWS)),
+        "batching": batching.render(figures_of(results, "batching")),
+        "growth": growth.render(figures_of(results, "growth")),
         "leader": table(alone.LEADER_HEAD, alone.leader_cells(figures_of(results, "leader"))),
         "nats": table(["", "graven", "NATS", "ratio"], cells("nats", beside.NATS_ROWS)),
         "clients": table(["", "graven", "NATS", "ratio"], cells("clients", languages.ROWS)),
