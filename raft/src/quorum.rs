@@ -57,8 +57,23 @@ pub fn agreed(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool 
 
 fn majority_reached<T: Ord + Copy>(voters: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> T) -> Option<T> {
     let majority = voters.len() / 2 + 1;
-    let at_least = |floor: T| voters.iter().filter(|&&voter| value(voter) >= floor).count();
-    voters.iter().map(|&voter| value(voter)).filter(|&candidate| at_least(candidate) >= majority).max()
+
+    // Each append gets here several times, so this skips values that cannot raise the result, and
+    // stops counting at a majority.
+    let mut highest = None;
+    for &voter in voters {
+        let candidate = value(voter);
+        if highest >= Some(candidate) {
+            continue;
+        }
+
+        let mut others = voters.iter().filter(|&&other| other != voter && value(other) >= candidate);
+        if (1..majority).all(|_| others.next().is_some()) {
+            highest = Some(candidate);
+        }
+    }
+
+    highest
 }
 
 #[cfg(test)]

@@ -151,8 +151,8 @@ impl Account {
     #[inline]
     pub(crate) fn admit(&self, demand: Demand) -> Result<(), Rejection> {
         let Obligations { margin, working, .. } = self.obligations;
-        // The last request may exceed the room a little. Otherwise the room would never be used up,
-        // and smaller requests would go on overtaking a refused one.
+        // New data may exceed the remaining room by a quarter of the margin. If it had to fit
+        // exactly, small requests would keep taking the room that a larger one is waiting for.
         let for_data = |bytes: i64| (bytes - margin / 4).max(1);
 
         let needed = match demand {
