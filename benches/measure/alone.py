@@ -19,7 +19,7 @@ LIMIT_ROWS = [
     Row("64 callers on four connections", "records/s", "many", "many limit"),
     Row("bulk, 1,000 records a call", "MB/s", "bulk", "bulk limit"),
     Row("a subscriber catches up", "MB/s", "read", "quic"),
-    Row("a follower catches up, almost without load", "MB/s", "idle catch up", "copy"),
+    Row("a follower catches up without load", "MB/s", "idle catch up", "copy"),
     Row("the same beside 20,000 records/s", "MB/s", "catch up", "copy"),
     Row("from a killed leader to the next append", "ms", "failover", "election"),
 ]
@@ -47,7 +47,7 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
         take("bulk limit", f"floor --batch 1000 {seconds}", "mb_per_second")
         take("bulk", f"{BULK} --dev {seconds}", "mb_per_second")
         take("read", f"read --dev --records {bench.size(1_000_000, 10_000)}", "mb_per_second")
-    take("idle catch up", f"catch-up --missed {bench.size(1024, 16)}M --rate 16", "mb_per_second")
+        take("idle catch up", f"catch-up --missed {bench.size(512, 16)}M --rate 0", "mb_per_second")
     take("catch up", f"catch-up --missed {bench.size(256, 16)}M --rate {bench.size(20_000, 500)}", "mb_per_second")
     take("failover", f"failover --runs {bench.rounds}", "median_ms")
     figures.add("election", ELECTION_MS)
@@ -124,8 +124,9 @@ def measure_features(bench: Bench, _: Peers, figures: Figures) -> None:
                 workers(bench, cluster, figures, "to", "--to out", 1, "--at-once 8 --batch 100")
             with figures.attempt("ordered", "without ordered"):
                 workers(bench, cluster, figures, "ordered", "--ordered", 256, "--at-once 32 --batch 50")
-            figures.take("library", lambda: cluster.measure(f"{callers(64, 64)} {seconds}")["records_per_second"])
-            figures.take("http", lambda: cluster.measure(f"http --batch 1 {seconds}")["records_per_second"])
+            for _round in range(bench.rounds):
+                figures.take("library", lambda: cluster.measure(f"{callers(64, 64)} {seconds}")["records_per_second"])
+                figures.take("http", lambda: cluster.measure(f"http --batch 1 {seconds}")["records_per_second"])
         found = bench.measure(f"stream --dev --streams {bench.size(10_000, 100)} {seconds}")
         figures.add("any stream", found["any_stream_per_s"])
         figures.add("one stream", found["one_stream_per_s"])

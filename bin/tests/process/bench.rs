@@ -302,6 +302,9 @@ fn catch_up_tells_how_fast_a_follower_has_what_it_missed() {
     let [p99, before, ratio] = positive(&report, ["p99_us", "p99_before_us", "p99_ratio"]);
     assert!((ratio * before / p99 - 1.0).abs() < 0.01, "{report}");
     run(["bench", "catch-up", "--missed", "1K"]).expect(2);
+
+    let idle = measured("catch-up --missed 4M --rate 0");
+    assert!(idle["missed_bytes"].as_u64() >= Some(4 << 20) && idle["p99_us"].is_null(), "{idle}");
 }
 
 #[test]
