@@ -4,7 +4,7 @@
 //! alone, as in Kafka: it waits for all earlier requests, and all later requests wait for it.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -257,8 +257,17 @@ impl Link<'_> {
     }
 
     async fn write(&mut self, response: &[u8]) -> io::Result<()> {
-        let write = async {
-            self.socket.write_all(response).await?;
+        self.write_vectored(&mut [IoSlice::new(response)]).await
+    }
+
+    async fn write_vectored(&mut self, mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+        let write = async move {
+            while slices.iter().any(|slice| !slice.is_empty()) {
+                match self.socket.write_vectored(slices).await? {
+                    0 => return Err(io::ErrorKind::WriteZero.into()),
+                    written => IoSlice::advance_slices(&mut slices, written),
+                }
+            }
             self.socket.flush().await
         };
         timeout(TRANSFER_TIMEOUT, write).await?
@@ -329,7 +338,7 @@ impl Connection<'_> {
             drop((frame, charge));
             waiting.respond(&mut to).await;
         }
-        self.link.write(&to.finish()).await
+        self.link.write_vectored(&mut to.finish_vectored()).await
     }
 
     /// Reads a request of `len` bytes. A large request is first charged to the caller's memory
@@ -453,3 +462,30 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// Minimum time between two warnings about closed connections. The limit is needed because the
 /// affected clients reconnect in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{COPIED_BYTES_MAX, Writer};
+
+    #[tokio::test]
+    async fn a_response_of_several_buffers_survives_short_writes() {
+        let mut copied = Writer::new(0, 7);
+        let mut vectored = Writer::new(0, 7);
+        for len in [COPIED_BYTES_MAX + 1, 0, COPIED_BYTES_MAX, 3 * COPIED_BYTES_MAX] {
+            let bytes = Vec::from_iter((0..len).map(|at| (at % 251) as u8));
+            copied.bytes(&bytes);
+            vectored.owned_bytes(bytes);
+        }
+
+        let (socket, mut client) = tokio::io::duplex(1000);
+        let send = async {
+            let mut link = Link { socket: Box::new(socket), buffer: BytesMut::new() };
+            link.write_vectored(&mut vectored.finish_vectored()).await
+        };
+        let mut received = Vec::new();
+        tokio::try_join!(send, client.read_to_end(&mut received)).expect("the pipe works");
+
+        assert_eq!(received, copied.finish());
+    }
+}

@@ -19,7 +19,7 @@ use super::produce::DELETED_MAX;
 use super::session::{Lookup, Session};
 use super::settings::clock;
 use super::topic_ids::TopicId;
-use super::wire::{Decoded, Reader, Writer};
+use super::wire::{COPIED_BYTES_MAX, Decoded, Reader, Writer};
 
 /// Maximum total size of the records in one fetch response. Only a first record that is larger by
 /// itself may exceed this limit.
@@ -194,7 +194,9 @@ impl Readers {
         read_replica: Option<i32>,
         now: Instant,
     ) {
-        to.reserve(answer.bytes + answer.readers.len() * 64);
+        let batch_sizes = answer.readers.iter().flatten().map(|reader| reader.batch_bytes());
+        let copied_bytes: usize = batch_sizes.filter(|bytes| *bytes <= COPIED_BYTES_MAX).sum();
+        to.reserve(copied_bytes + answer.readers.len() * 64);
 
         let mut readers = answer.readers.iter_mut();
         to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).array(topics, |to, topic| {
@@ -221,7 +223,7 @@ impl Readers {
 
                 to.since(11, |to| to.i32(-1));
                 let version = to.version;
-                to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now, version)))
+                to.owned_bytes(reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now, version)))
             })
         });
     }

@@ -324,6 +324,10 @@ impl PartitionReader {
         self.batch.len() > 0 || !self.rest.is_empty()
     }
 
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.batch.len()
+    }
+
     pub(crate) fn held_bytes(&self) -> usize {
         self.batch.len() + self.rest.iter().map(Append::encoded_len).sum::<usize>()
     }

@@ -6,6 +6,8 @@
 //! none in responses. Handlers are the same for both encodings, if they use `array` only for arrays
 //! of structures, and `values` for arrays of numbers or strings.
 
+use std::io::IoSlice;
+
 use bytes::BufMut as _;
 use graven_replica::streams::table::STREAMS_MAX;
 
@@ -23,6 +25,8 @@ pub(crate) type ByTopic<'a, T> = Vec<(&'a str, Vec<(i32, T)>)>;
 const ELEMENTS_MAX: usize = 2 * STREAMS_MAX;
 /// Maximum length of a string. As in Kafka, this limit also applies in the flexible encoding.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
+/// [`Writer::owned_bytes`] copies up to this many bytes, so that a response has few buffers.
+pub(crate) const COPIED_BYTES_MAX: usize = 8 << 10;
 
 /// Decodes the fields of one request. Decoded strings and bytes borrow from the request's buffer.
 #[derive(Debug)]
@@ -181,12 +185,21 @@ pub(crate) struct Writer {
     pub(crate) version: i16,
     is_flexible: bool,
     out: Vec<u8>,
+    attached: Vec<Attached>,
+}
+
+/// A byte string of a response that is sent from its own buffer.
+#[derive(Debug)]
+struct Attached {
+    /// The position in [`Writer::out`] at which the bytes belong.
+    at: usize,
+    bytes: Vec<u8>,
 }
 
 impl Writer {
     /// Begins a response: reserves space for its length, and writes the request's correlation id.
     pub(crate) fn new(version: i16, correlation_id: i32) -> Writer {
-        let mut writer = Writer { version, is_flexible: false, out: Vec::with_capacity(128) };
+        let mut writer = Writer { version, is_flexible: false, out: Vec::with_capacity(128), attached: Vec::new() };
         writer.i32(0).i32(correlation_id);
         writer
     }
@@ -202,11 +215,32 @@ impl Writer {
         if self.is_flexible { self.i8(0) } else { self }
     }
 
+    /// Ends a response that was written without [`Writer::owned_bytes`].
     pub(crate) fn finish(mut self) -> Vec<u8> {
-        self.no_tags();
-        let len = (self.out.len() - 4) as i32;
-        self.out[..4].copy_from_slice(&len.to_be_bytes());
+        assert!(self.attached.is_empty(), "the response has several buffers");
+        self.end();
         self.out
+    }
+
+    /// Ends the response, and returns its buffers for a vectored write.
+    pub(crate) fn finish_vectored(&mut self) -> Vec<IoSlice<'_>> {
+        self.end();
+
+        let mut slices = Vec::with_capacity(2 * self.attached.len() + 1);
+        let mut from = 0;
+        for Attached { at, bytes } in &self.attached {
+            slices.extend([IoSlice::new(&self.out[from..*at]), IoSlice::new(bytes)]);
+            from = *at;
+        }
+        slices.push(IoSlice::new(&self.out[from..]));
+        slices
+    }
+
+    fn end(&mut self) {
+        self.no_tags();
+        let attached_bytes: usize = self.attached.iter().map(|attached| attached.bytes.len()).sum();
+        let len = (self.out.len() - 4 + attached_bytes) as i32;
+        self.out[..4].copy_from_slice(&len.to_be_bytes());
     }
 
     pub(crate) fn reserve(&mut self, bytes: usize) {
@@ -283,6 +317,16 @@ impl Writer {
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Writer {
         self.len(bytes.len() as i32).out.put_slice(bytes);
+        self
+    }
+
+    /// Like [`Writer::bytes`], but does not copy a large byte string.
+    pub(crate) fn owned_bytes(&mut self, bytes: Vec<u8>) -> &mut Writer {
+        if bytes.len() <= COPIED_BYTES_MAX {
+            return self.bytes(&bytes);
+        }
+        self.len(bytes.len() as i32);
+        self.attached.push(Attached { at: self.out.len(), bytes });
         self
     }
 
