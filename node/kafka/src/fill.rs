@@ -237,6 +237,9 @@ pub(crate) struct PartitionReader {
     /// The offset after the last record in `batch`.
     next: u64,
     batch: BatchBuilder,
+    /// The size of this partition's batch in the last response, before compression.
+    last_batch_bytes: usize,
+
     /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
     /// The log's first offset when the cursor was opened, or when this reader last held no records.
@@ -278,6 +281,7 @@ impl PartitionReader {
             offset,
             next: offset,
             batch: BatchBuilder::new(clock),
+            last_batch_bytes: 0,
             rest: VecDeque::new(),
             log_first: 0,
             partition_first: 0,
@@ -394,7 +398,11 @@ impl PartitionReader {
     fn convert(&mut self, room: usize, needs_one: bool) -> Full {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
-            self.batch.reserve(limit.min(self.max_bytes).min(self.batch.len() + append.encoded_len()));
+            // A growing batch is copied, so reserve the last batch's size if more appends follow.
+            let begins_backlog = self.batch.len() == 0 && append.end() < self.stream.info.next_offset;
+            let other_bytes = if begins_backlog { self.last_batch_bytes } else { self.batch.len() };
+            self.batch.reserve(limit.min(self.max_bytes).min(other_bytes + append.encoded_len()));
+
             for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(append.records_from(self.next)) {
                 let record_bytes = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
                 let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + record_bytes;
@@ -417,6 +425,7 @@ impl PartitionReader {
             return Vec::new();
         }
         self.offset = self.next;
+        self.last_batch_bytes = self.batch.len();
         self.batch.take(for_version(self.codec, version))
     }
 }
