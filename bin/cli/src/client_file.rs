@@ -1,4 +1,7 @@
 //! Keeps the `endpoints` of a `client.toml` up to date with the cluster's membership.
+//!
+//! A command that changes the members calls [`follow_members`] afterwards. The rewrite is best
+//! effort: if the file cannot be written, the user is told which line it should have.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,39 +16,58 @@ use super::error::CliResult;
 use super::out::note;
 use super::{Global, context};
 
+/// Addresses by node name.
+type Endpoints = BTreeMap<String, String>;
+
 /// Rewrites the client file that this command uses, after the members have changed from `before` to
-/// `after`. A member whose address has not changed keeps its address from the file, which may be a
-/// NAT address.
+/// `after`.
 pub(crate) fn follow_members(before: &[MemberEntry], after: &[MemberEntry], global: &Global) -> CliResult {
     let file = context::client_file(global.client.as_deref())?;
-    let known = context::client_config(global)?.endpoints;
-    let endpoint = |member: &MemberEntry| {
-        let has_moved = !before.iter().any(|old| old.name == member.name && old.address == member.address);
-        (member.name.clone(), known.get(&member.name).filter(|_| !has_moved).unwrap_or(&member.address).clone())
-    };
-    let endpoints: BTreeMap<String, String> = after.iter().map(endpoint).collect();
+    let in_file = context::client_config(global)?.endpoints;
+    let endpoints = updated_endpoints(&in_file, before, after);
+    if endpoints == in_file || endpoints.is_empty() {
+        return Ok(());
+    }
 
-    // Detects two members that have swapped addresses. The client file is not rewritten in that
-    // case: if the swap was a mistake, the leader corrects the membership, but nothing would
-    // correct the file.
-    let is_swap = endpoints.iter().any(|(name, address)| {
-        known.iter().any(|(other, old)| other != name && old == address && endpoints.contains_key(other))
-    });
-    if endpoints != known && !endpoints.is_empty() {
-        let line = endpoints_line(endpoints);
-        if is_swap {
-            note(global, format_args!("if the nodes have swapped addresses, {} should say {line}", file.display()));
-            return Ok(());
-        }
-        match rewrite(&file, &line) {
-            Ok(()) => note(global, format_args!("{} has the new endpoints", file.display())),
-            Err(cause) => note(global, format_args!("cannot change {}: {cause}; it should say {line}", file.display())),
-        }
+    let is_swap = has_swapped_addresses(&in_file, &endpoints);
+    let line = endpoints_line(endpoints);
+    if is_swap {
+        // The swap may be a mistake. The leader would then correct the membership, but nothing
+        // would correct a rewritten file.
+        note(global, format_args!("if the nodes have swapped addresses, {} should say {line}", file.display()));
+        return Ok(());
+    }
+
+    match rewrite(&file, &line) {
+        Ok(()) => note(global, format_args!("{} has the new endpoints", file.display())),
+        Err(cause) => note(global, format_args!("cannot change {}: {cause}; it should say {line}", file.display())),
     }
     Ok(())
 }
 
-pub(crate) fn endpoints_line(endpoints: BTreeMap<String, String>) -> String {
+/// The endpoints of the members `after`. A member that has not moved keeps its address from the
+/// file, which may be a NAT address.
+fn updated_endpoints(in_file: &Endpoints, before: &[MemberEntry], after: &[MemberEntry]) -> Endpoints {
+    let mut endpoints = Endpoints::new();
+    for member in after {
+        let is_unchanged = before.iter().any(|old| old.name == member.name && old.address == member.address);
+        let address = match in_file.get(&member.name) {
+            Some(address) if is_unchanged => address,
+            _ => &member.address,
+        };
+        endpoints.insert(member.name.clone(), address.clone());
+    }
+    endpoints
+}
+
+/// Whether a member has taken the old address of another node that is still a member.
+fn has_swapped_addresses(old: &Endpoints, new: &Endpoints) -> bool {
+    new.iter().any(|(name, address)| {
+        old.iter().any(|(other, old_address)| other != name && old_address == address && new.contains_key(other))
+    })
+}
+
+pub(crate) fn endpoints_line(endpoints: Endpoints) -> String {
     format!("endpoints = {}", toml::Value::from(endpoints))
 }
 
@@ -56,32 +78,37 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     let mut wanted: toml::Table = text.parse().map_err(io::Error::other)?;
     wanted.extend(line.parse::<toml::Table>().map_err(io::Error::other)?);
 
+    // Edit the text first. If that gives other settings than wanted, generate the whole file anew.
     let replaced = |old: &str| format!("{}\n", if old.trim_start().starts_with("endpoints") { line } else { old });
     let edited: String = text.lines().map(replaced).collect();
-    let text =
-        if edited.parse::<toml::Table>().is_ok_and(|table| table == wanted) { edited } else { wanted.to_string() };
+    let is_correct = edited.parse::<toml::Table>().is_ok_and(|table| table == wanted);
+    let text = if is_correct { edited } else { wanted.to_string() };
     replace_file(file, text.as_bytes(), 0o644)
 }
 
 /// Replaces a file, or the target of a link, atomically and durably. Preserves the file's mode and,
 /// if possible, its owner. A new file gets `mode`.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let path = fs::canonicalize(path)
-        .or_else(|cause| if cause.kind() == ErrorKind::NotFound { Ok(path.to_owned()) } else { Err(cause) })?;
-    let fresh = path.with_extension("new");
-    let before = fs::metadata(&path).ok();
-    let _ = fs::remove_file(&fresh);
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(before.as_ref().map_or(mode, |metadata| metadata.mode()))
-        .open(&fresh)?;
-    if let Some(before) = before {
-        let _ = fchown(&file, Some(before.uid()), Some(before.gid()));
+    let path = match fs::canonicalize(path) {
+        Ok(target) => target,
+        Err(cause) if cause.kind() == ErrorKind::NotFound => path.to_owned(),
+        Err(cause) => return Err(cause),
+    };
+    let original = fs::metadata(&path).ok();
+    let mode = original.as_ref().map_or(mode, |original| original.mode());
+
+    // An interrupted run may have left the temporary file.
+    let temporary = path.with_extension("new");
+    let _ = fs::remove_file(&temporary);
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+    if let Some(original) = original {
+        let _ = fchown(&file, Some(original.uid()), Some(original.gid()));
     }
 
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&fresh, &path)?;
-    fs::File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
+    fs::rename(&temporary, &path)?;
+
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::File::open(dir)?.sync_all()
 }
