@@ -342,6 +342,11 @@ async fn drain_for_switch(sessions: &Sessions, progress: &Progress, link: &Link,
             return;
         }
 
+        // Waiting longer costs nothing while no append is held back.
+        if !sessions.has_work() {
+            continue;
+        }
+
         // The outstanding answers are late: the disks are slow, or there is no majority.
         // Postpones the switch to TCP, and resumes sending on the old stream.
         is_leaving.store(false, Ordering::Relaxed);
@@ -548,7 +553,7 @@ const CHUNKS_PER_READ: usize = 16;
 /// First backoff after a failed TCP dial or a postponed switch to TCP.
 const TCP_DELAY: Duration = Duration::from_millis(200);
 /// Before a switch to TCP, the client stops sending and waits this long for outstanding answers. If
-/// they take longer, the switch is postponed. Long enough for a few fsyncs.
+/// they take longer while appends are queued, the switch is postponed. Enough for a few fsyncs.
 const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum backoff between attempts to dial TCP. The backoff is reset if a TCP connection lasted
 /// longer than this.
