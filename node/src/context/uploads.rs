@@ -1,5 +1,12 @@
 //! State that the [bucket thread](crate::threads::bucket) shares with the rest of the node.
+//!
+//! The thread publishes the progress of the backup here, for the node's status and metrics. The
+//! main figure is the *recovery point*: a restore has everything that was committed up to then.
+//!
+//! Requests to verify the bucket travel the other way. Verifications are numbered: a caller raises
+//! [`Uploads::requested_run`], and waits until [`Uploads::verified`] reaches that number.
 
+use std::path::Path;
 use std::time::Instant;
 
 use graven_protocol::bucket::BucketVerdict;
@@ -13,6 +20,7 @@ use crate::range::now_ms;
 /// Maximum number of findings in the status, which must fit into one message.
 const FINDINGS_SHOWN: usize = 64;
 
+/// This node's view of the backup in the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct Uploads {
     /// The progress of the uploads. Normally only the leader reports it. If the leader has no
@@ -21,13 +29,15 @@ pub(crate) struct Uploads {
     /// The last known extent of the backup. It outlasts elections, also while the bucket is down.
     pub(crate) extent: watch::Sender<Option<Extent>>,
     /// The number of the last verification that a caller has asked for.
-    pub(crate) wanted: watch::Sender<u64>,
+    pub(crate) requested_run: watch::Sender<u64>,
     /// The last verification that has ended.
     pub(crate) verified: watch::Sender<Verification>,
-    /// Whether the node has started with index files, but without a bucket.
+    /// Whether no bucket is configured, although the node found index files at startup. An index
+    /// file belongs to an archive file that was uploaded to a bucket.
     pub(crate) needs_bucket: bool,
 }
 
+/// The bucket thread's latest report.
 #[derive(Debug, Clone)]
 pub(crate) struct Reported {
     pub(crate) progress: Progress,
@@ -35,9 +45,10 @@ pub(crate) struct Reported {
     pub(crate) since: Instant,
 }
 
+/// A finished check of the objects in the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct Verification {
-    /// The number of this verification; see [`Uploads::wanted`].
+    /// The number of this verification; see [`Uploads::requested_run`].
     pub(crate) run: u64,
     pub(crate) verdict: BucketVerdict,
 }
@@ -48,6 +59,7 @@ pub(crate) struct Extent {
     pub(crate) recovery_point_ms: Option<u64>,
     /// The last entry that needs no upload.
     pub(crate) uploaded: u64,
+    /// The earliest moment that a restore reaches.
     pub(crate) earliest_ms: Option<u64>,
 }
 
@@ -70,26 +82,31 @@ pub struct UploadSummary {
 
 impl Uploads {
     pub(crate) fn new(config: &NodeConfig) -> Uploads {
-        let names = std::fs::read_dir(&config.data_dir).into_iter().flatten().flatten();
-        let mut indexes = names.filter_map(|entry| FileId::of_index_name(entry.file_name().to_str()?));
-        Uploads { needs_bucket: config.bucket.is_none() && indexes.next().is_some(), ..Uploads::default() }
+        Uploads { needs_bucket: config.bucket.is_none() && has_index_files(&config.data_dir), ..Uploads::default() }
     }
 
     /// Publishes `progress`, or withdraws the report if either argument is `None`.
     pub(crate) fn report(&self, progress: Option<Progress>, since: Option<Instant>) {
-        self.progress.send_replace(progress.zip(since).map(|(progress, since)| Reported { progress, since }));
+        let report = progress.zip(since).map(|(progress, since)| Reported { progress, since });
+        self.progress.send_replace(report);
     }
 
     pub(crate) fn extent(&self) -> Option<Extent> {
         *self.extent.borrow()
     }
 
+    /// `None` unless this node reports [progress](Uploads::progress).
     pub(crate) fn summary(&self) -> Option<UploadSummary> {
         let Reported { progress, since } = self.progress.borrow().clone()?;
         let Progress { recovery_point_ms, earliest_ms, inherited_files, .. } = progress;
+        let lag_ms = match recovery_point_ms {
+            Some(point_ms) => now_ms().saturating_sub(point_ms),
+            None => since.elapsed().as_millis() as u64,
+        };
+
         Some(UploadSummary {
             recovery_point_ms,
-            lag_ms: recovery_point_ms.map_or(since.elapsed().as_millis() as u64, |ms| now_ms().saturating_sub(ms)),
+            lag_ms,
             earliest_ms,
             waiting_bytes: progress.waiting_log_bytes + progress.waiting_file_bytes,
             inherited_files,
@@ -97,11 +114,12 @@ impl Uploads {
         })
     }
 
-    /// One line for each of the first findings: the object's key, a tab, and the problem.
+    /// One line for each missing or damaged object, up to [`FINDINGS_SHOWN`]: the object's key, a
+    /// tab, and the problem.
     pub(crate) fn findings(&self) -> Option<String> {
         let reported = self.progress.borrow();
         let findings = reported.as_ref()?.progress.findings.keys().take(FINDINGS_SHOWN);
-        lines(findings.map(|(key, problem)| format!("{key}\t{}", problem.word())))
+        join_lines(findings.map(|(key, problem)| format!("{key}\t{}", problem.word())))
     }
 
     /// One line for each failing task: its name, a tab, and its last error.
@@ -109,13 +127,13 @@ impl Uploads {
         let reported = self.progress.borrow();
         let progress = &reported.as_ref()?.progress;
         let failing = progress.log_problem.iter().map(|cause| (&"log", cause)).chain(&progress.failing);
-        lines(failing.map(|(task, cause)| format!("{task}\t{cause}")))
+        join_lines(failing.map(|(task, cause)| format!("{task}\t{cause}")))
     }
 
     /// The recovery point; on a follower, as last learned from the leader.
     pub(crate) fn recovery_point_ms(&self) -> Option<u64> {
         match self.summary() {
-            Some(own) => own.recovery_point_ms,
+            Some(summary) => summary.recovery_point_ms,
             None => self.extent()?.recovery_point_ms,
         }
     }
@@ -123,12 +141,18 @@ impl Uploads {
     /// The earliest moment that a restore reaches; on a follower, as last learned from the leader.
     pub(crate) fn earliest_ms(&self) -> Option<u64> {
         match self.summary() {
-            Some(own) => own.earliest_ms,
+            Some(summary) => summary.earliest_ms,
             None => self.extent()?.earliest_ms,
         }
     }
 }
 
-fn lines(lines: impl Iterator<Item = String>) -> Option<String> {
+fn has_index_files(data_dir: &Path) -> bool {
+    let Ok(entries) = std::fs::read_dir(data_dir) else { return false };
+    entries.flatten().any(|entry| entry.file_name().to_str().and_then(FileId::of_index_name).is_some())
+}
+
+/// `None` if there are no lines.
+fn join_lines(lines: impl Iterator<Item = String>) -> Option<String> {
     lines.reduce(|text, line| text + "\n" + &line)
 }

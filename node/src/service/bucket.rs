@@ -22,7 +22,7 @@ impl Execute for VerifyBucket {
         let uploads = &context.bucket.uploads;
         let mut run = 0;
         // A number that this node has not given out is from an earlier leader.
-        uploads.wanted.send_modify(|wanted| {
+        uploads.requested_run.send_modify(|wanted| {
             run = self.0.filter(|run| (1..=*wanted).contains(run)).unwrap_or(*wanted + 1);
             *wanted = run.max(*wanted);
         });

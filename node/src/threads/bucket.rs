@@ -47,7 +47,8 @@ const MEND_IDLE: Duration = Duration::from_secs(1);
 const HOUR_MS: u64 = 3_600_000;
 /// The grace period in which a reader or a restore can finish with an unneeded object.
 const GRACE_MS: u64 = 6 * HOUR_MS;
-/// The steady clock begins at this value, so that an age can predate the process.
+/// The value of the monotonic clock at startup. It is far above zero, so that the clock can also
+/// express times before the start, as the saved ages of objects require.
 const STEADY_START_MS: u64 = 1 << 50;
 /// Interval at which the ages of objects and a moving recovery point are saved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
@@ -427,7 +428,7 @@ impl BucketThread<'_> {
 
     async fn verify(&self) -> Option<()> {
         let uploads = &self.context.uploads;
-        let mut wanted = self.context.uploads.wanted.subscribe();
+        let mut wanted = self.context.uploads.requested_run.subscribe();
         loop {
             let done = uploads.verified.borrow().run;
             let run = *wanted.wait_for(|run| *run > done).await.ok()?;

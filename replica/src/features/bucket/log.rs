@@ -1,4 +1,11 @@
 //! The task that uploads committed entries, and so advances the recovery point.
+//!
+//! The leader calls [`BucketUploader::log_round`] in a loop. A round packs the next entries into a
+//! *log object*, uploads it, and reads it back. After a failure, the next round sends the same
+//! object again.
+//!
+//! A restore begins at a backup manifest (*base*) and replays log objects from there. So each round
+//! also works out which period can be restored. The end of that period is the *recovery point*.
 
 use bytes::Bytes;
 use graven_wal::Disk;
@@ -7,33 +14,30 @@ use super::names::{LogName, Name};
 use super::objects::{LOG_OBJECT_BYTES, build_log};
 use super::store::{BucketError, Store, put_verified};
 use super::task::BucketTask;
-use super::uploader::{BucketUploader, Shared, Time};
+use super::uploader::{BucketUploader, Inventory, Shared, Time};
 
 impl<D: Disk> BucketUploader<D> {
     /// Uploads one log object, if one is due. Returns whether it did.
     pub async fn log_round(&self, store: &dyn Store, task: &BucketTask, time: Time) -> bool {
-        let sent = match self.next_object(task, time) {
-            Ok(None) => Ok(None),
-            Ok(Some((name, bytes))) => {
-                let size = bytes.len() as u64;
-                put_verified(store, Name::Log(name).key(task.cluster), bytes).await.map(|()| Some((name, size)))
-            }
-            Err(cause) => Err(cause),
-        };
+        let outcome = self.maybe_upload_object(store, task, time).await;
 
+        // A later term may have begun during the upload.
         let Some(mut shared) = self.shared(task) else { return false };
-        shared.failures = if sent.is_err() { shared.failures.saturating_add(1) } else { 0 };
-        shared.progress.log_problem = sent.as_ref().err().cloned();
-        let Ok(Some((name, size))) = sent else { return false };
+        shared.failures = if outcome.is_err() { shared.failures.saturating_add(1) } else { 0 };
+        shared.progress.log_problem = outcome.as_ref().err().cloned();
+        let Ok(Some(UploadedObject { name, size })) = outcome else { return false };
 
         shared.sending = None;
         if let Some(inventory) = &mut shared.inventory {
             inventory.add(Name::Log(name), size);
         }
-        if name.last >= task.at.index {
+
+        // A backlog is uploaded without pauses.
+        let has_caught_up = name.last >= task.at.index;
+        if has_caught_up {
             shared.next_log_ms = time.steady_ms + self.settings.every_ms;
         }
-        self.measure(&mut shared, task, time);
+        self.update_progress(&mut shared, task, time);
         true
     }
 
@@ -51,68 +55,78 @@ impl<D: Disk> BucketUploader<D> {
         committed: u64,
     ) -> Result<(), BucketError> {
         while uploaded < committed {
-            let rest = build_log(&self.log, uploaded + 1, committed);
-            let (name, bytes) = rest.map_err(|index| BucketError::Local(format!("the entry {index}")))?;
+            let (name, bytes) = self.build_object(uploaded + 1, committed)?;
             put_verified(store, Name::Log(name).key(cluster), bytes).await?;
             uploaded = name.last;
         }
         Ok(())
     }
 
+    async fn maybe_upload_object(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        time: Time,
+    ) -> Result<Option<UploadedObject>, BucketError> {
+        let Some((name, bytes)) = self.next_object(task, time)? else { return Ok(None) };
+        let size = bytes.len() as u64;
+        put_verified(store, Name::Log(name).key(task.cluster), bytes).await?;
+        Ok(Some(UploadedObject { name, size }))
+    }
+
+    /// The log object to upload now: the object of a failed round, or else a new one if it is due.
     fn next_object(&self, task: &BucketTask, time: Time) -> Result<Option<(LogName, Bytes)>, BucketError> {
         let Some(mut shared) = self.shared(task) else { return Ok(None) };
-        let Some(uploaded) = self.measure(&mut shared, task, time) else { return Ok(None) };
-        let is_due = time.steady_ms >= shared.next_log_ms
-            || shared.progress.waiting_log_bytes >= LOG_OBJECT_BYTES
-            // Only this upload keeps the log before the checkpoint from being deleted.
-            || task.checkpoint.is_some_and(|checkpoint| checkpoint > uploaded);
+        let Some(uploaded) = self.update_progress(&mut shared, task, time) else { return Ok(None) };
+
+        let fills_object = shared.progress.waiting_log_bytes >= LOG_OBJECT_BYTES;
+        // The log before the checkpoint is kept only because it is not uploaded yet.
+        let delays_deletion = task.checkpoint.is_some_and(|checkpoint| checkpoint > uploaded);
+        let is_due = time.steady_ms >= shared.next_log_ms || fills_object || delays_deletion;
+
         if shared.sending.is_none() && uploaded < task.at.index && is_due {
-            let built = build_log(&self.log, uploaded + 1, task.at.index);
-            shared.sending = Some(built.map_err(|index| BucketError::Local(format!("the entry {index}")))?);
+            shared.sending = Some(self.build_object(uploaded + 1, task.at.index)?);
         }
         Ok(shared.sending.clone())
     }
 
-    /// Updates the progress. Returns the entry after which the upload continues.
-    fn measure(&self, shared: &mut Shared, task: &BucketTask, time: Time) -> Option<u64> {
+    fn build_object(&self, first: u64, last: u64) -> Result<(LogName, Bytes), BucketError> {
+        build_log(&self.log, first, last).map_err(|index| BucketError::Local(format!("the entry {index}")))
+    }
+
+    /// Recomputes the backlog and the restorable period. Returns the last entry that needs no
+    /// upload, or `None` before the first listing of the bucket.
+    fn update_progress(&self, shared: &mut Shared, task: &BucketTask, time: Time) -> Option<u64> {
         let Shared { inventory, progress, .. } = shared;
         let inventory = inventory.as_ref()?;
+
         let uploaded = inventory.runs.end(inventory.anchor(&self.log, task));
-        let next = self.log.header(uploaded + 1).ok().filter(|_| uploaded < task.at.index);
+        let first_waiting = self.log.header(uploaded + 1).ok().filter(|_| uploaded < task.at.index);
         progress.uploaded = Some(uploaded);
-        progress.waiting_log_bytes = next.map_or(0, |next| self.bytes_from(next.index).max(next.frame_len() as u64));
+        progress.waiting_log_bytes =
+            first_waiting.map_or(0, |entry| self.bytes_from(entry.index).max(entry.frame_len() as u64));
+        progress.earliest_ms = earliest_restorable_ms(inventory);
 
-        // A point in time within a gap of the log cannot be restored, so the restorable period
-        // begins after the last gap.
-        let newest = inventory.newest.as_ref().map_or(0, |base| base.name.index);
-        let mut bases = inventory.objects.bases().into_iter();
-        let earliest = bases.find(|base| inventory.runs.end(base.checkpoint) >= newest.max(base.index));
-        progress.earliest_ms = earliest.map(|base| base.timestamp_ms + 1);
-
-        let continued =
-            inventory.continued(&self.log).filter(|base| !inventory.is_spoiled && uploaded >= base.name.index);
-        progress.recovery_point_ms = match (continued, next) {
-            (Some(_), None) if uploaded >= task.at.index => Some(time.wall_ms),
-            (Some(_), Some(next)) => Some(next.timestamp_ms.saturating_sub(1)),
-            _ => {
-                let intact =
-                    inventory.newest.as_ref().filter(|base| !inventory.is_spoiled && inventory.runs.reach(&base.name));
-                intact.and_then(|base| progress.recovery_point_ms.max(Some(base.name.timestamp_ms)))
-            }
+        // Log objects advance the recovery point only if they follow an intact base without a gap.
+        let continues_base =
+            inventory.continued(&self.log).is_some_and(|base| !inventory.is_spoiled && uploaded >= base.name.index);
+        let recovery_point_ms = if continues_base && uploaded >= task.at.index {
+            Some(time.wall_ms)
+        } else if continues_base && let Some(entry) = first_waiting {
+            Some(entry.timestamp_ms.saturating_sub(1))
+        } else {
+            stalled_recovery_point_ms(inventory, progress.recovery_point_ms)
         };
-
-        // A restore drops the name of a snapshot that is not uploaded.
-        for meta in task.snapshots.iter().filter(|meta| !inventory.found_snapshots.contains(&meta.id)) {
-            if inventory.objects.parts_of(meta).is_none() {
-                progress.recovery_point_ms = progress.recovery_point_ms.min(Some(meta.timestamp_ms.saturating_sub(1)));
-            }
-        }
+        progress.recovery_point_ms =
+            recovery_point_ms.map(|point_ms| before_missing_snapshots(inventory, task, point_ms));
         Some(uploaded)
     }
 
     /// The size of the log from the entry `index` on, to within a thousandth of the whole log.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let total = self.log.stats().bytes;
+
+        // Binary search for the entry's byte position in the log.
         let mut low = 0;
         let mut high = total;
         while high - low > (total / 1024).max(4096) {
@@ -124,4 +138,38 @@ impl<D: Disk> BucketUploader<D> {
         }
         total - high
     }
+}
+
+struct UploadedObject {
+    name: LogName,
+    size: u64,
+}
+
+/// The start of the restorable period. A moment within a gap of the uploaded log cannot be
+/// restored, so the period begins at the first base after the last gap.
+fn earliest_restorable_ms(inventory: &Inventory) -> Option<u64> {
+    let newest_index = inventory.newest.as_ref().map_or(0, |base| base.name.index);
+    let mut bases = inventory.objects.bases().into_iter();
+    let earliest = bases.find(|base| inventory.runs.end(base.checkpoint) >= newest_index.max(base.index))?;
+    Some(earliest.timestamp_ms + 1)
+}
+
+/// The recovery point while log objects cannot advance it: the later of `previous_ms` and the time
+/// of the newest base. `None` unless that base can be restored.
+fn stalled_recovery_point_ms(inventory: &Inventory, previous_ms: Option<u64>) -> Option<u64> {
+    let base = inventory.newest.as_ref()?;
+    if inventory.is_spoiled || !inventory.runs.reach(&base.name) {
+        return None;
+    }
+    previous_ms.max(Some(base.name.timestamp_ms))
+}
+
+/// Moves the recovery point `point_ms` back before every named snapshot that is not uploaded,
+/// because a restore would drop that snapshot's name.
+fn before_missing_snapshots(inventory: &Inventory, task: &BucketTask, point_ms: u64) -> u64 {
+    task.snapshots
+        .iter()
+        .filter(|meta| !inventory.found_snapshots.contains(&meta.id) && inventory.objects.parts_of(meta).is_none())
+        .map(|meta| meta.timestamp_ms.saturating_sub(1))
+        .fold(point_ms, u64::min)
 }

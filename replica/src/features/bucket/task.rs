@@ -1,4 +1,10 @@
-//! The replica's side of the bucket.
+//! The interface between the replica and the [uploader](super::BucketUploader).
+//!
+//! The uploader runs on its own thread, and cannot read the replica's tables. So:
+//!
+//! - each round gets a copy of the committed state, as a [`BucketTask`] or a [`RepairTask`];
+//! - the uploader changes replicated state by a [`BucketCommand`], which becomes a log entry;
+//! - a [`LogHold`] keeps the replica from deleting entries that still await their upload.
 
 use graven_frame::Kind;
 use graven_protocol::bucket::BUCKET_LEVEL;
@@ -22,45 +28,36 @@ pub struct BucketTask {
     /// The last committed entry. A follower that stops may upload it before it is durable here.
     pub(super) commit: u64,
     pub(super) archive: Archive,
+    /// The first log offset that is not trimmed.
     pub(super) first_offset: u64,
-    /// The newest local checkpoint from which a base may begin.
+    /// The newest local checkpoint from which a backup manifest (base) may begin.
     pub(super) checkpoint: Option<u64>,
     /// The log offset after `checkpoint`; 0 if there is no checkpoint.
     pub(super) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
     pub(super) snapshots: Vec<SnapshotMeta>,
+    /// Whether all nodes support replicated [`Findings`], which name missing or damaged objects.
     pub(super) replicates_findings: bool,
 }
 
 impl BucketTask {
-    /// `None` unless this node leads, and knows all committed entries.
-    pub(crate) fn of(ctx: &Context, tables: &Tables, kept: &[Kept]) -> Option<BucketTask> {
+    /// Copies the committed state. `None` unless this node leads, and knows all committed entries.
+    pub(crate) fn of(ctx: &Context, tables: &Tables, checkpoints: &[Kept]) -> Option<BucketTask> {
         if ctx.not_serving().is_some() || !ctx.knows_its_term() || ctx.feature_level() < BUCKET_LEVEL {
             return None;
         }
 
-        let archive = tables.archive.visible().clone();
-        let first_offset = tables.trims.visible().first_offset;
         let at = ctx.log.readable();
-        let staged = tables.transactional_ids.visible().first_needed();
-
-        // A restore has only the archive for the records before the checkpoint.
-        let is_usable = |kept: &&Kept| {
-            kept.next_offset <= first_offset.max(archive.list().front) && kept.index < staged.unwrap_or(at.index)
-        };
-        let usable = kept.iter().rfind(is_usable);
-
-        let named = tables.snapshots.visible().iter();
-        let snapshots = named.flat_map(|(_, named)| named.current.into_iter().chain(named.offered)).collect();
+        let checkpoint = newest_restorable(checkpoints, tables, at.index);
         Some(BucketTask {
             cluster: ctx.config.cluster,
             at,
             commit: ctx.core.commit().0,
-            archive,
-            first_offset,
-            checkpoint: usable.map(|kept| kept.index),
-            checkpoint_offset: usable.map_or(0, |kept| kept.next_offset),
-            snapshots,
+            archive: tables.archive.visible().clone(),
+            first_offset: tables.trims.visible().first_offset,
+            checkpoint: checkpoint.map(|checkpoint| checkpoint.index),
+            checkpoint_offset: checkpoint.map_or(0, |checkpoint| checkpoint.next_offset),
+            snapshots: named_snapshots(tables),
             replicates_findings: ctx.feature_level() >= FINDINGS_LEVEL,
         })
     }
@@ -70,6 +67,20 @@ impl BucketTask {
     pub fn term(&self) -> u64 {
         self.at.term
     }
+}
+
+/// The newest of `checkpoints` from which a restore could replay the log up to `committed`.
+fn newest_restorable<'a>(checkpoints: &'a [Kept], tables: &Tables, committed: u64) -> Option<&'a Kept> {
+    // A restore has no log before its checkpoint. So all earlier records must be trimmed or
+    // archived, and no unfinished transaction may need an earlier entry.
+    let max_offset = tables.trims.visible().first_offset.max(tables.archive.visible().list().front);
+    let first_needed = tables.transactional_ids.visible().first_needed().unwrap_or(committed);
+    checkpoints.iter().rfind(|checkpoint| checkpoint.next_offset <= max_offset && checkpoint.index < first_needed)
+}
+
+fn named_snapshots(tables: &Tables) -> Vec<SnapshotMeta> {
+    let by_name = tables.snapshots.visible().iter();
+    by_name.flat_map(|(_, versions)| versions.current.into_iter().chain(versions.offered)).collect()
 }
 
 /// The input of [`BucketUploader::repair_round`](super::BucketUploader::repair_round): the
@@ -106,25 +117,33 @@ impl Replica {
 }
 
 impl BucketCommand {
-    /// The entry for this command, if this node still leads in `term`. The uploader repeats a
-    /// command until it is committed.
+    /// The log entry for this command. `None` if this node no longer leads in `term`, or while
+    /// another archive command is pending. The uploader retries a command until it is committed.
     pub(crate) fn entry(self, ctx: &Context, tables: &Tables, term: u64) -> Option<ControlEntry> {
-        let is_settled = tables.archive.pending().next().is_none();
-        (ctx.not_serving().is_none() && ctx.core.term().0 == term && is_settled)
-            .then(|| ControlEntry::new(Kind::Trim, ArchiveCommand::Bucket(self).encode()))
+        let has_pending_command = tables.archive.pending().next().is_some();
+        let still_leads = ctx.not_serving().is_none() && ctx.core.term().0 == term;
+        if has_pending_command || !still_leads {
+            return None;
+        }
+
+        // Entries of the kind `Trim` also carry the commands of the archive and the bucket.
+        Some(ControlEntry::new(Kind::Trim, ArchiveCommand::Bucket(self).encode()))
     }
 }
 
-/// Entries that may not be in the bucket yet, and that a trim or a step should not delete at once.
+/// Delays the deletion of trimmed or archived entries that may not be in the bucket yet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogHold {
+    /// The entries after this index are held.
     pub(crate) after: u64,
-    /// The hold is ignored when it would keep more than this many checkpoints.
+    /// The hold is ignored when it would keep more than this many checkpoints. Otherwise an outage
+    /// of the bucket would fill the disk.
     pub(crate) checkpoints_max: usize,
 }
 
 impl LogHold {
-    /// How far the log may be deleted, at most up to the checkpoint `until`.
+    /// The index up to which the log may be deleted. Without the hold, that index would be `until`.
+    /// `kept` lists this node's checkpoints.
     pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
         let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
         if held <= self.checkpoints_max { until.min(self.after) } else { until }
