@@ -1,5 +1,19 @@
 //! Segment rotation, which seals the active segment and begins the next segment, and deletion of
 //! trimmed segments.
+//!
+//! A segment's file goes through four stages:
+//!
+//! 1. **Spare**: allocated ahead of time by the [pool](crate::pool).
+//! 2. **Active**: begins with a header block ([`Opening`]), and takes the appends. With direct I/O,
+//!    readers use an in-memory copy of the segment ([`Mirror`]).
+//! 3. **Sealed**: a [`Footer`] with the segment's index follows the last record. A trailer at the
+//!    end of the file points to the footer.
+//! 4. **Released**: no entry is needed any more. The file becomes a spare again, or is removed.
+//!
+//! Recovery relies on two invariants:
+//!
+//! - A sealed segment is durable before the next segment's header block is written.
+//! - Segments are released oldest first, and each release is durable before the next begins.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -84,6 +98,7 @@ impl<D: Disk> Wal<D> {
         Ok(true)
     }
 
+    /// Takes the oldest segment out of the log, and recycles or removes its file.
     fn release_first(
         &mut self,
         id: u64,
@@ -94,11 +109,12 @@ impl<D: Disk> Wal<D> {
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
         assert!(released.range().is_none_or(|(_, last)| last < self.release_to), "segment {id} has needed entries");
 
+        // A lease is a weak reference to a memory map, and shows whether readers still use the map.
         let leases = released.view.release();
-        let unread = leases.iter().all(|lease| lease.strong_count() == 0);
+        let has_no_readers = leases.iter().all(|lease| lease.strong_count() == 0);
         // Order all reads through the dropped memory maps before any write into the reused file.
         fence(Ordering::Acquire);
-        let recycled = if unread {
+        let recycled = if has_no_readers {
             self.pool.recycle(id, capacity, &self.counters)
         } else {
             self.shared.hold(leases, capacity);
@@ -109,14 +125,19 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
 
-        if unread {
+        if has_no_readers {
             before_removal(&self.disk, &segment_name(id));
         }
+        self.remove_segment(id, capacity)
+    }
+
+    fn remove_segment(&mut self, id: u64, capacity: u64) -> Result<(), AppendError> {
         let removed = self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0));
         // Make each segment's removal durable before removing the next segment: after a power
         // failure, a gap between segments would look like damage.
         let removed = removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)));
         removed.map_err(|failure| self.close_for(failure))?;
+
         Counters::sub(&self.counters.segments, 1);
         Counters::sub(&self.counters.bytes_on_disk, capacity);
         Ok(())
@@ -134,32 +155,24 @@ impl<D: Disk> Wal<D> {
             return Err(AppendError::DiskFull { segment_bytes: capacity });
         };
 
-        let begun = self.begin(next);
-        begun.map_err(|failure| self.close_for(failure))?;
+        self.begin_segment(next).map_err(|failure| self.close_for(failure))?;
         Counters::add(&self.counters.rotations, 1);
         Counters::add(&self.counters.segments, 1);
         Ok(())
     }
 
-    fn begin(&mut self, next: Prepared<D::File>) -> Result<(), Failure> {
+    /// Makes the spare file `next` the active segment.
+    fn begin_segment(&mut self, next: Prepared<D::File>) -> Result<(), Failure> {
         let Prepared { id, file, capacity, recycled, filled, .. } = next;
         let salt = self.disk.random().map_err(Failure::at("draw a salt for", id, 0))?;
-        let opening = Opening {
-            segment: id,
-            salt,
-            identity: self.identity,
-            capacity,
-            hard_state: self.hard_state,
-            base: self.tail,
-            known_commit: self.noted_commit.min(self.durable_index),
-        };
-        let mut block = opening.encode();
+        let mut block = self.header_block(id, salt, capacity);
         if recycled {
             // Append zeros, so that recovery does not take an old record of the reused file for the
             // first record of this segment.
             block.resize(block.len() + PREFIX_BYTES, 0);
         }
 
+        // With `Dsync`, the header block is durable as soon as it is written.
         let durable = self.options.sync == SyncMethod::Dsync;
         let (file, map, mirror) = if self.options.sync == SyncMethod::Direct {
             let mirror = self.take_mirror(capacity).map_err(Failure::at("take memory for", id, 0))?;
@@ -196,26 +209,48 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    fn seal(&mut self) -> Result<(), AppendError> {
-        let (payload, points) = self.footer();
-        let at = self.active.written;
-        let points_at = at + (PREFIX_BYTES + payload.len() - points * POINT_BYTES) as u64;
-        let prefix = self.prefix(RecordKind::Footer, at, payload.len(), crc32fast::hash(&payload)).encode();
-        let end = at + extent(payload.len());
-        let padding = &PADDING[..(end - at) as usize - PREFIX_BYTES - payload.len()];
-        self.write(&mut [IoSlice::new(&prefix), IoSlice::new(&payload), IoSlice::new(padding)], end)?;
+    /// Encodes the header block of a segment that continues the log at its current end.
+    fn header_block(&self, id: u64, salt: u64, capacity: u64) -> Vec<u8> {
+        let opening = Opening {
+            segment: id,
+            salt,
+            identity: self.identity,
+            capacity,
+            hard_state: self.hard_state,
+            base: self.tail,
+            known_commit: self.noted_commit.min(self.durable_index),
+        };
+        opening.encode()
+    }
 
-        let trailer_at = self.active.capacity - TRAILER_BYTES;
-        let trailer = self.trailer(trailer_at, at);
-        let written = self.active.write_at(trailer_at, &mut [IoSlice::new(&trailer)]);
-        written.map_err(|cause| self.close_for(Failure::at("write", self.active.view.id, trailer_at)(cause)))?;
+    /// Ends the active segment with its footer and trailer. The caller syncs them.
+    fn seal(&mut self) -> Result<(), AppendError> {
+        let EncodedFooter { payload, points } = self.encode_footer();
+        let footer_at = self.active.written;
+        let points_at = footer_at + (PREFIX_BYTES + payload.len() - points * POINT_BYTES) as u64;
+        self.write_footer(footer_at, &payload)?;
+        self.write_trailer(footer_at)?;
 
         self.active.sealed = true;
         if let Some(segment) = self.shared.write().segments.last_mut() {
             segment.leave_points_in_file(points_at);
         }
-        self.leave_map();
+        self.remap_for_readers();
         Ok(())
+    }
+
+    fn write_footer(&mut self, at: u64, payload: &[u8]) -> Result<(), AppendError> {
+        let prefix = self.prefix(RecordKind::Footer, at, payload.len(), crc32fast::hash(payload)).encode();
+        let end = at + extent(payload.len());
+        let padding = &PADDING[..(end - at) as usize - PREFIX_BYTES - payload.len()];
+        self.write(&mut [IoSlice::new(&prefix), IoSlice::new(payload), IoSlice::new(padding)], end)
+    }
+
+    fn write_trailer(&mut self, footer_at: u64) -> Result<(), AppendError> {
+        let at = self.active.capacity - TRAILER_BYTES;
+        let trailer = self.trailer(at, footer_at);
+        let written = self.active.write_at(at, &mut [IoSlice::new(&trailer)]);
+        written.map_err(Failure::at("write", self.active.view.id, at)).map_err(|failure| self.close_for(failure))
     }
 
     /// Returns a buffer for the in-memory copy of the next segment. Reuses the previous segment's
@@ -237,7 +272,7 @@ impl<D: Disk> Wal<D> {
 
     /// Gives the readers of the just sealed segment a separate memory map. Until now the readers
     /// used the writer's map or, with direct I/O, the in-memory copy.
-    fn leave_map(&mut self) {
+    fn remap_for_readers(&mut self) {
         let mirror = self.active.mirror.take();
         let Active { view, written, .. } = &self.active;
         match mirror {
@@ -270,15 +305,14 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
+    /// Encodes the trailer record for the file position `at`.
     pub(crate) fn trailer(&self, at: u64, footer_at: u64) -> Vec<u8> {
         let payload = encode_trailer(footer_at);
         let prefix = self.prefix(RecordKind::Trailer, at, payload.len(), crc32fast::hash(&payload)).encode();
         [prefix.as_slice(), &payload].concat()
     }
 
-    /// Encodes the active segment's footer. Returns the payload, and the number of index points at
-    /// the end of the payload.
-    fn footer(&self) -> (Vec<u8>, usize) {
+    fn encode_footer(&self) -> EncodedFooter {
         let index = self.shared.read();
         let mut footer = Footer {
             base: index.base,
@@ -298,6 +332,12 @@ impl<D: Disk> Wal<D> {
             footer.memberships.clone_from(&segment.memberships);
             points = segment.points.to_vec(&segment.view);
         }
-        (footer.encode(&points), points.len())
+        EncodedFooter { payload: footer.encode(&points), points: points.len() }
     }
+}
+
+struct EncodedFooter {
+    payload: Vec<u8>,
+    /// Number of points of the sparse index, which are the last part of the payload.
+    points: usize,
 }
