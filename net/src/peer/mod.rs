@@ -111,21 +111,11 @@ impl PeerPlane {
         // Subscribe to certificate renewals before reading the current certificate, so that no
         // renewal is missed.
         let renewals = tls.watch();
-        let credentials = tls.current();
-        match credentials.identity() {
-            Identity::Node(identity) if identity.node == config.node.0 && identity.cluster == config.cluster => {}
-            found => {
-                return Err(StartError::WrongCertificate {
-                    found: found.clone(),
-                    node: config.node,
-                    cluster: config.cluster,
-                });
-            }
-        }
+        check_certificate(&config, &tls.current())?;
 
         let server = server_config(&config, &tls)?;
-        let bind = |cause| StartError::Bind { address: config.listen, cause };
-        let bound = transport::bind(config.listen, config.socket_buffer_bytes).map_err(bind)?;
+        let bind_error = |cause| StartError::Bind { address: config.listen, cause };
+        let bound = transport::bind(config.listen, config.socket_buffer_bytes).map_err(bind_error)?;
         if bound.buffers.capped() {
             tracing::info!(?bound.buffers, "socket buffers are capped by the system; raise net.core.rmem_max and wmem_max");
         }
@@ -136,7 +126,7 @@ impl PeerPlane {
             bound.socket,
             runtime.clone(),
         )
-        .map_err(bind)?;
+        .map_err(bind_error)?;
 
         let local = LocalNode {
             cluster: config.cluster,
@@ -228,7 +218,9 @@ impl PeerPlane {
     /// membership. An operator sets this address for a node that has moved.
     pub fn set_address(&self, node: NodeId, address: String) {
         if let Ok(peer) = self.context.peer(node) {
-            peer.set_other_address("", OtherAddress { address, source: AddressSource::Operator });
+            // The membership's address is needed only to rank addresses from other sources.
+            let in_membership = "";
+            peer.set_other_address(in_membership, OtherAddress { address, source: AddressSource::Operator });
         }
     }
 
@@ -332,6 +324,14 @@ async fn follow_credentials(context: Arc<PeerContext>, mut renewals: watch::Rece
     }
 }
 
+/// Checks that the certificate names this node and its cluster.
+fn check_certificate(config: &PeerConfig, credentials: &Credentials) -> Result<(), StartError> {
+    match credentials.identity() {
+        Identity::Node(identity) if identity.node == config.node.0 && identity.cluster == config.cluster => Ok(()),
+        found => Err(StartError::WrongCertificate { found: found.clone(), node: config.node, cluster: config.cluster }),
+    }
+}
+
 fn server_config(config: &PeerConfig, tls: &TlsIdentity) -> Result<quinn::ServerConfig, TlsError> {
     let profile = Profile { mtu: config.mtu, keep_alive: None, ..Profile::peer_append(config.window_bytes) };
     let mut server = quinn::ServerConfig::with_crypto(tls.current().quic_server(ALPN_PEER)?);
@@ -343,6 +343,7 @@ fn server_config(config: &PeerConfig, tls: &TlsIdentity) -> Result<quinn::Server
     Ok(server)
 }
 
+/// Why [`PeerPlane::start`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]

@@ -4,6 +4,15 @@
 //! A client is identified by the name in its certificate. One client can use three quarters of the
 //! node's capacity, because many clusters serve a single program. The last quarter is left for
 //! other clients. Rate limits bound what a faulty or hostile client costs the node.
+//!
+//! There are three kinds of limit:
+//!
+//! - **Counts** of connections, subscriptions and window bytes. The caller gets a [`Reservation`],
+//!   which releases the resource when it is dropped.
+//! - **Rates** of sessions, requests, refused appends and protocol violations. Each has a
+//!   [`TokenBucket`]. The caller is told how long to wait; nothing sleeps here.
+//! - **Concurrency** of requests, downloads and unanswered appends. The caller gets the client's
+//!   [`Semaphore`] or [`ByteBudget`], and acquires from it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -45,10 +54,17 @@ struct State {
     /// Clients by name. When the map gets large, disconnected clients without recent activity are
     /// removed.
     clients: HashMap<Arc<str>, Client>,
+    /// The number that the newest client was given.
     last_number: u64,
 }
 
 impl State {
+    /// Forgets the disconnected clients whose rate limits have recovered.
+    fn remove_idle_clients(&mut self, now: Instant) {
+        self.clients.retain(|_, client| client.connections > 0 || client.tcp_connections > 0 || !client.is_idle(now));
+    }
+
+    /// The state of the named client, which is created on first use.
     fn client(&mut self, name: &Arc<str>, totals: &Totals) -> &mut Client {
         let last_number = &mut self.last_number;
         self.clients.entry(name.clone()).or_insert_with(|| {
@@ -58,21 +74,23 @@ impl State {
     }
 }
 
+/// The usage and the rate limits of one client, over all its connections.
 #[derive(Debug)]
 struct Client {
+    /// Identifies the client on this node.
     number: u64,
     connections: usize,
     /// Number of the client's TCP connections. A client may open one TCP connection for each of its
     /// QUIC connections.
     tcp_connections: usize,
     subscriptions: usize,
-    sessions: TokenBucket,
-    requests: TokenBucket,
-    refusals: TokenBucket,
+    session_rate: TokenBucket,
+    request_rate: TokenBucket,
+    refusal_rate: TokenBucket,
     /// The earliest time at which the node may next read from one of this client's append streams.
     /// Used only while the client is throttled for too many refused appends.
     next_read: Instant,
-    violations: TokenBucket,
+    violation_rate: TokenBucket,
     /// Rate limit on new connections, applied after too many protocol violations.
     probation: TokenBucket,
     /// Limits the bytes of the client's unanswered appends. An append counts against this limit
@@ -101,14 +119,14 @@ impl Client {
             connections: 0,
             tcp_connections: 0,
             subscriptions: 0,
-            sessions: TokenBucket::new(SESSIONS_PER_SECOND, SESSIONS_AT_ONCE, now),
-            requests: TokenBucket::new(REQUESTS_PER_SECOND, REQUESTS_PER_SECOND, now),
-            refusals: TokenBucket::new(REFUSALS_PER_SECOND, REFUSALS_AT_ONCE, now),
+            session_rate: TokenBucket::new(SESSIONS_PER_SECOND, SESSIONS_BURST, now),
+            request_rate: TokenBucket::new(REQUESTS_PER_SECOND, REQUESTS_PER_SECOND, now),
+            refusal_rate: TokenBucket::new(REFUSALS_PER_SECOND, REFUSALS_BURST, now),
             next_read: now,
-            violations: TokenBucket::new(VIOLATIONS_PER_SECOND, VIOLATIONS_AT_ONCE, now),
+            violation_rate: TokenBucket::new(VIOLATIONS_PER_SECOND, VIOLATIONS_BURST, now),
             probation: TokenBucket::new(VIOLATIONS_PER_SECOND, 1, now),
             appends: ByteBudget::new(totals.append_bytes),
-            active_requests: Arc::new(Semaphore::new(REQUESTS_AT_ONCE)),
+            active_requests: Arc::new(Semaphore::new(ACTIVE_REQUESTS_MAX)),
             downloads: Arc::new(Semaphore::new(CLIENT_DOWNLOADS_MAX)),
             local_appends: LocalAppends {
                 turn: Arc::new(Semaphore::new(1)),
@@ -120,7 +138,9 @@ impl Client {
     /// Whether the client's rate limits have fully recovered, so that the node can drop its state
     /// for this client without any effect.
     fn is_idle(&mut self, now: Instant) -> bool {
-        [&mut self.sessions, &mut self.refusals, &mut self.violations].into_iter().all(|bucket| bucket.is_full(now))
+        [&mut self.session_rate, &mut self.refusal_rate, &mut self.violation_rate]
+            .into_iter()
+            .all(|bucket| bucket.is_full(now))
     }
 }
 
@@ -158,15 +178,12 @@ impl ClientLimits {
     pub(super) fn connect(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
         if state.clients.len() >= CLIENTS_REMEMBERED {
-            let now = Instant::now();
-            state
-                .clients
-                .retain(|_, client| client.connections > 0 || client.tcp_connections > 0 || !client.is_idle(now));
+            state.remove_idle_clients(Instant::now());
         }
 
-        let all = state.connections;
+        let used_by_all = state.connections;
         let client = state.client(name, &self.totals);
-        check(all, client.connections, self.totals.connections)?;
+        check_capacity(used_by_all, client.connections, self.totals.connections)?;
         client.connections += 1;
         state.connections += 1;
         Ok(self.reserve(name, Resource::Connection))
@@ -185,9 +202,9 @@ impl ClientLimits {
     /// returned `Reservation` is dropped.
     pub(super) fn subscribe(self: &Arc<Self>, name: &Arc<str>) -> Result<Reservation, LimitReached> {
         let mut state = lock(&self.state);
-        let all = state.subscriptions;
+        let used_by_all = state.subscriptions;
         let client = state.client(name, &self.totals);
-        check(all, client.subscriptions, self.totals.subscriptions)?;
+        check_capacity(used_by_all, client.subscriptions, self.totals.subscriptions)?;
         client.subscriptions += 1;
         state.subscriptions += 1;
         Ok(self.reserve(name, Resource::Subscription))
@@ -206,12 +223,13 @@ impl ClientLimits {
 
     /// Applies the client's request rate limit. Either admits one request, or returns how long the
     /// request must wait. The limit does not apply while no other client is connected.
-    pub(super) fn request(&self, name: &Arc<str>) -> Result<(), Duration> {
+    pub(super) fn admit_request(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
-        let all = state.connections;
+        let used_by_all = state.connections;
         let client = state.client(name, &self.totals);
-        if client.connections == all || client.requests.take(now) { Ok(()) } else { Err(client.requests.wait(now)) }
+        let is_alone = client.connections == used_by_all;
+        if is_alone || client.request_rate.take(now) { Ok(()) } else { Err(client.request_rate.wait(now)) }
     }
 
     /// The semaphore that limits how many of the client's requests run at the same time.
@@ -259,13 +277,13 @@ impl ClientLimits {
         let now = Instant::now();
         let mut state = lock(&self.state);
         let client = state.client(name, &self.totals);
-        if client.sessions.take(now) { Ok(()) } else { Err(client.sessions.wait(now)) }
+        if client.session_rate.take(now) { Ok(()) } else { Err(client.session_rate.wait(now)) }
     }
 
     /// Counts `count` refused appends against the client's rate limit, without computing a delay.
     /// Used for append streams that have already ended.
     pub(super) fn add_refusals(&self, name: &Arc<str>, count: u32) {
-        lock(&self.state).client(name, &self.totals).refusals.force_take(count, Instant::now());
+        lock(&self.state).client(name, &self.totals).refusal_rate.force_take(count, Instant::now());
     }
 
     /// Counts `count` refused appends against the client's rate limit. Returns how long the caller
@@ -277,14 +295,14 @@ impl ClientLimits {
         let now = Instant::now();
         let mut state = lock(&self.state);
         let client = state.client(name, &self.totals);
-        client.refusals.force_take(count, now);
-        let wait = client.refusals.wait(now);
+        client.refusal_rate.force_take(count, now);
+        let wait = client.refusal_rate.wait(now);
         if wait.is_zero() {
             return wait;
         }
 
         let resume_at = (now + wait).max(client.next_read).min(now + wait + EXTRA_DELAY_MAX);
-        client.next_read = resume_at + READS_APART;
+        client.next_read = resume_at + THROTTLED_READ_INTERVAL;
         resume_at - now
     }
 
@@ -292,7 +310,7 @@ impl ClientLimits {
     /// violations that a correct client cannot cause.
     pub(super) fn add_violation(&self, name: &Arc<str>) {
         let now = Instant::now();
-        lock(&self.state).client(name, &self.totals).violations.force_take(1, now);
+        lock(&self.state).client(name, &self.totals).violation_rate.force_take(1, now);
     }
 
     /// Admits a new connection, or returns how long the client must wait.
@@ -303,8 +321,8 @@ impl ClientLimits {
     pub(super) fn admit(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
-        let Client { violations, probation, .. } = state.client(name, &self.totals);
-        if violations.is_half_full(now) || probation.take(now) { Ok(()) } else { Err(probation.wait(now)) }
+        let Client { violation_rate, probation, .. } = state.client(name, &self.totals);
+        if violation_rate.is_half_full(now) || probation.take(now) { Ok(()) } else { Err(probation.wait(now)) }
     }
 
     pub(super) fn connections(&self) -> usize {
@@ -329,12 +347,13 @@ impl ClientLimits {
     }
 }
 
-fn check(all: usize, own: usize, limit: usize) -> Result<(), LimitReached> {
+/// Checks that a client may take one more of a resource, given how many are in use.
+fn check_capacity(used_by_all: usize, used_by_client: usize, limit: usize) -> Result<(), LimitReached> {
     let share = share(limit);
-    if all >= limit {
+    if used_by_all >= limit {
         return Err(LimitReached::All { limit });
     }
-    if own >= share {
+    if used_by_client >= share {
         return Err(LimitReached::Share { limit: share });
     }
     Ok(())
@@ -388,20 +407,20 @@ impl Drop for Reservation {
 const SESSIONS_PER_SECOND: u32 = 64;
 /// Append sessions that one client can open in a burst. It equals the default connection limit of
 /// one client.
-const SESSIONS_AT_ONCE: u32 = 1536;
+const SESSIONS_BURST: u32 = 1536;
 /// Rate limit and burst size for one client's requests, while other clients are connected. At 50 us
 /// per request, one client can use a tenth of the time of the thread that serves all clients.
 const REQUESTS_PER_SECOND: u32 = 2048;
 /// Maximum number of concurrent requests of one client. A request takes about 20 us, so other
 /// clients' requests wait for at most a millisecond behind them.
-const REQUESTS_AT_ONCE: usize = 64;
+const ACTIVE_REQUESTS_MAX: usize = 64;
 /// Refused appends per second beyond which a client is throttled. Refusing an append costs the node
 /// as much as storing a record.
 const REFUSALS_PER_SECOND: u32 = 4096;
 /// Refused appends that a client may cause in a burst. The number is large, because even a correct
 /// client can cause many refusals: when its session ends or a conditional append fails, all its
 /// in-flight appends are refused.
-const REFUSALS_AT_ONCE: u32 = 16_384;
+const REFUSALS_BURST: u32 = 16_384;
 /// Maximum number of unanswered appends on a stream that is new, or whose last append was refused.
 /// One accepted append lifts the limit.
 ///
@@ -410,14 +429,15 @@ const REFUSALS_AT_ONCE: u32 = 16_384;
 pub(super) const UNTRUSTED_GROUPS: usize = 16;
 /// While a client is throttled for refused appends, the node resumes reading one of its streams per
 /// this interval. In that time, the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
-const READS_APART: Duration = Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
+const THROTTLED_READ_INTERVAL: Duration =
+    Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
 /// The streams of a throttled client are resumed one after another. This is the maximum extra delay
 /// that one stream gets from waiting for the others.
 const EXTRA_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Rate limit for one client's connections that end in a protocol violation. Each such connection
 /// costs the node a handshake, plus the work done before the violation.
 const VIOLATIONS_PER_SECOND: u32 = 1;
-const VIOLATIONS_AT_ONCE: u32 = 16;
+const VIOLATIONS_BURST: u32 = 16;
 /// Maximum number of concurrent snapshot downloads on a node. Each download holds 2 MiB of buffers
 /// and an open file.
 pub(super) const DOWNLOADS_MAX: usize = 16;
@@ -466,8 +486,8 @@ mod tests {
     fn sessions_are_limited_for_each_client() {
         let limits = limits(1, 1, 0);
         let (greedy, other) = names();
-        let opened = (0..2 * SESSIONS_AT_ONCE).filter(|_| limits.open_session(&greedy).is_ok()).count();
-        assert!((SESSIONS_AT_ONCE as usize..SESSIONS_AT_ONCE as usize + 20).contains(&opened), "{opened}");
+        let opened = (0..2 * SESSIONS_BURST).filter(|_| limits.open_session(&greedy).is_ok()).count();
+        assert!((SESSIONS_BURST as usize..SESSIONS_BURST as usize + 20).contains(&opened), "{opened}");
         assert!(limits.open_session(&greedy).is_err_and(|wait| wait <= Duration::from_secs(1)));
         assert!(limits.open_session(&other).is_ok());
     }
@@ -478,19 +498,19 @@ mod tests {
         let (greedy, other) = names();
         let _own = limits.connect(&greedy).unwrap();
         let many = 4 * REQUESTS_PER_SECOND;
-        assert!((0..many).all(|_| limits.request(&greedy).is_ok()), "no other client is connected");
+        assert!((0..many).all(|_| limits.admit_request(&greedy).is_ok()), "no other client is connected");
         let _others = limits.connect(&other).unwrap();
-        let made = (0..many).filter(|_| limits.request(&greedy).is_ok()).count() as u32;
+        let made = (0..many).filter(|_| limits.admit_request(&greedy).is_ok()).count() as u32;
         assert!((REQUESTS_PER_SECOND..REQUESTS_PER_SECOND * 3 / 2).contains(&made), "{made}");
-        assert!(limits.request(&greedy).is_err_and(|wait| wait <= Duration::from_millis(1)));
-        assert!(limits.request(&other).is_ok());
+        assert!(limits.admit_request(&greedy).is_err_and(|wait| wait <= Duration::from_millis(1)));
+        assert!(limits.admit_request(&other).is_ok());
     }
 
     #[test]
     fn refused_groups_and_violations_delay_only_their_client() {
         let limits = limits(1, 1, 0);
         let (greedy, other) = names();
-        assert_eq!(limits.delay_after_refusals(&greedy, REFUSALS_AT_ONCE - 1), Duration::ZERO);
+        assert_eq!(limits.delay_after_refusals(&greedy, REFUSALS_BURST - 1), Duration::ZERO);
         let wait = limits.delay_after_refusals(&greedy, 100 * REFUSALS_PER_SECOND);
         assert!(wait > Duration::from_millis(900) && wait < Duration::from_millis(1100), "{wait:?}");
         let next = limits.delay_after_refusals(&greedy, 0);

@@ -139,7 +139,7 @@ pub(super) async fn acquire_permit<S>(context: &ServerContext<S>, caller: &Calle
 }
 
 async fn wait_for_rate_limit<S>(context: &ServerContext<S>, caller: &Caller) {
-    while let Err(wait) = context.client_limits.request(&caller.name) {
+    while let Err(wait) = context.client_limits.admit_request(&caller.name) {
         tokio::time::sleep(wait).await;
     }
 }
