@@ -3,6 +3,9 @@
 //! A metric is declared as a [`Metric`] constant next to the code that updates it, and is
 //! registered by the thread that runs that code. [`Metrics::read`] returns everything registered,
 //! so no central list needs an update.
+//!
+//! Registering returns a handle: a [`Counter`] or a [`Histogram`]. Updates through a handle are
+//! atomic, and take no lock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +14,7 @@ use std::time::Duration;
 
 use graven_protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
 
+/// The declaration of a counter or a histogram.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Metric {
     /// The name in `snake_case`, as Prometheus requires. Names of durations have no unit suffix.
@@ -22,48 +26,54 @@ pub(crate) struct Metric {
 /// The metrics of one node. Not global, because a process may run several nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
-    counters: Mutex<BTreeMap<&'static str, (&'static str, Counter)>>,
-    histograms: Mutex<BTreeMap<&'static str, (&'static str, Histogram)>>,
+    counters: Mutex<BTreeMap<&'static str, Registered<Counter>>>,
+    histograms: Mutex<BTreeMap<&'static str, Registered<Histogram>>>,
 }
 
 impl Metrics {
     /// Returns the counter for `metric`. The first call registers the counter.
     pub(crate) fn counter(&self, metric: Metric) -> Counter {
-        let mut counters = lock(&self.counters);
-        let (_, counter) = counters.entry(metric.name).or_insert_with(|| (metric.help, Counter::default()));
-        counter.clone()
+        register(&mut lock(&self.counters), metric)
     }
 
     /// Registers a counter that was created elsewhere, replacing any counter of the same name.
     pub(crate) fn adopt(&self, metric: Metric, counter: Counter) {
-        lock(&self.counters).insert(metric.name, (metric.help, counter));
+        lock(&self.counters).insert(metric.name, Registered { help: metric.help, handle: counter });
     }
 
     /// Returns the histogram for `metric`. The first call registers the histogram.
     pub(crate) fn histogram(&self, metric: Metric) -> Histogram {
-        let mut histograms = lock(&self.histograms);
-        let (_, histogram) = histograms.entry(metric.name).or_insert_with(|| (metric.help, Histogram::default()));
-        histogram.clone()
+        register(&mut lock(&self.histograms), metric)
     }
 
     /// Current values: counters first, then histograms, each sorted by name.
     pub(crate) fn read(&self) -> Vec<Stat> {
-        let counters: Vec<Stat> = lock(&self.counters)
-            .iter()
-            .map(|(name, (help, counter))| Stat { name, help, value: NodeValue::Number(counter.now()) })
-            .collect();
-        let histograms = lock(&self.histograms);
-        let histograms = histograms.iter().map(|(name, (help, histogram))| Stat {
-            name,
-            help,
-            value: NodeValue::Durations(histogram.read()),
-        });
-        counters.into_iter().chain(histograms).collect()
+        let mut stats = Vec::new();
+        for (name, Registered { help, handle }) in lock(&self.counters).iter() {
+            stats.push(Stat { name, help, value: NodeValue::Number(handle.now()) });
+        }
+        for (name, Registered { help, handle }) in lock(&self.histograms).iter() {
+            stats.push(Stat { name, help, value: NodeValue::Durations(handle.read()) });
+        }
+        stats
     }
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+#[derive(Debug)]
+struct Registered<T> {
+    help: &'static str,
+    handle: T,
+}
+
+/// Returns the handle of `metric`, which is added to `by_name` if it is new.
+fn register<T: Clone + Default>(by_name: &mut BTreeMap<&'static str, Registered<T>>, metric: Metric) -> T {
+    let registered =
+        by_name.entry(metric.name).or_insert_with(|| Registered { help: metric.help, handle: T::default() });
+    registered.handle.clone()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One metric of a node, with its value at the time it was read.
@@ -82,14 +92,14 @@ pub struct Stat {
 pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
-    /// Adds `more` atomically; all clones of the counter see the new value.
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+    /// Adds `amount` atomically; all clones of the counter see the new value.
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    /// Sets the counter to `now`. This is for mirroring a count that other code maintains.
-    pub fn set(&self, now: u64) {
-        self.0.store(now, Ordering::Relaxed);
+    /// Sets the counter to `value`. This is for mirroring a count that other code maintains.
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
     }
 
     /// The current value. The load is relaxed, so it is not ordered with reads of other counters.
@@ -106,6 +116,7 @@ pub(crate) struct Histogram(Arc<Buckets>);
 #[derive(Debug)]
 struct Buckets {
     sum_us: AtomicU64,
+    /// Number of recorded durations in each range, indexed by [`bucket_of`].
     counts: Box<[AtomicU64]>,
 }
 
@@ -117,8 +128,8 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    pub(crate) fn note(&self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn record(&self, duration: Duration) {
+        let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.0.sum_us.fetch_add(us, Ordering::Relaxed);
         self.0.counts[bucket_of(us)].fetch_add(1, Ordering::Relaxed);
     }
@@ -127,6 +138,7 @@ impl Histogram {
     /// in the sum, but not yet in the bucket counts.
     pub(crate) fn read(&self) -> LatencyHistogram {
         let counts = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        // The snapshot lists only the buckets that are not empty, each with its index.
         let counts = (0..).zip(counts).filter(|(_, count)| *count > 0).collect();
         LatencyHistogram { sum_us: self.0.sum_us.load(Ordering::Relaxed), counts }
     }
@@ -145,7 +157,7 @@ mod tests {
         assert_eq!(metrics.read(), []);
         metrics.counter(APPLES).add(3);
         metrics.counter(APPLES).add(4);
-        metrics.histogram(WAITS).note(Duration::from_micros(7));
+        metrics.histogram(WAITS).record(Duration::from_micros(7));
         let waits = LatencyHistogram { sum_us: 7, counts: vec![(bucket_of(7) as u16, 1)] };
         assert_eq!(
             metrics.read(),

@@ -267,7 +267,7 @@ impl LogThread {
         let ran = jobs::run_with(&mut self.wal, &mut self.queue, |wal| {
             let began = Instant::now();
             let synced = wal.sync();
-            measures.sync_duration.note(began.elapsed());
+            measures.sync_duration.record(began.elapsed());
             synced
         })?;
         measures.activity.end();

@@ -41,7 +41,7 @@ impl PeerWatch {
         for (node, link) in &stats.peers {
             if let Some(control) = link.control {
                 replica.set_round_trip(*node, microseconds(control.rtt));
-                self.round_trips.note(control.rtt);
+                self.round_trips.record(control.rtt);
             }
             replica.set_window(*node, link.window_bytes());
         }

@@ -62,7 +62,7 @@ impl Protocol {
                 self.answered += u64::from(placed.count);
                 if let Some(arrived) = arrived {
                     self.replica.note_arrived(&placed, self.tick_of(arrived));
-                    self.metrics.append_duration.note(arrived.elapsed());
+                    self.metrics.append_duration.record(arrived.elapsed());
                 }
                 self.metrics.appends_acked.add(1);
                 self.metrics.records_acked.add(u64::from(placed.count));
