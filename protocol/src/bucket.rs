@@ -24,7 +24,7 @@ pub struct BucketVerdict {
     pub lost: u64,
     /// A sentence about each of the first few missing or damaged objects.
     pub losses: Vec<String>,
-    /// Why the run has not ended.
+    /// The error that stopped the verification early. If it is set, the counts are all 0.
     pub failure: Option<String>,
 }
 

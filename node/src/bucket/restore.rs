@@ -190,7 +190,8 @@ impl<'a> Source<'a> {
         BucketError::Missing(format!("{}/log/{index:016x}-*", folder(self.cluster)))
     }
 
-    /// Fetches from one base; `None` if it is after `until`, or needs a file that is known as lost.
+    /// Downloads the backup that begins at the manifest (base) `name`. Returns `None` if that base
+    /// lies after the offset in `until`, or needs a file that an earlier attempt found to be lost.
     async fn attempt(
         &self,
         name: BaseName,
@@ -244,8 +245,8 @@ impl<'a> Source<'a> {
         Ok(Some(Fetched { backup, prefix, losses, _files: writer }))
     }
 
-    /// Follows the log beyond `until`, or to its end. If a lost object ends the log early, returns
-    /// the error for that object.
+    /// Downloads log objects into `writer` until the log has passed `until`, or has ended. Returns
+    /// `Ok(Some(error))` if a missing or damaged object ends the log early.
     async fn fetch_log(&self, writer: &mut Writer, until: Option<Until>) -> Result<Option<BucketError>, FetchError> {
         let mut walk = LogWalk::new(&self.downloads, self.cluster, &self.listing);
         let is_beyond = |at: &LogBase| match until {

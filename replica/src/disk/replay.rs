@@ -31,9 +31,8 @@ pub struct ReplayedState {
     members: Option<(u64, Members)>,
     sessions: Sessions,
     tables: Tables,
-    /// Encoded log entries that repeat, after a restore, the later revocations of access tokens and
-    /// the later raise of the minimum fencing token. [`ReplayedState::keep_prohibitions`] fills
-    /// this list.
+    /// Encoded log entries to append after a restore, so that revoked access tokens stay revoked
+    /// and the minimum fencing token does not fall. Filled by [`ReplayedState::keep_prohibitions`].
     prohibitions: Vec<Vec<u8>>,
     archive_entry: Option<Vec<u8>>,
 }

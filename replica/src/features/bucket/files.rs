@@ -524,7 +524,8 @@ impl<D: Disk> BucketUploader<D> {
 }
 
 impl FileUploads {
-    /// The base that is not written yet, whose objects a sweep must keep.
+    /// The backup manifest (base) that will be uploaded next. A sweep must keep the objects that
+    /// this manifest refers to.
     pub(super) fn planned(&self) -> Option<&Base> {
         self.planned.as_ref().map(|planned| &planned.base)
     }

@@ -36,8 +36,8 @@ struct Uncertain {
 }
 
 impl Tally {
-    /// Counts the streams in `own`. `record_bytes_max` is the size limit of a record, and
-    /// `log_first` the log's first offset.
+    /// Adds up the disk space of the streams in `own`, which are a subset of the table `streams`.
+    /// `record_bytes_max` is the size limit of a record. `log_first` is the log's first offset.
     pub fn of<'a>(
         streams: &Streams,
         own: impl Iterator<Item = &'a Arc<Stream>>,

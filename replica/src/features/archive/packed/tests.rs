@@ -48,7 +48,8 @@ fn for_changes(read: &dyn Fn(&Change)) {
     run.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// A copy of a file that has one index page, with a changed block, block of entries, page or root.
+/// Copies an archive file, and applies `change` to one of four parts: a block of records, a block
+/// of entries, the index page, or the root. The file must have exactly one index page.
 fn changed(file: &ArchiveFile, bytes: &[u8], change: &Change) -> Option<PackedFile> {
     let intact = PackedFile::in_memory(file, bytes.to_vec()).expect("intact");
     let (part, mut out) = (change.part.index(4), bytes.to_vec());
