@@ -331,25 +331,10 @@ fn size_after(change: &KeyChange) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::keys::table::KeyCommand;
+    use crate::keys::table::tests::{delete, keys, put};
     use crate::tables::table::Table as _;
-
-    fn put(key: &str, value: &str) -> KeyChange {
-        KeyChange::new(key.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())))
-    }
-
-    fn delete(key: &str) -> KeyChange {
-        KeyChange::new(key.to_owned(), None)
-    }
-
-    fn keys(changes: &[KeyChange]) -> Keys {
-        let mut keys = Keys::default();
-        keys.apply(&KeyCommand::Change(changes.to_vec()));
-        keys
-    }
 
     /// Builds the log entry for `commands`, as if all leases had ended. Also returns the keys after
     /// that entry is applied.

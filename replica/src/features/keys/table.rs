@@ -397,20 +397,20 @@ impl Keys {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
 
     use super::*;
 
-    fn put(key: &str, value: &str) -> KeyChange {
+    pub(crate) fn put(key: &str, value: &str) -> KeyChange {
         KeyChange::new(key.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())))
     }
 
-    fn delete(key: &str) -> KeyChange {
+    pub(crate) fn delete(key: &str) -> KeyChange {
         KeyChange::new(key.to_owned(), None)
     }
 
-    fn keys(changes: &[KeyChange]) -> Keys {
+    pub(crate) fn keys(changes: &[KeyChange]) -> Keys {
         let mut keys = Keys::default();
         keys.apply(&KeyCommand::Change(changes.to_vec()));
         keys
