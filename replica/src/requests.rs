@@ -77,7 +77,7 @@ impl Replica {
         // Check the expiry of the idempotency key against the log's last timestamp, which does not
         // advance while the disk is full.
         let now_ms = self.ctx.log.last().timestamp_ms;
-        match self.sessions.judge_at(header, u64::MAX, now_ms) {
+        match self.sessions.validate_at(header, u64::MAX, now_ms) {
             Verdict::Duplicate(placed) if placed.index > self.ctx.log.readable().index => Err(Rejection::KeyUndecided),
             Verdict::Duplicate(placed) => Ok(Answer::Appended(placed)),
             Verdict::KeyReused => Err(Rejection::KeyReused),

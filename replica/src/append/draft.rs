@@ -154,7 +154,7 @@ impl Draft {
             return Ok(Some(placed(header, index, stored_at, term, timestamp_ms)));
         }
 
-        match tables.sessions.judge_at(header, target.offset, timestamp_ms) {
+        match tables.sessions.validate_at(header, target.offset, timestamp_ms) {
             Verdict::Accept => Ok(None),
             Verdict::Duplicate(placed) => Ok(Some(placed)),
             Verdict::Expired => Err(Rejection::SessionExpired),

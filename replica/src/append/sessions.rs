@@ -218,7 +218,7 @@ impl Sessions {
     /// Checks whether an append may be written next. `next_offset` is the offset that its first
     /// record would get, and `now_ms` the timestamp of its entry.
     #[must_use]
-    pub fn judge_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
+    pub fn validate_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
         if has_key(group)
             && let Some(key) = group.session
             && let Some(records) = group.sequence
@@ -230,12 +230,19 @@ impl Sessions {
                 KeyVerdict::Full => return Verdict::TooManyKeys,
             }
         }
-        self.judge(group, next_offset)
+        self.validate(group, next_offset)
     }
 
-    /// Like [`Sessions::judge_at`], but ignores idempotency keys.
+    /// The former name of [`Sessions::validate_at`].
+    #[deprecated(note = "renamed to `validate_at`")]
     #[must_use]
-    pub fn judge(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
+    pub fn judge_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
+        self.validate_at(group, next_offset, now_ms)
+    }
+
+    /// Like [`Sessions::validate_at`], but ignores idempotency keys.
+    #[must_use]
+    pub fn validate(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
         if let Some(id) = group.session.filter(|_| !has_key(group)) {
             let sequence = group.sequence.unwrap_or(0);
             let Some(session) = self.table.get(&id) else { return Verdict::Expired };
@@ -255,6 +262,13 @@ impl Sessions {
             return Verdict::Fenced { fence: self.fence };
         }
         Verdict::Accept
+    }
+
+    /// The former name of [`Sessions::validate`].
+    #[deprecated(note = "renamed to `validate`")]
+    #[must_use]
+    pub fn judge(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
+        self.validate(group, next_offset)
     }
 
     /// Opens a session whose id is `index`, the index of the log entry that opens it.
@@ -476,11 +490,11 @@ mod tests {
     fn a_retry_finds_its_first_place_and_a_skipped_sequence_is_a_gap() {
         let mut sessions = Sessions::default();
         sessions.open(5);
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Accept);
         sessions.append(&group(5, 1), placed(1, 6));
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
-        assert_eq!(sessions.judge(&group(5, 3), 0), Verdict::Gap { expected: 2 });
-        assert_eq!(sessions.judge(&group(9, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
+        assert_eq!(sessions.validate(&group(5, 3), 0), Verdict::Gap { expected: 2 });
+        assert_eq!(sessions.validate(&group(9, 1), 0), Verdict::Expired);
     }
 
     #[test]
@@ -493,10 +507,10 @@ mod tests {
         sessions.append(&GroupHeader { fence: Some(9), ..group(5, 3) }, placed(3, 7));
         sessions.open(8);
         sessions.truncate(7);
-        assert_eq!(sessions.judge(&group(5, 2), 0), Verdict::Accept);
-        assert_eq!(sessions.judge(&GroupHeader { fence: Some(1), ..group(5, 2) }, 0), Verdict::Accept);
-        assert_eq!(sessions.judge(&group(8, 1), 0), Verdict::Expired);
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
+        assert_eq!(sessions.validate(&group(5, 2), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&GroupHeader { fence: Some(1), ..group(5, 2) }, 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(8, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
     }
 
     #[test]
@@ -513,10 +527,10 @@ mod tests {
         let mut sessions = Sessions::default();
         sessions.open(5);
         crate::entry::apply_to_sessions(&mut sessions, &sealed(members.encode().expect("small"))).expect("whole");
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Accept);
         let voiding = sealed(members.encode_voiding_sessions().expect("small"));
         crate::entry::apply_to_sessions(&mut sessions, &voiding).expect("whole");
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Expired);
     }
 
     #[test]
@@ -527,16 +541,16 @@ mod tests {
         sessions.open(7);
         sessions.commit(7);
         sessions.void(8);
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Expired);
-        assert_eq!(sessions.judge(&group(7, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(7, 1), 0), Verdict::Expired);
         assert_eq!(sessions.footprint().sessions, 0);
         sessions.open(9);
-        assert_eq!(sessions.judge(&GroupHeader { fence: Some(8), ..group(9, 1) }, 0), Verdict::Fenced { fence: 9 });
+        assert_eq!(sessions.validate(&GroupHeader { fence: Some(8), ..group(9, 1) }, 0), Verdict::Fenced { fence: 9 });
         let (mut kept, mut gone) = (Vec::new(), Vec::new());
         sessions.as_of(9).encode(&mut kept);
         sessions.truncate(8);
-        assert_eq!(sessions.judge(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
-        assert_eq!(sessions.judge(&group(7, 1), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(5, 1), 0), Verdict::Duplicate(placed(1, 6)));
+        assert_eq!(sessions.validate(&group(7, 1), 0), Verdict::Accept);
         sessions.as_of(7).encode(&mut gone);
         assert_ne!(kept, gone);
     }
@@ -550,11 +564,11 @@ mod tests {
         sessions.append(&group(1, 1), placed(1, 10_000));
         sessions.commit(10_000);
         sessions.open(10_001);
-        assert_eq!(sessions.judge(&group(2, 1), 0), Verdict::Expired);
-        assert_eq!(sessions.judge(&group(1, 2), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(2, 1), 0), Verdict::Expired);
+        assert_eq!(sessions.validate(&group(1, 2), 0), Verdict::Accept);
         assert_eq!(sessions.len(), SESSIONS_MAX);
         sessions.truncate(10_001);
-        assert_eq!(sessions.judge(&group(2, 1), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&group(2, 1), 0), Verdict::Accept);
     }
 
     #[test]
@@ -564,8 +578,8 @@ mod tests {
         for sequence in 1..=RESULTS_PER_SESSION as u64 + 1 {
             sessions.append(&group(1, sequence), placed(sequence, sequence + 1));
         }
-        assert_eq!(sessions.judge(&group(1, 1), 0), Verdict::Expired);
-        assert!(matches!(sessions.judge(&group(1, 2), 0), Verdict::Duplicate(_)));
+        assert_eq!(sessions.validate(&group(1, 1), 0), Verdict::Expired);
+        assert!(matches!(sessions.validate(&group(1, 2), 0), Verdict::Duplicate(_)));
     }
 
     /// Appends once in each session of `open`, a list of (id, last sequence number). Each append
@@ -574,7 +588,7 @@ mod tests {
         for (id, sequence) in open {
             (*index, *sequence) = (*index + 1, *sequence + 1);
             let group = group(*id, *sequence);
-            assert_eq!(sessions.judge(&group, 0), Verdict::Accept, "{} sessions", sessions.len());
+            assert_eq!(sessions.validate(&group, 0), Verdict::Accept, "{} sessions", sessions.len());
             sessions.append(&group, placed(*sequence, *index));
         }
         sessions.commit(*index);
@@ -600,12 +614,12 @@ mod tests {
             // room for the result of the idle session.
             let each = (RESULTS_MAX / open.len() - 1).min(RESULTS_PER_SESSION - 1) as u64;
             for (id, sequence) in [open[0], open[open.len() - 1]] {
-                assert!(matches!(sessions.judge(&group(id, sequence + 1 - each), 0), Verdict::Duplicate(_)));
-                assert_eq!(sessions.judge(&group(id, sequence - each - 1), 0), Verdict::Expired);
+                assert!(matches!(sessions.validate(&group(id, sequence + 1 - each), 0), Verdict::Duplicate(_)));
+                assert_eq!(sessions.validate(&group(id, sequence - each - 1), 0), Verdict::Expired);
             }
         }
         assert_eq!(
-            sessions.judge(&group(1, 1), 0),
+            sessions.validate(&group(1, 1), 0),
             Verdict::Duplicate(placed(1, 2)),
             "the only result of an idle session is kept"
         );
@@ -623,7 +637,7 @@ mod tests {
         let mut busy = [(index, 0)];
         (0..2 * RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut busy, &mut index));
         let oldest = busy[0].1 + 1 - RESULTS_PER_SESSION as u64;
-        assert!(matches!(sessions.judge(&group(busy[0].0, oldest), 0), Verdict::Duplicate(_)));
+        assert!(matches!(sessions.validate(&group(busy[0].0, oldest), 0), Verdict::Duplicate(_)));
     }
 
     #[test]
@@ -666,10 +680,10 @@ mod tests {
         let with = |fence| GroupHeader { session: None, sequence: None, fence: Some(fence), ..group(1, 1) };
         sessions.append(&with(900), placed(1, 2));
         sessions.set_fence(3, 7);
-        assert_eq!(sessions.judge(&with(7), 0), Verdict::Accept);
-        assert_eq!(sessions.judge(&with(6), 0), Verdict::Fenced { fence: 7 });
+        assert_eq!(sessions.validate(&with(7), 0), Verdict::Accept);
+        assert_eq!(sessions.validate(&with(6), 0), Verdict::Fenced { fence: 7 });
         sessions.truncate(3);
-        assert_eq!(sessions.judge(&with(7), 0), Verdict::Fenced { fence: 900 });
+        assert_eq!(sessions.validate(&with(7), 0), Verdict::Fenced { fence: 900 });
 
         assert_eq!(decode_session(&encode_fence(7)), Ok(SessionEntry::Fence(7)));
         assert_eq!(decode_session(&[]), Ok(SessionEntry::Open(0, Eviction::Global)), "it opens a session");
@@ -683,12 +697,12 @@ mod tests {
         let mut sessions = Sessions::default();
         sessions.open(1);
         let mut header = GroupHeader { expected_offset: Some(7), fence: Some(3), ..group(1, 1) };
-        assert_eq!(sessions.judge(&header, 8), Verdict::Conflict { next_offset: 8 });
-        assert_eq!(sessions.judge(&header, 7), Verdict::Accept);
+        assert_eq!(sessions.validate(&header, 8), Verdict::Conflict { next_offset: 8 });
+        assert_eq!(sessions.validate(&header, 7), Verdict::Accept);
         sessions.append(&header, placed(1, 2));
-        assert!(matches!(sessions.judge(&header, 8), Verdict::Duplicate(_)));
+        assert!(matches!(sessions.validate(&header, 8), Verdict::Duplicate(_)));
         header = GroupHeader { fence: Some(2), ..group(1, 2) };
-        assert_eq!(sessions.judge(&header, 8), Verdict::Fenced { fence: 3 });
+        assert_eq!(sessions.validate(&header, 8), Verdict::Fenced { fence: 3 });
     }
 
     /// Generates test numbers: mostly small values and timestamps as in a real log, and sometimes

@@ -435,10 +435,10 @@ mod tests {
         let bytes = encode_state(1, &members, &as_of, &trimmed(3)).expect("small");
         let back = State::decode(&bytes).expect("whole");
         assert_eq!((back.tables.trims.visible().first_offset, back.members_index), (3, 1));
-        assert_eq!(back.sessions.judge(&group(5, 1, None), 0), Verdict::Duplicate(placed(1, 6)));
-        assert_eq!(back.sessions.judge(&group(5, 2, None), 0), Verdict::Accept, "8 was not committed");
-        assert_eq!(back.sessions.judge(&group(9, 1, None), 0), Verdict::Expired, "nor was 9");
-        assert_eq!(back.sessions.judge(&group(7, 1, Some(3)), 0), Verdict::Fenced { fence: 4 });
+        assert_eq!(back.sessions.validate(&group(5, 1, None), 0), Verdict::Duplicate(placed(1, 6)));
+        assert_eq!(back.sessions.validate(&group(5, 2, None), 0), Verdict::Accept, "8 was not committed");
+        assert_eq!(back.sessions.validate(&group(9, 1, None), 0), Verdict::Expired, "nor was 9");
+        assert_eq!(back.sessions.validate(&group(7, 1, Some(3)), 0), Verdict::Fenced { fence: 4 });
         let again = encode_state(1, &members, &back.sessions, &back.tables);
         assert_eq!(again, Some(bytes), "equal states, equal bytes");
     }

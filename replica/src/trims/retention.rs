@@ -227,7 +227,7 @@ impl RetentionMarks {
         let old = |files: &[ArchiveFile]| {
             Some(files[..files.partition_point(|file| file.last_ms < before_ms)].last()?.next_offset)
         };
-        let in_files = old(archive.lane(FileClass::Main)).max(old(archive.lane(FileClass::Compacted)));
+        let in_files = old(archive.files_of(FileClass::Main)).max(old(archive.files_of(FileClass::Compacted)));
         self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
     }
 

@@ -337,7 +337,7 @@ impl<D: Disk> Archiver<D> {
             let Some(stream) = stream_in(&self.records, input, file) else {
                 let step = Step { serial: list.serial + 1, as_of: input.as_of, ..Step::default() };
                 let replaces = file.first_offset..file.next_offset;
-                round.report.step = Some(match file.lane() {
+                round.report.step = Some(match file.class() {
                     FileClass::Main => Step { replaces, ..step },
                     FileClass::Compacted => {
                         Step { packed: Some(PackedStep { omits_before: replaces.end, replaces, file: None }), ..step }

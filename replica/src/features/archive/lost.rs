@@ -19,7 +19,7 @@ pub(super) fn stream_in<'a>(records: &RecordReader, input: &'a PlanInput, file: 
         // Finds the stream's first record at or after the start of the file.
         let open = || StreamCursor::open(records, stream, from, StreamStart::Beginning);
         stream.newest() > from
-            && (file.lane() == FileClass::Main || stream.may_have_gaps())
+            && (file.class() == FileClass::Main || stream.may_have_gaps())
             && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(|place| place > file.next_offset))
     };
     input.streams.iter().map(|stream| &**stream).filter(|stream| !stream.info.is_dropped).find(may_have_records)

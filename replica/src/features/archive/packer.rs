@@ -179,9 +179,9 @@ impl<D: Disk> Packer<'_, D> {
 
         let [builder] = builder;
         let (from, new) =
-            self.merge_with_previous(self.finish(builder, file.lane()), file.first_offset, *file_bytes, pace)?;
+            self.merge_with_previous(self.finish(builder, file.class()), file.first_offset, *file_bytes, pace)?;
         let mut by_class: [Replacement; 2] = Default::default();
-        by_class[file.lane() as usize] = Replacement { replaces: from..file.next_offset, new };
+        by_class[file.class() as usize] = Replacement { replaces: from..file.next_offset, new };
         Ok(self.built(by_class))
     }
 
@@ -199,7 +199,7 @@ impl<D: Disk> Packer<'_, D> {
     ) -> Result<(u64, Option<NewFile>), RecordReadError> {
         let Some((new, new_bytes)) = new else { return Ok((from, None)) };
         let Planner { records, list, file_bytes, .. } = *self.planner;
-        let files = list.lane(new.lane());
+        let files = list.files_of(new.class());
         let files = &files[..files.partition_point(|file| file.first_offset < from)];
 
         let mut first = files.len();
@@ -209,7 +209,7 @@ impl<D: Disk> Packer<'_, D> {
             && file.bytes <= 2 * bytes
             && bytes + file.bytes <= room
             && raw_bytes + file.raw_bytes() <= RAW_FACTOR * file_bytes
-            && (file.lane() == FileClass::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
+            && (file.class() == FileClass::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
         {
             first -= 1;
             bytes += file.bytes;
@@ -229,7 +229,7 @@ impl<D: Disk> Packer<'_, D> {
         }
         let own = PackedFile::in_memory(&new, new_bytes).ok_or(RecordReadError::Missing { offset: from })?;
         self.copy(&own, &mut Some, &mut builder, pace)?;
-        Ok((start, self.finish(builder, new.lane())))
+        Ok((start, self.finish(builder, new.class())))
     }
 
     /// Adds the index rows of `file` that have live records, with their appends, to `builder`.
@@ -312,7 +312,7 @@ impl<D: Disk> Packer<'_, D> {
     /// file classes.
     fn built(&self, by_class: [Replacement; 2]) -> Built {
         for file in &self.planner.list.files {
-            let replaces = &by_class[file.lane() as usize].replaces;
+            let replaces = &by_class[file.class() as usize].replaces;
             let is_lost = replaces.contains(&file.first_offset) && !self.copied.borrow().contains(&file.id);
             assert!(!is_lost, "{} would be replaced without its records", file.id.name());
         }

@@ -298,7 +298,7 @@ impl RecordReader {
 
         let list = self.list();
         let mut found = Vec::new();
-        for files in [FileClass::Main, FileClass::Compacted].map(|class| list.lane(class)) {
+        for files in [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class)) {
             // Compaction may have removed the last records of a file.
             let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
             found.extend(later.map(|file| self.time_in(file, ms)).find_map(Result::transpose).transpose()?);
@@ -481,7 +481,7 @@ impl RecordReader {
 
 /// For each of the archive's two file classes, the first file that ends after `offset`.
 fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
-    let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.lane(class));
+    let classes = [FileClass::Main, FileClass::Compacted].map(|class| list.files_of(class));
     classes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
 }
 

@@ -128,8 +128,15 @@ impl ArchiveFile {
 
     /// The file's class. Format 1 files are always in the main class.
     #[must_use]
-    pub fn lane(&self) -> FileClass {
+    pub fn class(&self) -> FileClass {
         self.packed.map_or(FileClass::Main, |packed| packed.lane)
+    }
+
+    /// The former name of [`ArchiveFile::class`].
+    #[deprecated(note = "renamed to `class`")]
+    #[must_use]
+    pub fn lane(&self) -> FileClass {
+        self.class()
     }
 
     /// Size of the file's appends without compression.
@@ -186,7 +193,7 @@ impl FileList {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_before =
-            |one: &ArchiveFile, next: &ArchiveFile| (one.lane(), one.next_offset) <= (next.lane(), next.first_offset);
+            |one: &ArchiveFile, next: &ArchiveFile| (one.class(), one.next_offset) <= (next.class(), next.first_offset);
         self.weight() <= FILES_MAX * PACKED_PER_FILE
             && self.whole_offsets <= self.front
             && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
@@ -217,14 +224,21 @@ impl FileList {
 
     /// The files of one class, ascending by offset.
     #[must_use]
-    pub fn lane(&self, class: FileClass) -> &[ArchiveFile] {
-        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == FileClass::Main));
+    pub fn files_of(&self, class: FileClass) -> &[ArchiveFile] {
+        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.class() == FileClass::Main));
         if class == FileClass::Main { main } else { compacted }
+    }
+
+    /// The former name of [`FileList::files_of`].
+    #[deprecated(note = "renamed to `files_of`")]
+    #[must_use]
+    pub fn lane(&self, class: FileClass) -> &[ArchiveFile] {
+        self.files_of(class)
     }
 
     /// The files of both file classes, by descending end offset.
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
-        let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.lane(class));
+        let mut classes = [FileClass::Main, FileClass::Compacted].map(|class| self.files_of(class));
         std::iter::from_fn(move || {
             classes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
         })
@@ -258,8 +272,8 @@ impl FileList {
             (FileClass::Main, &step.replaces, &step.file),
             (FileClass::Compacted, &compacted.replaces, &compacted.file),
         ] {
-            let before = self.lane(class).iter().filter(|file| file.first_offset < replaces.start);
-            let after = self.lane(class).iter().filter(|file| file.first_offset >= replaces.end);
+            let before = self.files_of(class).iter().filter(|file| file.first_offset < replaces.start);
+            let after = self.files_of(class).iter().filter(|file| file.first_offset >= replaces.end);
             files.extend(before.chain(new).chain(after).cloned());
         }
 
@@ -272,7 +286,7 @@ impl FileList {
     /// Whether `step` would remove a file that reaches beyond the range which the step replaces.
     pub(super) fn is_split_by(&self, step: &Step) -> bool {
         let splits = |class, range: &Range<u64>| {
-            self.lane(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
+            self.files_of(class).iter().any(|file| range.contains(&file.first_offset) && file.next_offset > range.end)
         };
         splits(FileClass::Main, &step.replaces)
             || step.packed.as_ref().is_some_and(|packed| splits(FileClass::Compacted, &packed.replaces))
@@ -488,7 +502,7 @@ impl Archive {
     }
 
     fn trim(&mut self, before: u64, index: u64) {
-        let is_trimmed = |class| self.list.lane(class).first().is_some_and(|file| file.next_offset <= before);
+        let is_trimmed = |class| self.list.files_of(class).first().is_some_and(|file| file.next_offset <= before);
         if is_trimmed(FileClass::Main) || is_trimmed(FileClass::Compacted) {
             let list = Arc::make_mut(&mut self.list);
             list.files.retain(|file| file.next_offset > before);

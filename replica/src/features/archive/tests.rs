@@ -292,7 +292,7 @@ fn a_topic_from_before_the_upgrade_is_compacted_only_when_asked() {
     assert!(fixture.submit(TopicCommand::Compact(1, true)) && fixture.row("a/1").is_compacted());
     fixture.append("a=3");
     fixture.archive_now();
-    let lanes: Vec<FileClass> = fixture.node.replica.archive().files.iter().map(|file| file.lane()).collect();
+    let lanes: Vec<FileClass> = fixture.node.replica.archive().files.iter().map(|file| file.class()).collect();
     assert_eq!((fixture.offsets(), lanes), (vec![2], vec![FileClass::Main, FileClass::Compacted]));
     assert!(fixture.submit(TopicCommand::Compact(1, false)));
     fixture.append("a=4");

@@ -554,7 +554,7 @@ impl Validator<'_> {
                 }
 
                 let head = StreamHead { producer: producer.clone(), closes: true, ..StreamHead::default() };
-                found.judge(&head).map_err(Rejection::Stream)?;
+                found.validate(&head).map_err(Rejection::Stream)?;
                 // Refuse a second close of this stream in the same log entry, because validation
                 // does not see the first close. The client retries.
                 if !self.closed.insert(*id) {

@@ -673,11 +673,20 @@ impl Stream {
     ///
     /// # Errors
     /// The stream is closed, or the append has the wrong producer sequence or order.
-    pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
-        self.validate(&head.borrowed())
+    pub fn validate(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        self.validate_borrowed(&head.borrowed())
     }
 
-    pub(super) fn validate(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
+    /// The former name of [`Stream::validate`].
+    ///
+    /// # Errors
+    /// As [`Stream::validate`].
+    #[deprecated(note = "renamed to `validate`")]
+    pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        self.validate(head)
+    }
+
+    pub(super) fn validate_borrowed(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
             if let Some(producer) = head.named_producer()
                 && let Some((epoch, sequence)) = self.producer(producer.id)
@@ -775,7 +784,7 @@ mod tests {
         };
         let take = |row: &mut Stream, head: StreamHead| {
             let size = AppendSize { count: 1, bytes: 1, first_record_bytes: 1 };
-            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), size, 0, 0))
+            row.validate(&head).map(|()| *row = row.appended(&head.borrowed(), size, 0, 0))
         };
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));

@@ -186,7 +186,7 @@ impl Replica {
     /// attempt is in the log.
     fn earlier_answer(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
         let group = attempt.as_group();
-        match self.sessions.judge_at(&group, 0, now_ms) {
+        match self.sessions.validate_at(&group, 0, now_ms) {
             Verdict::Accept if has_key(&group) => {
                 self.proposals.key_shares.check(client, self.sessions.keys().held(now_ms), now_ms)?;
                 Ok(None)

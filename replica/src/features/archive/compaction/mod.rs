@@ -101,7 +101,7 @@ impl Position {
     const START: Position = Position { class: FileClass::Main, offset: 0 };
 
     fn after(file: &ArchiveFile) -> Position {
-        Position { class: file.lane(), offset: file.next_offset }
+        Position { class: file.class(), offset: file.next_offset }
     }
 }
 
@@ -282,7 +282,7 @@ impl Pass {
         }
 
         let next = |class: FileClass, end: u64| {
-            let files = list.lane(class);
+            let files = list.files_of(class);
             let done = files.partition_point(|file| Position::after(file) <= self.position);
             files.get(done).filter(|file| file.first_offset < end)
         };

@@ -102,7 +102,7 @@ impl Streams {
             return Err(Rejection::LockLost);
         }
 
-        stream.validate(&head).map_err(Rejection::Stream)?;
+        stream.validate_borrowed(&head).map_err(Rejection::Stream)?;
         if head.closes {
             topics::check_single(self, stream)?;
             check_close(self, append.id)?;
