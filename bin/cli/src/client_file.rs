@@ -86,8 +86,8 @@ fn rewrite(file: &Path, line: &str) -> io::Result<()> {
     replace_file(file, text.as_bytes(), 0o644)
 }
 
-/// Replaces a file, or the target of a link, atomically and durably. Preserves the file's mode and,
-/// if possible, its owner. A new file gets `mode`.
+/// Replaces a file, or the target of a link, atomically and durably. Preserves the file's owner
+/// and mode if possible. A new file gets `mode`, narrowed by the umask.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let path = match fs::canonicalize(path) {
         Ok(target) => target,
@@ -103,6 +103,11 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     if let Some(original) = original {
         let _ = fchown(&file, Some(original.uid()), Some(original.gid()));
+        // The umask may have narrowed the mode. Restore it only if the group is the original's, so
+        // that no other group gains access to a key. Best effort: some file systems have no modes.
+        if file.metadata()?.gid() == original.gid() {
+            let _ = file.set_permissions(original.permissions());
+        }
     }
 
     file.write_all(bytes)?;
@@ -111,4 +116,25 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(
 
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_rewritten_file_keeps_its_mode() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("client.toml");
+
+        // Every usual umask narrows 0o666.
+        for mode in [0o600, 0o666] {
+            fs::write(&file, "endpoints = {}\n").expect("a file");
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("a mode");
+            rewrite(&file, r#"endpoints = { n1 = "127.0.0.1:1" }"#).expect("a rewrite");
+            assert_eq!(fs::metadata(&file).expect("a file").mode() & 0o777, mode);
+        }
+    }
 }
