@@ -58,9 +58,12 @@ async fn receive<S: Service>(
     let Ok(request) = tokio::time::timeout(context.handshake_timeout, request).await else {
         return Err("the description of an upload did not arrive in time".to_owned());
     };
-    let Some((BlockHead::Message { .. }, bytes)) = request? else {
+    let Some((head @ BlockHead::Message { .. }, bytes)) = request? else {
         return Err("an upload starts without a description".into());
     };
+    if !head.holds(&bytes) {
+        return Ok(PutAnswer::Failed(damaged("the checksum of the upload's description does not match")));
+    }
     let request = wire::decode::<MAX_REQUEST_BYTES, PutRequest>(&bytes).map_err(|cause| cause.to_string())?;
 
     if let Err(failure) = check_role(&caller, Action::PutSnapshot) {

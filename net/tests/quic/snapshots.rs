@@ -5,12 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use graven_net::client::{ErrorCode, Outcome};
-use graven_net::protocol::ALPN;
-use graven_net::protocol::snapshot::CHUNK_BYTES;
+use graven_net::protocol::snapshot::{BLOCK_BYTES, CHUNK_BYTES, PutAnswer, PutRequest, message_block};
+use graven_net::protocol::{ALPN, StreamKind};
 use graven_net::tls::Role;
+use graven_net::wire;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::attacker::{Attacker, crypto, host, put_with_wrong_digest};
+use crate::attacker::{Attacker, crypto, exchange, host, put_with_wrong_digest};
 use crate::common::PATIENCE;
 use crate::fake::Cluster;
 use crate::long_path::until;
@@ -33,6 +34,24 @@ async fn an_upload_with_a_wrong_digest_is_refused_and_discarded() {
     assert_eq!((refused.code, refused.outcome), (ErrorCode::Damaged, Outcome::Refused), "{refused:?}");
     wait_until_no_upload_is_held(&cluster).await;
     client.put_snapshot("a", 0, &body[..]).await.expect("the next upload is refused");
+}
+
+#[tokio::test]
+async fn an_upload_with_a_damaged_description_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let issued = cluster.authority.issue_client("raw", Role::Admin).unwrap();
+    let raw = Attacker::new(host(1), crypto(ALPN, Some((&issued.certificate_pem, &issued.key_pem))));
+    let connection = raw.client(cluster.server("n1").local_address()).await.unwrap();
+
+    // One flipped bit turns the name "a" into "c", and the request still decodes.
+    let encode = |name: &str| wire::encode::<1024>(&PutRequest { name: name.into(), offset: 0, bytes: None }).unwrap();
+    let intact = message_block(&encode("a"));
+    let stream = [&[StreamKind::PutSnapshot as u8][..], &intact[..BLOCK_BYTES], &encode("c")].concat();
+    let reply = exchange(&connection, &stream).await;
+
+    let answer = wire::decode::<4096, PutAnswer>(&reply[BLOCK_BYTES..]);
+    let Ok(PutAnswer::Failed(refused)) = answer else { panic!("the upload was not refused at once: {answer:?}") };
+    assert_eq!((refused.code, refused.outcome), (ErrorCode::Damaged, Outcome::Refused), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
