@@ -11,7 +11,7 @@ import urllib.request
 import fetch
 import keys
 import wire
-from harness import NODES, STEADY, equal, require
+from harness import NODES, STEADY, Test, equal, require
 from wire import Record, batch, one, only
 
 
@@ -131,6 +131,34 @@ def check_backlog(test):
     test.cluster.graven("trim", "--before", "30")
     test.wait("the trim", lambda: only(connection.call("ListOffsets", topics=one(topic, time=-2)))["offset"] == 15)
     equal(fetch([first[-1].offset + 1], 160_000)[0]["error"], 1, "a fetch of records that were trimmed meanwhile")
+    large_answers(test)
+
+
+def large_answers(test: Test) -> None:
+    """Responses grow to 4 MiB while a consumer catches up."""
+    topic = wire.create(test, "large-answers", 6)
+    connection = wire.leader(test, topic)
+    values = [b"%0100000d" % number for number in range(16)]
+    for value in values:
+        records = batch([Record(value)])
+        for index in range(6):
+            equal(only(connection.call("Produce", topics=one(topic, index, records=records)))["error"], 0, "a write")
+
+    # Decoding is slow, so it waits until the end.
+    fetched = [b""] * 6
+    sizes = []
+
+    def reaches_end() -> bool:
+        partitions = [{"index": index, "offset": len(data) // len(values[0])} for index, data in enumerate(fetched)]
+        answers = connection.call("Fetch", topics=[{"name": topic, "partitions": partitions}])["topics"][0]
+        for answer in answers["partitions"]:
+            fetched[answer["index"]] += answer["records"]
+        sizes.append(sum(len(answer["records"]) for answer in answers["partitions"]))
+        return min(map(len, fetched)) >= sum(map(len, values))
+
+    test.wait("the end of all partitions", reaches_end)
+    require(all([record.value for record in wire.unbatch(data)] == values for data in fetched), "wrong records")
+    require(2 << 20 < max(sizes) <= (4 << 20) + 6 * 4096, f"the sizes of the responses are {sizes}")
 
 
 def check_reset(test):

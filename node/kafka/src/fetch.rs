@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_net::tls::Access;
-use graven_node::handle::{Partition, Reading, StreamReads};
+use graven_node::handle::{Charge, Partition, Reading, StreamReads};
 use tokio::time::{Instant, sleep_until};
 
 use super::deflate::codec_of;
@@ -24,6 +24,16 @@ use super::wire::{COPIED_BYTES_MAX, Decoded, Reader, Writer};
 /// Maximum total size of the records in one fetch response. Only a first record that is larger by
 /// itself may exceed this limit.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Replaces [`ANSWER_BYTES_MAX`] for a consumer that is catching up, if the port has the memory.
+const LARGE_ANSWER_BYTES_MAX: usize = 4 << 20;
+/// The extra memory for large responses. A connection holds up to three responses: one being sent,
+/// one read ahead, and one read ahead for partitions that the consumer has paused since.
+const LARGE_ANSWER_CHARGE_BYTES: usize = 3 * (LARGE_ANSWER_BYTES_MAX - ANSWER_BYTES_MAX);
+/// A consumer is catching up if this much was read ahead for it.
+const BACKLOG_BYTES_MIN: usize = ANSWER_BYTES_MAX / 2;
+/// Responses grow only if the consumer fetches again within this time. On a slow link, a large
+/// response could exceed the consumer's request timeout.
+const FETCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A fetch response may exceed [`ANSWER_BYTES_MAX`] by this much for each partition that the
 /// connection keeps open, because each partition of a request costs time in the client and in the
 /// node.
@@ -45,6 +55,10 @@ pub(crate) struct Readers {
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
     ahead: Option<Reading<Answer>>,
     reads: Option<StreamReads>,
+    /// The memory reserved for large responses, while the consumer is catching up.
+    large_answers: Option<Charge>,
+    /// When the last fetch began, if it started a read-ahead.
+    read_ahead_at: Option<Instant>,
     /// When unused partition readers were last closed.
     swept: Option<Instant>,
     /// The consumer's last offsets in partitions of deleted topics, kept in case a topic is
@@ -164,8 +178,8 @@ impl Readers {
         let mut lookup = session.lookup();
         self.find_names(session, &mut lookup, &mut topics).await;
         let readers = self.readers(session, &mut lookup, &reads, &topics, max_bytes).await;
-        let kept = readers.iter().flatten().filter(|reader| reader.kept.is_some()).count();
-        let mut answer = Answer::new(readers, max_bytes.min(ANSWER_BYTES_MAX + kept * PARTITION_BYTES));
+        let max_bytes = self.reserve_answer(session, &readers, max_bytes);
+        let mut answer = Answer::new(readers, max_bytes);
 
         // A consumer that is sent to a node in its own zone gets no records here.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
@@ -180,8 +194,50 @@ impl Readers {
         if read_replica.is_none() {
             self.read_ahead_or_keep(&reads, answer);
         }
+        self.read_ahead_at = self.ahead.is_some().then_some(now);
         self.reads = Some(reads);
         Ok(())
+    }
+
+    /// Returns the size limit of the response to a request for `max_bytes`. Reserves the memory for
+    /// large responses when a consumer begins to catch up, and releases it afterwards. Never waits.
+    fn reserve_answer(
+        &mut self,
+        session: &Session,
+        readers: &[Result<Box<PartitionReader>, Code>],
+        max_bytes: usize,
+    ) -> usize {
+        let kept = || readers.iter().flatten().filter(|reader| reader.kept.is_some());
+        let partition_bytes = kept().count() * PARTITION_BYTES;
+        let usual_limit = max_bytes.min(ANSWER_BYTES_MAX + partition_bytes);
+        let is_quick = self.read_ahead_at.is_some_and(|at| at.elapsed() < FETCH_INTERVAL_MAX);
+        if !is_quick && self.large_answers.is_none() {
+            return usual_limit;
+        }
+
+        let held_bytes = self.held_bytes() + kept().map(|reader| reader.held_bytes()).sum::<usize>();
+        if held_bytes < BACKLOG_BYTES_MIN {
+            self.large_answers = None;
+            return usual_limit;
+        }
+
+        let wanted_bytes = kept().map(|reader| reader.max_bytes).fold(0, usize::saturating_add).min(max_bytes);
+        // Compression runs on the port's thread, where it delays other connections.
+        let is_compressed = readers.iter().flatten().any(|reader| reader.codec != 0);
+        if wanted_bytes <= usual_limit || is_compressed {
+            return usual_limit;
+        }
+
+        if self.large_answers.is_none() {
+            let caller = &session.service.caller.name;
+            self.large_answers = session.port.large_answers.try_charge(caller, LARGE_ANSWER_CHARGE_BYTES);
+        }
+        if self.large_answers.is_some() { max_bytes.min(LARGE_ANSWER_BYTES_MAX + partition_bytes) } else { usual_limit }
+    }
+
+    /// The size of the records that the readers in `open` have read but not sent.
+    fn held_bytes(&self) -> usize {
+        self.open.values().flat_map(HashMap::values).map(|reader| reader.held_bytes()).sum()
     }
 
     /// Encodes the response, which takes the batches out of `answer`.
@@ -360,8 +416,8 @@ impl Readers {
     /// response. To bound memory, the read-ahead is skipped if other partitions already buffer a
     /// full response's worth of records.
     fn read_ahead_or_keep(&mut self, reads: &StreamReads, mut answer: Answer) {
-        let held = || self.open.values().flat_map(HashMap::values).map(|reader| reader.held_bytes()).sum::<usize>();
-        match answer.reads_from().filter(|_| answer.bytes >= READ_AHEAD_BYTES_MIN && held() < answer.max_bytes) {
+        let may_read_ahead = answer.bytes >= READ_AHEAD_BYTES_MIN && self.held_bytes() < answer.max_bytes;
+        match answer.reads_from().filter(|_| may_read_ahead) {
             Some(log_offset) => {
                 answer.readers.retain(|reader| reader.as_ref().is_ok_and(|reader| reader.kept.is_some()));
                 let mut next = Answer::new(answer.readers, answer.max_bytes);

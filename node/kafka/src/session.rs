@@ -36,6 +36,8 @@ pub(crate) struct KafkaPort {
     pub(crate) requests: Budget,
     /// Limits the memory of decoded batches that are not answered yet.
     pub(crate) appends: Budget,
+    /// Limits the extra memory of connections that get large fetch responses.
+    pub(crate) large_answers: Budget,
     pub(crate) open_partitions: Budget,
     /// When the end of a connection was last logged as a warning.
     pub(crate) warned: Mutex<Option<Instant>>,
@@ -54,6 +56,7 @@ impl KafkaPort {
             connections: Budget::new(node.config().limits.connections),
             requests: Budget::new(bytes),
             appends: Budget::new(bytes),
+            large_answers: Budget::new(node.config().limits.queue_bytes),
             open_partitions: Budget::new(OPEN_PARTITIONS_MAX),
             warned: Mutex::default(),
         }
