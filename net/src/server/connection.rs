@@ -161,24 +161,27 @@ async fn exchange_hellos<S: Service>(
     let hello = streams::read_message(&mut recv).await?.ok_or("the client reset the stream of its hello")?;
     let hello: Hello = streams::decode(&hello)?;
 
-    let has_common_version = hello.oldest <= VERSION && hello.newest >= OLDEST_VERSION;
-    let reply = if has_common_version {
-        HelloReply::Welcome(Welcome { version: hello.newest.min(VERSION), ..context.welcome.clone() })
-    } else {
-        HelloReply::Refused(Failure::refused(
+    if hello.oldest > VERSION || hello.newest < OLDEST_VERSION {
+        let refusal = HelloReply::Refused(Failure::refused(
             ErrorCode::Config,
             format!(
                 "client speaks versions {} to {} of the client protocol, node {} speaks {OLDEST_VERSION} to {VERSION}; upgrade the older one",
                 hello.oldest, hello.newest, context.welcome.name
             ),
-        ))
-    };
-    streams::write_message(&mut send, &reply).await;
-    if has_common_version {
-        Ok(ClientVersion(hello.newest.min(VERSION)))
-    } else {
-        Err("no common protocol version".to_owned())
+        ));
+        streams::write_message(&mut send, &refusal).await;
+        return Err("no common protocol version".to_owned());
     }
+
+    let version = hello.newest.min(VERSION);
+    let welcome = HelloReply::Welcome(Welcome { version, ..context.welcome.clone() });
+    let welcome = wire::encode::<MAX_MESSAGE_BYTES>(&welcome).map_err(|cause| cause.to_string())?;
+    // Does not wait for the client's ACK, which would delay the first leader announcement by a
+    // round trip. Errors mean that the client has stopped the stream or closed the connection.
+    if send.write_chunk(welcome.into()).await.is_ok() {
+        let _ = send.finish();
+    }
+    Ok(ClientVersion(version))
 }
 
 /// Tells the client who the leader is, once at the start and again after every leader change.
