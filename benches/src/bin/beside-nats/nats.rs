@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, BufStream};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -116,8 +116,8 @@ impl Caller {
     async fn connect(connector: &TlsConnector, port: u16) -> Result<Caller> {
         let mut plain = TcpStream::connect(("127.0.0.1", port)).await?;
         plain.set_nodelay(true)?;
-        // The server sends an INFO line before the TLS handshake.
-        while plain.read_u8().await? != b'\n' {}
+        // The server sends only an INFO line before the TLS handshake.
+        BufReader::new(&mut plain).read_line(&mut String::new()).await?;
         let stream = connector.connect(ServerName::try_from("localhost")?, plain).await?;
         let mut caller = Caller(BufStream::new(stream), format!("answer.{:x}", rand::random::<u64>()));
         let begin = format!("CONNECT {{\"verbose\":false,\"tls_required\":true}}\r\nSUB {} 1\r\n", caller.1);
