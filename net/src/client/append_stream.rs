@@ -248,14 +248,19 @@ enum Transport {
 
 /// Waits until the client appends at a sustained rate. Then connects to the leader over TCP, and
 /// retries until that succeeds. Never resolves if `link` reaches the leader through a follower.
-async fn connect_tcp(pool: &ConnectionPool, link: &Link, progress: &Progress) -> (TcpWriter, TcpReader) {
+async fn connect_tcp(
+    pool: &ConnectionPool,
+    sessions: &Sessions,
+    link: &Link,
+    progress: &Progress,
+) -> (TcpWriter, TcpReader) {
     if link.is_forwarded {
         // The client reaches the leader only through a follower, so a direct TCP connection is
         // unlikely to work.
         return std::future::pending().await;
     }
 
-    progress.sustained().await;
+    progress.sustained(sessions, SLOW_ANSWER + link.connection.min_rtt()).await;
     tokio::time::sleep(TCP_SPREAD.mul_f64(rand::random_range(0.0..1.0))).await;
 
     let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
@@ -306,7 +311,7 @@ async fn serve(
             tokio::time::sleep_until(tcp_from).await;
         }
 
-        let stream = connect_tcp(pool, link, &progress).await;
+        let stream = connect_tcp(pool, sessions, link, &progress).await;
         drain_for_switch(sessions, &progress, link, &is_leaving).await;
         End::SwitchToTcp(Box::new(stream))
     };
@@ -519,14 +524,24 @@ impl Progress {
     }
 
     /// Resolves when [`SUSTAINED_APPENDS`] appends were answered within [`SUSTAINED_WITHIN`].
-    async fn sustained(&self) {
+    /// [`SUSTAINED_SLOW_ANSWERS`] are enough if each was still outstanding `slow_after` after the
+    /// previous answer.
+    async fn sustained(&self, sessions: &Sessions, slow_after: Duration) {
         let mut first = self.answers();
+        let mut slow_answers = 0;
         loop {
-            self.arrived.notified().await;
+            if tokio::time::timeout(slow_after, self.arrived.notified()).await.is_err() {
+                slow_answers += usize::from(sessions.has_sent());
+                self.arrived.notified().await;
+            }
+
             let newest = self.answers();
             if newest.last_at - first.last_at > SUSTAINED_WITHIN {
                 first = newest;
-            } else if newest.count.wrapping_sub(first.count) >= SUSTAINED_APPENDS {
+                slow_answers = 0;
+            } else if newest.count.wrapping_sub(first.count) >= SUSTAINED_APPENDS
+                || slow_answers >= SUSTAINED_SLOW_ANSWERS
+            {
                 return;
             }
         }
@@ -538,6 +553,13 @@ impl Progress {
 /// handshake cost.
 const SUSTAINED_APPENDS: usize = 16;
 const SUSTAINED_WITHIN: Duration = Duration::from_secs(4);
+/// Number of slow answers within [`SUSTAINED_WITHIN`] after which a client switches to TCP. They
+/// indicate a busy leader, which gains most from TCP and may never answer [`SUSTAINED_APPENDS`] in
+/// that time.
+const SUSTAINED_SLOW_ANSWERS: usize = 4;
+/// An answer is slow if it takes this much longer than a round trip. This is QUIC's maximum ACK
+/// delay, after which the append's ACK costs a packet of its own.
+const SLOW_ANSWER: Duration = Duration::from_millis(25);
 /// Maximum random delay of the first TCP dial, so that clients do not dial at the same moment.
 const TCP_SPREAD: Duration = Duration::from_millis(400);
 /// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
