@@ -189,11 +189,16 @@ fn cursor_stalled(cursor: &CursorInfo, found: &mut Found) {
 }
 
 /// Reports the oldest record that is still needed, because that record prevents freeing the disk
-/// space of dropped and trimmed streams.
+/// space of dropped and trimmed streams. Silent if nearly all of the log is live.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
+    // The leader reports a record once any stream was dropped, even if that space is free again.
+    if log_bytes.saturating_sub(*stream_bytes) < log_bytes / 8 {
+        return;
+    }
+
     let of = stream.as_ref().map_or_else(|| "outside of streams".to_owned(), |name| format!("of stream {name:?}"));
-    let advice = "live records are archived once half of the log is dead; to free space sooner, trim or drop this one";
+    let advice = "live records are archived once half of the log is dead; if dropped or trimmed records follow this one, trimming it frees them sooner";
     let age = match age_ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),
@@ -378,8 +383,7 @@ fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Found) {
 fn members(cluster: &ClusterFacts, found: &mut Found) {
     let Some(members) = &cluster.members else { return };
     if members.changing {
-        let advice =
-            "wait a moment; if it does not end, a majority of the old or of the new voters is down: start these nodes";
+        let advice = "wait a moment; if it does not end, too many of the old or of the new voters are down or cannot write: see their findings";
         found.add(Level::Note, "changing", None, "a change of voters is in progress", advice);
         return;
     }

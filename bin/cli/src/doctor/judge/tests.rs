@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, MemberRole, NodeHealth, NodeRole, NodeState, NodeStatus};
 use graven_protocol::space::SpaceUse;
+use graven_protocol::stream_retention::LogFront;
 use graven_protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
 
 use super::super::facts::{Barred, CertificateIs, ClusterFacts, Damaged, FileFacts, LogIs, NodeFacts};
@@ -356,6 +357,44 @@ fn sockets_files_elections_and_peers_are_judged() {
         cluster.status.nodes[2].uptime_ms = Some(1000);
     });
     assert_eq!(starting, [], "n3 has just started");
+}
+
+#[test]
+fn an_archive_list_is_reported_from_three_quarters_on() {
+    let filled = |percent: u64| {
+        found(|cluster| {
+            let fields = &mut cluster.status.nodes[1].more;
+            for name in ["archive_bytes", "archive_raw_bytes", "archive_front", "archive_step"] {
+                fields.insert(name.into(), Some(NodeValue::Number(1000)));
+            }
+            fields.insert("archive_list_percent".into(), Some(NodeValue::Number(percent)));
+        })
+    };
+
+    assert_eq!(filled(74), []);
+    assert_eq!(one(&filled(75)), (Level::Warning, "archive_list_full", None));
+    assert!(filled(100)[0].what.contains("100 %"));
+}
+
+#[test]
+fn topics_that_asked_for_compaction_before_it_existed_are_named() {
+    let topics = |count: u64| found(|cluster| cluster.uncompacted = (count, vec!["users".into()]));
+
+    assert_eq!(found(|cluster| cluster.uncompacted = (0, Vec::new())), []);
+    assert_eq!(one(&topics(1)), (Level::Note, "not_compacted", None));
+    assert!(topics(1)[0].what.ends_with("(1): users"));
+    assert!(topics(9)[0].what.ends_with("(9): users, .."));
+}
+
+#[test]
+fn the_oldest_record_is_not_blamed_for_a_log_of_live_records() {
+    let live = |stream_bytes: u64| {
+        let front = LogFront { stream: None, offset: 0, age_ms: 0, log_bytes: 800, stream_bytes };
+        found(|cluster| cluster.front = Some(front))
+    };
+
+    assert_eq!(one(&live(700)), (Level::Note, "log_front", None));
+    assert_eq!(live(701), []);
 }
 
 #[test]
