@@ -1,10 +1,15 @@
-"""Provokes findings of `graven doctor` on real nodes, each beside the healthy state that is most like it."""
+"""Provokes findings of `graven doctor` on real nodes, each beside the healthy state that is most like it.
+
+Two findings have only their healthy state here, and unit tests in bin/cli/src/doctor: `archive_list_full` needs over
+120,000 archive files, and `not_compacted` needs a topic that a program from before 0.1.3 has created.
+"""
 
 import json
 import os
 import re
 import shutil
 import signal
+import struct
 import subprocess
 import time
 import zlib
@@ -13,7 +18,7 @@ from pathlib import Path
 from reserves import FOLLOW, begin
 
 import s3
-from nodes import HTTP, MIB, PATIENCE_S, Cluster, Skipped, need, port, shell, wait_for
+from nodes import HTTP, KAFKA, MIB, PATIENCE_S, Cluster, Skipped, need, port, shell, wait_for
 
 
 class Doctor:
@@ -52,6 +57,31 @@ def mount_tmpfs(node: str, size: str) -> None:
     shell(
         f"mv {home} made && mkdir {home} && mount -t tmpfs -o size={size} none {home} && mv made/* {home}; rmdir made"
     )
+
+
+def create_compacted_topic(cluster: Cluster, name: str, *settings: str) -> None:
+    """Sends Kafka's CreateTopics, version 2: only that port accepts a topic's settings."""
+
+    def string(text: str) -> bytes:
+        return struct.pack(">h", len(text)) + text.encode()
+
+    settings = ("cleanup.policy=compact", *settings)
+    header = struct.pack(">hhi", 19, 2, 0) + string("test")
+    # One partition, the default replication, no assignments.
+    topic = string(name) + struct.pack(">ihii", 1, -1, 0, len(settings))
+    topic += b"".join(string(part) for setting in settings for part in setting.split("="))
+    request = header + struct.pack(">i", 1) + topic + struct.pack(">i?", 30_000, False)
+
+    with cluster.connect("n1", KAFKA, cluster.tls()) as connection, connection.makefile("rb") as responses:
+        connection.sendall(struct.pack(">i", len(request)) + request)
+        response = responses.read(int.from_bytes(responses.read(4)))
+    assert string(name) + b"\0\0" in response, f"{name} was refused: {response!r}"
+
+
+def start_bucket() -> s3.Server:
+    if not s3.program():
+        raise Skipped("MinIO is not installed")
+    return s3.Server(Path.cwd(), 9000)
 
 
 def slow_syncs(cluster: Cluster) -> None:
@@ -122,6 +152,26 @@ def members(cluster: Cluster) -> None:
     doctor.is_silent("even_voters", "changing")
     cluster.must("member promote n4")
     doctor.finds("even_voters", "4 voters")
+
+
+def changing_voters(cluster: Cluster) -> None:
+    cluster.launch()
+    doctor = Doctor(cluster)
+    address = f"127.0.0.1:{port('n4')}"
+    cluster.must(f"init --join=n4={address} --dir=cluster")
+    cluster.start("n4")
+    cluster.must(f"member add n4 --address={address}")
+    cluster.must("append", b"record")
+    cluster.must("read --node=n4")
+
+    # The old voters have a majority without these two nodes, but the new voters do not.
+    with cluster.slow_disk("n3", 60), cluster.slow_disk("n4", 60):
+        doctor.is_silent("changing")
+        promotion = subprocess.Popen(cluster.command("member promote -q n4"))
+        doctor.finds("changing", seconds=30)
+    promotion.wait()
+    doctor.finds("even_voters", "4 voters")
+    doctor.is_silent("changing")
 
 
 def crowded_port(cluster: Cluster) -> None:
@@ -307,9 +357,7 @@ def consumers(cluster: Cluster) -> None:
 
 
 def bucket(cluster: Cluster) -> None:
-    if not s3.program():
-        raise Skipped("MinIO is not installed")
-    server = s3.Server(Path.cwd(), 9000)
+    server = start_bucket()
     cluster.launch(*server.settings(), "bucket.every=1s")
     doctor = Doctor(cluster)
     cluster.must("append", b"record")
@@ -325,12 +373,69 @@ def bucket(cluster: Cluster) -> None:
     doctor.finds("bucket_differs", "n3 has .*-other")
 
 
+def restored_bucket(cluster: Cluster) -> None:
+    server = start_bucket()
+    cluster.launch(*server.settings(), "bucket.every=1s", nodes=1)
+    doctor = Doctor(cluster)
+    cluster.must("append --stream=old --chunk=100K", os.urandom(4 * MIB))
+    cluster.must("archive now")
+    folder = cluster.status()["cluster_id"]
+    wait_for("an uploaded archive file", lambda: server.keys(f"{folder}/archive"))
+    wait_for("a base with the archive", lambda: len(server.keys(f"{folder}/base")) > 1)
+    doctor.is_silent("bucket_inherited")
+
+    cluster.kill("n1")
+    Path("cluster").rename("lost")
+    os.environ.update(server.env())
+    settings = " ".join(f"--set={setting}" for setting in [*server.settings(), "bucket.every=1s"])
+    cluster.must(f"restore {s3.URL} --dir=cluster --node=n1=127.0.0.1:{port('n1')} {settings}")
+
+    with server.hanging():
+        cluster.start_all()
+        doctor.finds("bucket_inherited", "earlier cluster's folder")
+    doctor.falls_silent("bucket_inherited", "bucket_failing")
+    assert server.keys(f"{cluster.status()['cluster_id']}/archive"), "the warning ended before the copy"
+
+
+def log_front(cluster: Cluster) -> None:
+    cluster.launch(nodes=1)
+    doctor = Doctor(cluster)
+    # `oldest` outweighs `dropped`, or it would soon be archived.
+    cluster.must("append --stream=oldest --chunk=10K", os.urandom(40 * MIB))
+    cluster.must("append --stream=dropped --chunk=10K", os.urandom(20 * MIB))
+    cluster.must("append --stream=newest --chunk=10K", os.urandom(40 * MIB))
+    # The leader looks for the oldest live record every few seconds.
+    time.sleep(5)
+    doctor.is_silent("log_front")
+
+    cluster.must("stream drop dropped")
+    doctor.finds("log_front", 'offset 0 .* stream "oldest"')
+
+    # Now the log is trimmed up to `newest`, which holds back no dead record.
+    cluster.must("stream drop oldest")
+    time.sleep(5)
+    doctor.falls_silent("log_front")
+
+
+def compaction_lag(cluster: Cluster) -> None:
+    cluster.launch("archive.after=1h", nodes=1)
+    doctor = Doctor(cluster)
+    create_compacted_topic(cluster, "patient", "max.compaction.lag.ms=3600000")
+    doctor.is_silent("compaction_lag", "not_compacted")
+
+    create_compacted_topic(cluster, "hurried", "max.compaction.lag.ms=3599999")
+    doctor.finds("compaction_lag", "of hurried is below")
+
+    cluster.must("stream set hurried --no-compact")
+    doctor.is_silent("compaction_lag", "not_compacted")
+
+
 def archive(cluster: Cluster) -> None:
     cluster.launch(nodes=1)
     doctor = Doctor(cluster)
     cluster.must("append --stream=old --chunk=100K", os.urandom(4 * MIB))
     cluster.must("archive now")
-    doctor.is_silent("archive_incomplete")
+    doctor.is_silent("archive_incomplete", "archive_list_full")
 
     file = min(Path("cluster/n1/data").glob("archive-*"))
     aside = file.rename("aside")
@@ -348,19 +453,28 @@ def upgrade(cluster: Cluster) -> None:
     current = cluster.program
     cluster.program = Path(released)
     cluster.launch()
+    old_version = cluster.version()
     cluster.program = current
+    new_version = cluster.version()
     doctor = Doctor(cluster)
+    create_compacted_topic(cluster, "users")
     doctor.is_silent("feature_level", "versions")
 
     cluster.restart("n2")
     cluster.restart("n3")
     doctor.finds("feature_level", "n1 does not know")
+    # The two programs have one version number until the next release is prepared.
+    if old_version == new_version:
+        doctor.is_silent("versions")
+    else:
+        doctor.finds("versions", re.escape(f"{old_version} on n1, {new_version} on n2"))
     cluster.kill("n1")
     doctor.finds("feature_level", "not every node")
 
     cluster.start("n1")
     wait_for("the upgrade", lambda: cluster.run("member finish-upgrade").returncode == 0)
     doctor.falls_silent("feature_level", "versions")
+    doctor.is_silent("not_compacted")
 
 
 # The bytes of a segment's header that its checksum covers.
@@ -370,6 +484,7 @@ ALL = (
     slow_syncs,
     elections,
     members,
+    changing_voters,
     crowded_port,
     host,
     files,
@@ -378,6 +493,9 @@ ALL = (
     full_follower,
     consumers,
     bucket,
+    restored_bucket,
+    log_front,
+    compaction_lag,
     archive,
     upgrade,
 )

@@ -116,6 +116,9 @@ class Cluster:
         assert done.returncode == 0, f"graven {line}: {done.stderr.decode()}"
         return done.stdout
 
+    def version(self) -> str:
+        return self.must("--version").decode().split()[1]
+
     def status(self) -> dict[str, Any]:
         return dict(json.loads(self.run("status --json").stdout))
 
