@@ -162,6 +162,17 @@ impl Operation for DescribeCompacted {
     type Reply = Option<Compacted>;
 }
 
+/// [`DescribeCompacted`] from the committed state of the node that answers. Needs no leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeLocalCompacted(pub DescribeCompacted);
+
+impl Operation for DescribeLocalCompacted {
+    const NAME: &'static str = "compaction.local";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<Compacted>;
+}
+
 /// How far compaction has got. Both offsets only grow.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compacted {

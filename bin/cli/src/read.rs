@@ -509,7 +509,7 @@ async fn stream(
                 printer.out.flush()?;
                 let item = wait(subscription.next(), patience, watch).await?;
                 for line in subscription.take_notices() {
-                    if !matches!(item, Some(Ok(Item::Records(_)))) {
+                    if !matches!(item, None | Some(Ok(Item::Records(_)))) {
                         stall.check(printer.next, patience, &line)?;
                     }
                     note(global, line);
@@ -519,7 +519,12 @@ async fn stream(
         };
 
         match item {
-            None => return Ok(()),
+            None => {
+                for line in subscription.take_notices() {
+                    note(global, line);
+                }
+                return Ok(());
+            }
             Some(Err(error)) => return Err(error.into()),
             Some(Ok(Item::Records(records))) => {
                 printer.records(&records, until)?;

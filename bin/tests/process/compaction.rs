@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
+use std::process::{Child, ChildStdout, Stdio};
 
 use serde_json::{Value, json};
 
@@ -120,32 +120,98 @@ fn a_replay_has_every_key_if_compaction_is_turned_on_meanwhile() {
 }
 
 fn overtake_replays(create: &[&str]) {
-    // More bytes than the buffers between the node and the test hold.
-    const KEYS: usize = 1200;
-    let dev = Dev::start(1, &["wal.segment_bytes=4M"]);
-    let append = ["append", "--topic", "users", "--format", "json", "--timeout", "60s"];
-    let archive = ["archive", "now", "--timeout", "60s"];
+    let dev = with_many_keys(1, create);
+    let replays = PausedReplay::of_stream_and_topic(&dev, &[]);
+    replace_an_unread_value(&dev);
+
+    for replay in replays {
+        replay.expect_every_key();
+    }
+}
+
+#[test]
+fn a_replay_needs_no_leader_to_notice_that_compaction_was_turned_on() {
+    let mut dev = with_many_keys(2, &["stream", "create", "users"]);
+    let begun_with_leader = PausedReplay::of_stream_and_topic(&dev, &["--node", "n2"]);
+    dev.kill("n1");
+    let begun_without_leader = PausedReplay::of_stream_and_topic(&dev, &["--node", "n2"]);
+
+    dev.start_node("n1");
+    replace_an_unread_value(&dev);
+    dev.kill("n1");
+
+    for replay in begun_with_leader.into_iter().chain(begun_without_leader) {
+        let notes = replay.expect_every_key();
+        assert!(!notes.contains(UNCONFIRMED), "{notes}");
+    }
+}
+
+#[test]
+fn a_plain_read_succeeds_without_a_leader_and_warns_only_if_it_lost_its_node() {
+    let mut dev = with_many_keys(2, &["stream", "create", "users"]);
+    let interrupted = PausedReplay::begin(&dev, "--stream", &["--node", "n2"]);
+    dev.kill("n2");
+    dev.start_node("n2");
+    dev.run(&["read", "--stream", "users", "--node", "n2", "--from", "-1", "--linearizable"]).expect(0);
+    let undisturbed = PausedReplay::begin(&dev, "--stream", &["--node", "n2"]);
+    dev.kill("n1");
+
+    assert!(!undisturbed.expect_every_key().contains(UNCONFIRMED));
+    assert!(interrupted.expect_every_key().contains(UNCONFIRMED));
+}
+
+fn with_many_keys(nodes: u16, create: &[&str]) -> Dev {
+    let dev = Dev::start(nodes, &["wal.segment_bytes=4M"]);
     let text = "x".repeat(50_000);
     let records = Vec::from_iter((0..KEYS).map(|key| format!(r#"{{"key":"{key}","text":"{text}"}}"#)));
     dev.run(create).expect(0);
-    dev.run_with(&append, records.join("\n").as_bytes()).expect(0);
-    dev.run(&archive).expect(0);
+    append_and_archive(&dev, records.join("\n").as_bytes());
+    dev
+}
 
-    let readers = ["--stream", "--topic"].map(|option| {
-        let mut command = dev.command(&["read", option, "users", "--format", "json", "--timeout", "60s"]);
-        let mut child = command.stdout(Stdio::piped()).spawn().expect("starts");
+fn replace_an_unread_value(dev: &Dev) {
+    dev.run(&["stream", "set", "users", "--compact", "--timeout", "60s"]).expect(0);
+    append_and_archive(dev, &keyed(KEYS - 2..KEYS - 1, 1));
+}
+
+fn append_and_archive(dev: &Dev, records: &[u8]) {
+    dev.run_with(&["append", "--topic", "users", "--format", "json", "--timeout", "60s"], records).expect(0);
+    dev.run(&["archive", "now", "--timeout", "60s"]).expect(0);
+}
+
+/// A `graven read` of `users` that has begun, and waits for its output to be read.
+struct PausedReplay {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl PausedReplay {
+    fn of_stream_and_topic(dev: &Dev, options: &[&str]) -> [PausedReplay; 2] {
+        ["--stream", "--topic"].map(|source| PausedReplay::begin(dev, source, options))
+    }
+
+    fn begin(dev: &Dev, source: &str, options: &[&str]) -> PausedReplay {
+        let mut command = dev.command(&["read", source, "users", "--format", "json", "--timeout", "60s"]);
+        let mut child = command.args(options).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("starts");
         let mut output = BufReader::new(child.stdout.take().expect("piped"));
         output.fill_buf().expect("the read has begun");
-        (child, output)
-    });
-    dev.run(&["stream", "set", "users", "--compact"]).expect(0);
-    dev.run_with(&append, &keyed(KEYS - 2..KEYS - 1, 1)).expect(0);
-    dev.run(&archive).expect(0);
+        PausedReplay { child, output }
+    }
 
-    for (mut child, output) in readers {
+    /// Reads to the end, and returns the notes on stderr.
+    fn expect_every_key(self) -> String {
+        let PausedReplay { child, output } = self;
         let records = output.lines().map(|line| serde_json::from_str::<Value>(&line.expect("text")).expect("JSON"));
         let keys: HashSet<String> = records.filter_map(|record| Some(record["key"].as_str()?.to_owned())).collect();
-        assert!(child.wait().expect("ends").success());
-        assert_eq!(keys.len(), KEYS);
+
+        let ended = child.wait_with_output().expect("ends");
+        let notes = String::from_utf8_lossy(&ended.stderr).into_owned();
+        assert!(ended.status.success(), "{notes}");
+        assert_eq!(keys.len(), KEYS, "{notes}");
+        notes
     }
 }
+
+/// Their values have more bytes than the buffers between a node and the test hold.
+const KEYS: usize = 1200;
+const UNCONFIRMED: &str = "if compaction was turned on";

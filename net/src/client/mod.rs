@@ -86,7 +86,7 @@ pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscribe_options::SubscribeOptions;
-pub use self::subscription::{Item, Record, Records, RecordsIter, Subscription};
+pub use self::subscription::{BorrowedRecord, Item, Record, Records, RecordsIter, Subscription};
 pub use self::topic_cursor::TopicCursor;
 pub use self::topic_writer::TopicWriter;
 pub use self::transactions::Transaction;

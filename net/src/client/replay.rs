@@ -4,12 +4,16 @@
 //! A node fails a subscription if it removes a tombstone that it has not sent. The client covers
 //! the time between two connections, and moves the end if compaction has overtaken the read.
 
+use std::sync::{Arc, Weak};
+
 use graven_protocol::archive::{
-    Compacted, DescribeCompacted, DescribeTombstones, RemovedTombstones, compacted_work_queue,
+    Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones, compacted_work_queue,
 };
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::{ErrorCode, Failure};
+use tokio::time::timeout;
 
+use super::dial::Link;
 use super::{Client, Consistency, RequestError, SubscribeOptions};
 
 /// The state of a subscription to streams that are compacted, or may become so while it runs.
@@ -20,6 +24,8 @@ pub(super) struct Replay {
     at_start: Option<Compacted>,
     /// The removals that the subscription has been checked against.
     checked: RemovedTombstones,
+    /// The first connection, as long as no other node has served the subscription.
+    sole_link: Weak<Link>,
     moves: u32,
 }
 
@@ -44,16 +50,30 @@ impl Replay {
             options.until = Some(present_end(&client, &source).await?);
         }
 
-        let at_start = default_if_unknown(client.run(&source).await)?;
-        Ok(Some(Replay { client, source, at_start, checked: RemovedTombstones::default(), moves: 0 }))
+        let at_start = if let Some(node) = &options.node
+            && let Ok(local) = compacted_at(&client, node, &source).await
+        {
+            local
+        } else {
+            default_if_unknown(client.run(&source).await)?
+        };
+        Ok(Some(Replay {
+            client,
+            source,
+            at_start,
+            checked: RemovedTombstones::default(),
+            sole_link: Weak::new(),
+            moves: 0,
+        }))
     }
 
-    /// Records the tombstones that `node` has removed, before the first subscription. A lagging
+    /// Records the tombstones that a node has removed, before the first subscription. A lagging
     /// node may still have the values whose tombstones the leader has removed, so the baseline must
     /// come from the node that is read.
-    pub(super) async fn take_baseline(&mut self, node: &str) -> Result<(), Failure> {
+    pub(super) async fn take_baseline(&mut self, link: &Arc<Link>) -> Result<(), Failure> {
+        self.sole_link = Arc::downgrade(link);
         if self.at_start.is_some() {
-            self.checked = self.removed_at(node).await?;
+            self.checked = self.removed_at(&link.name).await?;
         }
         Ok(())
     }
@@ -61,6 +81,10 @@ impl Replay {
     /// Fails if `node` has removed an unread tombstone since the last check. Call this after `node`
     /// has accepted a subscription at the offset `next`.
     pub(super) async fn check_tombstones(&mut self, node: &str, next: u64) -> Result<(), Failure> {
+        if self.sole_link.upgrade().is_some_and(|link| link.name != node) {
+            self.sole_link = Weak::new();
+        }
+
         let removed = self.removed_at(node).await?;
         removed.check_since(self.checked, next)?;
 
@@ -69,16 +93,35 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns a later end if the subscription, which has reached `end`, must continue.
-    pub(super) async fn next_end(&mut self, end: u64) -> Result<Option<u64>, Failure> {
-        let compacted = match default_if_unknown(self.client.run(&self.source).await) {
-            // The read of a plain stream must not fail because the cluster has lost its leader.
-            Err(_) if self.at_start.is_none() && self.moves == 0 => None,
-            compacted => compacted?,
+    /// Decides whether the subscription, which has reached `end` at `node`, must continue.
+    pub(super) async fn at_end(&mut self, node: &str, end: u64) -> Result<AtEnd, Failure> {
+        // The waits for a plain stream add up to less than the timeout, after which the subscriber
+        // may give up.
+        let patience = self.client.inner.pool.timeout / 4;
+        let local = timeout(patience, compacted_at(&self.client, node, &self.source)).await;
+        let local = local.ok().and_then(Result::ok);
+        let seems_plain = self.at_start.is_none() && self.moves == 0 && local.flatten().is_none();
+
+        let compacted = if local.is_some() && timeout(patience, self.has_served_all(node)).await.unwrap_or(false) {
+            local.flatten()
+        } else if seems_plain {
+            let reply = timeout(patience, self.client.run(&self.source)).await;
+            let Ok(Ok(compacted)) = reply.map(default_if_unknown) else { return Ok(AtEnd::FinishUnconfirmed) };
+            compacted
+        } else {
+            default_if_unknown(self.client.run(&self.source).await)?
         };
+
         let next_end = compacted.unwrap_or_default().next_end(end, self.moves)?;
         self.moves += 1;
-        Ok(next_end)
+        Ok(next_end.map_or(AtEnd::Finish, AtEnd::ContinueTo))
+    }
+
+    /// Whether the running process of `node` has sent all records, and so knows of every compaction
+    /// that affected them. After a failover or a restart, only the leader is sure to know.
+    async fn has_served_all(&self, node: &str) -> bool {
+        let Some(first) = self.sole_link.upgrade() else { return false };
+        self.client.inner.pool.link_to(node).await.is_ok_and(|link| Arc::ptr_eq(&link, &first))
     }
 
     /// The offset after the highest tombstone that is known to be removed.
@@ -91,6 +134,14 @@ impl Replay {
     }
 }
 
+/// What a subscription does at its end.
+pub(super) enum AtEnd {
+    Finish,
+    /// Finish with a notice: the streams were plain, but nobody confirms that they still are.
+    FinishUnconfirmed,
+    ContinueTo(u64),
+}
+
 impl Client {
     /// Fails if `stream` cannot be a work queue. Call this before creating the queue's cursor,
     /// which would hold back tombstones. Public only for the `graven` command.
@@ -101,6 +152,10 @@ impl Client {
             None => Ok(()),
         }
     }
+}
+
+async fn compacted_at(client: &Client, node: &str, source: &DescribeCompacted) -> Result<Option<Compacted>, Failure> {
+    default_if_unknown(client.run_at(node, &DescribeLocalCompacted(source.clone())).await)
 }
 
 async fn present_end(client: &Client, source: &DescribeCompacted) -> Result<u64, RequestError> {

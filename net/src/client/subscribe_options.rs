@@ -26,10 +26,13 @@ pub struct SubscribeOptions {
     pub skip_gaps: bool,
     /// End at `until`, by default the present end, but read on if compaction has meanwhile replaced
     /// records by later ones. Fails with `conflict` if the end would move a fourth time. Implies
-    /// `check_tombstones`, and needs a leader at the end of compacted streams.
+    /// `check_tombstones`. After a lost connection, a leader must confirm the end. Without one, the
+    /// read of a compacted stream fails, and that of a plain stream ends with a
+    /// [notice](Subscription::take_notices).
     pub moving_end: bool,
     /// Fail with `conflict` if compaction removes an unread tombstone while the subscription
-    /// reconnects, and report [`Subscription::tombstones_end`]. Needs a leader at the start.
+    /// reconnects, and report [`Subscription::tombstones_end`]. Needs a leader at the start,
+    /// unless `node` is set.
     pub check_tombstones: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,

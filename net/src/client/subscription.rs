@@ -11,6 +11,7 @@
 //! - the frames of a stream are contiguous. A gap, an overlap or a wrong checksum ends the
 //!   subscription with an error.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_core::future::BoxFuture;
-use graven_frame::{Body, Frame};
+use graven_frame::{Body, Frame, RecordRef};
 use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
 use graven_protocol::stream_sets::{STREAM_SETS_LEVEL, StreamSet};
 use graven_protocol::streams::{StreamHeadRef, is_of_stream};
@@ -32,7 +33,7 @@ use tokio::time::Instant;
 use super::dial::Link;
 use super::position::Position;
 use super::reader::{End, Reader, SILENCE_TIMEOUT};
-use super::replay::Replay;
+use super::replay::{AtEnd, Replay};
 use super::snapshots::{Download, SnapshotItem};
 use super::streams::{start_in, stream_start};
 use super::{Client, Inner, RequestError, StreamError, SubscribeOptions};
@@ -100,6 +101,13 @@ impl Records {
         }
     }
 
+    /// Like [`Records::iter`], but the records borrow their bytes from `self`. That is faster for
+    /// small records, because no reference count is updated.
+    pub fn iter_borrowed(&self) -> impl Iterator<Item = BorrowedRecord<'_>> {
+        let mut records = self.iter();
+        std::iter::from_fn(move || records.next_borrowed())
+    }
+
     /// The number of records, at least one.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "there is always a record")]
@@ -148,7 +156,7 @@ pub struct RecordsIter<'a> {
     to: u64,
 }
 
-impl RecordsIter<'_> {
+impl<'a> RecordsIter<'a> {
     /// Name of the stream to which the last returned record belongs. `None` for a record outside
     /// any stream, and in a subscription to a single stream.
     #[must_use]
@@ -162,26 +170,51 @@ impl RecordsIter<'_> {
         self.stream_offset
     }
 
-    /// Returns the user's part of a record's metadata. In the first record of an append to a named
-    /// stream, the metadata starts with a stream header. This function strips that header, and sets
-    /// `self.stream` from it.
-    fn own_meta(&mut self, meta: Bytes) -> Bytes {
-        match self.records.fence() {
-            (Some(fence), true) if is_of_stream(fence) => {
-                let head = StreamHeadRef::decode(&meta);
-                (self.stream, self.stream_offset) = head.map(|head| (head.name.to_owned(), head.number)).unzip();
-                meta.slice(head.map_or(0, |head| head.len)..)
+    /// Like [`Iterator::next`], but borrows the record's bytes: see [`Records::iter_borrowed`].
+    pub fn next_borrowed(&mut self) -> Option<BorrowedRecord<'a>> {
+        let timestamp = self.timestamp;
+        self.next_with(|offset, record, head_len| {
+            let meta = match record.borrowed_meta() {
+                Cow::Borrowed(meta) => Cow::Borrowed(&meta[head_len..]),
+                Cow::Owned(meta) => Cow::Owned(meta[head_len..].to_vec()),
+            };
+            BorrowedRecord { offset, timestamp, meta, payload: record.borrowed_payload() }
+        })
+    }
+
+    /// Advances to the next record. Calls `build` with the record's offset, the record, and the
+    /// length of the stream header that precedes the user's metadata.
+    fn next_with<T>(&mut self, build: impl FnOnce(u64, &RecordRef<'a>, usize) -> T) -> Option<T> {
+        loop {
+            // Decoding cannot fail: the frame's structure was verified before it was delivered.
+            let (offset, record) = self.records.next()?.ok()?;
+            if offset >= self.to {
+                return None;
             }
-            (_, true) => {
-                self.stream = None;
-                self.stream_offset = None;
-                meta
-            }
-            _ => {
+
+            let (fence, begins_append) = self.records.fence();
+            let head_len = if begins_append {
+                self.begin_append(fence, &record)
+            } else {
                 self.stream_offset = self.stream_offset.map(|offset| offset.wrapping_add(1));
-                meta
+                0
+            };
+
+            if offset >= self.from {
+                return Some(build(offset, &record, head_len));
             }
         }
+    }
+
+    /// Sets the current stream from the stream header in the metadata of an append's `first`
+    /// record. Returns the header's length, which is 0 outside any stream.
+    fn begin_append(&mut self, fence: Option<u64>, first: &RecordRef<'_>) -> usize {
+        let meta = fence.is_some_and(is_of_stream).then(|| first.borrowed_meta());
+        let head = meta.as_deref().and_then(StreamHeadRef::decode);
+
+        self.stream = head.map(|head| head.name.to_owned());
+        self.stream_offset = head.map(|head| head.number);
+        head.map_or(0, |head| head.len)
     }
 }
 
@@ -189,18 +222,11 @@ impl Iterator for RecordsIter<'_> {
     type Item = Record;
 
     fn next(&mut self) -> Option<Record> {
-        loop {
-            // Decoding cannot fail: the frame's structure was verified before it was delivered.
-            let (offset, record) = self.records.next()?.ok()?;
-            if offset >= self.to {
-                return None;
-            }
-            let meta = self.own_meta(record.meta());
-            if offset >= self.from {
-                let timestamp = self.timestamp;
-                return Some(Record { offset, timestamp, meta, payload: record.payload() });
-            }
-        }
+        let timestamp = self.timestamp;
+        self.next_with(|offset, record, head_len| {
+            let meta = if head_len == 0 { record.meta() } else { record.meta().slice(head_len..) };
+            Record { offset, timestamp, meta, payload: record.payload() }
+        })
     }
 }
 
@@ -216,6 +242,21 @@ pub struct Record {
     /// Metadata that the appending client stored with the record, usually empty.
     pub meta: Bytes,
     pub payload: Bytes,
+}
+
+/// A [`Record`] that borrows its bytes from a [`Records`] item. Only bytes that span two receive
+/// buffers are copied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BorrowedRecord<'a> {
+    /// See [`Record::offset`].
+    pub offset: u64,
+    /// See [`Record::timestamp`].
+    pub timestamp: u64,
+    /// See [`Record::meta`].
+    pub meta: Cow<'a, [u8]>,
+    /// The appended bytes.
+    pub payload: Cow<'a, [u8]>,
 }
 
 /// A subscription to the log. Read it with [`Subscription::next`] or as a [`Stream`].
@@ -274,7 +315,8 @@ impl Subscription {
 
     /// Returns and clears the pending messages for the user. They say which nodes were lost, and
     /// where the subscription continued. At most 16 messages are buffered; further messages are
-    /// dropped.
+    /// dropped. A last message is added if a [moving end](SubscribeOptions::moving_end) could not
+    /// be confirmed.
     pub fn take_notices(&mut self) -> Vec<String> {
         let Some(notices) = &mut self.notices else { return Vec::new() };
         std::iter::from_fn(|| notices.try_recv().ok()).collect()
@@ -329,7 +371,7 @@ pub(super) fn open(
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
 
         let (items, received) = mpsc::channel(ITEMS);
-        let (notices, noticed) = mpsc::channel(NOTICES);
+        let (notices, noticed) = mpsc::channel(NOTICES + 1);
         let out = Out { items, notices, budget: ByteBudget::new(task_state.options.window_bytes) };
         if let Some(trimmed) = trimmed {
             out.deliver(Ok(trimmed), 0).await;
@@ -453,7 +495,7 @@ impl SubscriptionTask {
             let link = reader.link.clone();
             let opened = Instant::now();
             let lost = match self.read(reader, &out).await {
-                End::Done => match self.maybe_move_end().await {
+                End::Done => match self.maybe_move_end(&link.name, &out).await {
                     Ok(Some(further)) => {
                         reader = further;
                         continue;
@@ -495,16 +537,30 @@ impl SubscriptionTask {
 
             let next = self.next_offset();
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
-            // The message for the user is dropped if too many earlier messages are unread.
-            let _ = out.notices.try_send(notice);
+            // The message for the user is dropped if too many earlier messages are unread. The
+            // last slot is reserved for the notice of an unconfirmed end.
+            if out.notices.capacity() > 1 {
+                let _ = out.notices.try_send(notice);
+            }
         }
     }
 
-    /// Subscribes beyond the end that was reached, if compaction has overtaken a moving end.
-    async fn maybe_move_end(&mut self) -> Result<Option<Reader>, Failure> {
+    /// Extends a subscription with [`SubscribeOptions::moving_end`] that has reached `until`.
+    /// Compaction may have removed a key's record in favour of one after `until`, and stopping
+    /// would miss that key. Returns a reader for the added range; `None` if the read is complete.
+    async fn maybe_move_end(&mut self, node: &str, out: &Out) -> Result<Option<Reader>, Failure> {
         let Some(end) = self.options.until.filter(|_| self.options.moving_end) else { return Ok(None) };
         let Some(replay) = &mut self.replay else { return Ok(None) };
-        let Some(next_end) = replay.next_end(end).await? else { return Ok(None) };
+        let next_end = match replay.at_end(node, end).await? {
+            AtEnd::ContinueTo(next_end) => next_end,
+            AtEnd::Finish => return Ok(None),
+            AtEnd::FinishUnconfirmed => {
+                let notice = "the read lost its node, and no leader answers; if compaction was turned on during the \
+                    read, keys may be missing";
+                let _ = out.notices.try_send(notice.to_owned());
+                return Ok(None);
+            }
+        };
 
         if self.position.has_gaps {
             // The node may have reported progress beyond the end, without sending those records.
@@ -588,7 +644,7 @@ impl SubscriptionTask {
         if !self.begun
             && let Some(replay) = &mut self.replay
         {
-            replay.take_baseline(&link.name).await.map_err(End::of)?;
+            replay.take_baseline(&link).await.map_err(End::of)?;
         }
 
         let opened = Reader::open(link.clone(), &self.request()).await?;
@@ -765,3 +821,41 @@ const ITEM_COST_BYTES: usize = 256;
 /// How long a node may take to accept a subscription. If the subscription starts at a timestamp,
 /// the node must search its log first.
 pub(super) const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_protocol::streams::{STREAM_BIT, StreamHead};
+
+    use super::*;
+
+    #[test]
+    fn borrowed_records_equal_owned_ones_however_the_frame_is_split() {
+        let mut meta = StreamHead { name: "orders".to_owned(), ..StreamHead::default() }.encode();
+        meta.extend(b"own");
+        let mut builder = GroupBuilder::new();
+        builder.push(&meta, b"first").unwrap();
+        builder.push(b"", b"second").unwrap();
+        let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() });
+        let bytes = group.body().concat();
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset: 0, count: 2, timestamp_ms: 7 };
+
+        let expected = [
+            Record { offset: 0, timestamp: 7, meta: "own".into(), payload: "first".into() },
+            Record { offset: 1, timestamp: 7, meta: Bytes::new(), payload: "second".into() },
+        ];
+        for chunk_bytes in 1..=bytes.len() {
+            let body = Body::from_chunks(bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect());
+            let records = Records::of_frame(Frame::seal(spec, Chain::START, body, group.crc()), 0).unwrap().unwrap();
+            let borrowed = records.iter_borrowed().map(|BorrowedRecord { offset, timestamp, meta, payload }| Record {
+                offset,
+                timestamp,
+                meta: meta.into_owned().into(),
+                payload: payload.into_owned().into(),
+            });
+
+            assert_eq!(borrowed.collect::<Vec<_>>(), expected);
+            assert_eq!(records.iter().collect::<Vec<_>>(), expected);
+        }
+    }
+}

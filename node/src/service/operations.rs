@@ -26,6 +26,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<archive::ArchiveRange>(),
     entry::<archive::CreateCompacted>(),
     entry::<archive::DescribeCompacted>(),
+    entry::<archive::DescribeLocalCompacted>(),
     entry::<archive::DescribeTombstones>(),
     entry::<archive::IsCompacted>(),
     entry::<archive::ListUncompacted>(),

@@ -80,6 +80,13 @@ impl<'a> RecordRef<'a> {
         self.body.borrow_at(self.at.place, self.at.meta..self.at.payload)
     }
 
+    /// Like [`RecordRef::payload`], but borrows the bytes, which avoids updating a reference count.
+    #[inline]
+    #[must_use]
+    pub fn borrowed_payload(&self) -> Cow<'a, [u8]> {
+        self.body.borrow_at(self.at.place, self.at.payload..self.at.end)
+    }
+
     /// The record's metadata, usually empty.
     #[inline]
     #[must_use]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
-use graven_protocol::archive::DescribeCompacted;
+use graven_protocol::archive::{DescribeCompacted, DescribeLocalCompacted};
 use graven_protocol::stream_retention::DescribeLocalStream;
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::partition_name;
@@ -100,10 +100,9 @@ impl<'a> Source<'a> {
         let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
-    /// Whether the read names streams, and a leader can tell how far they are compacted. Without a
-    /// leader, compaction does not advance.
+    /// Whether the read names streams, whose compaction the nodes can report.
     pub(super) fn can_check_compaction(&self) -> bool {
-        self.has_leader && (self.stream.is_some() || self.args.is_set())
+        self.stream.is_some() || self.args.is_set()
     }
 
     /// Warns if records before `end` may have been replaced by later ones. Best effort.
@@ -116,7 +115,11 @@ impl<'a> Source<'a> {
             _ => return,
         };
 
-        if let Ok(Some(compacted)) = self.client.run(&question).await
+        let reply = match &self.node {
+            Some(node) if !self.has_leader => self.client.run_at(node, &DescribeLocalCompacted(question)).await,
+            _ => self.client.run(&question).await,
+        };
+        if let Ok(Some(compacted)) = reply
             && compacted.end > end
         {
             note(global, "compaction has passed --until, so keys that have later values may be missing");

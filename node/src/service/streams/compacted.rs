@@ -6,7 +6,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::Access;
-use graven_protocol::archive::{Compacted, DescribeCompacted, DescribeTombstones, RemovedTombstones};
+use graven_protocol::archive::{
+    Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones,
+};
 use graven_replica::Replica;
 use graven_replica::streams::table::Stream;
 
@@ -24,6 +26,14 @@ impl Execute for DescribeCompacted {
         // The caller may have read at a node that is ahead of this one.
         read_index(&context.log).await?;
         Ok(describe(&context.log, caller, self).await?.map(|progress| progress.compacted))
+    }
+}
+
+impl Execute for DescribeLocalCompacted {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<Compacted>, Refused> {
+        Ok(describe(&context.log, caller, self.0).await?.map(|progress| progress.compacted))
     }
 }
 
