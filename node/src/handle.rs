@@ -42,7 +42,7 @@ pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
 use super::service::{
-    DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+    AppendRounds, DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
@@ -59,6 +59,7 @@ pub struct NodeHandle {
     /// The network streams on which this HTTP or Kafka port forwards appends to the leader. Their
     /// tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
+    pub(crate) rounds: Arc<AppendRounds>,
     /// Checks each caller's disk quota for the batches of Kafka transactions. These batches bypass
     /// the quota check in the client listener.
     pub(crate) disk_shares: Arc<DiskShares>,
@@ -66,7 +67,12 @@ pub struct NodeHandle {
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), disk_shares: Arc::default() }
+        NodeHandle {
+            context: Arc::clone(context),
+            forwarded: Arc::default(),
+            rounds: Arc::default(),
+            disk_shares: Arc::default(),
+        }
     }
 
     /// Returns the object through which an authenticated caller makes requests.

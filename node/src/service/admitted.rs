@@ -45,10 +45,10 @@ impl Admitted {
 
     /// Appends a batch of records through the leader. `again` says which failures are retried.
     pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
-        let Admitted { node: NodeHandle { context: node, forwarded, .. }, caller } = self;
+        let Admitted { node: NodeHandle { context: node, forwarded, rounds, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
-                Leader::Here => node.clients.forwarded.append(caller, group).await.map_err(forward::failure),
+                Leader::Here => rounds.append(&node.clients.forwarded, caller, group).await.map_err(forward::failure),
                 Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
             }
         };

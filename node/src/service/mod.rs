@@ -12,6 +12,7 @@
 //! A new request is an operation: see [`operations`].
 
 mod admitted;
+mod append_rounds;
 mod appends;
 mod archive;
 pub(crate) mod audit;
@@ -52,6 +53,7 @@ pub(crate) mod zones;
 use std::sync::Arc;
 
 pub use admitted::Admitted;
+pub(crate) use append_rounds::AppendRounds;
 pub use appends::{AppendResults, Appending};
 use bytes::Bytes;
 pub(crate) use forward::ForwardedCallers;
@@ -148,6 +150,7 @@ impl Service for NodeService {
         }
     }
 
+    /// Takes all appends or none. [`append_rounds`] relies on that to avoid duplicates.
     fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
         let place = match self.context.log.inputs.try_reserve() {
             Ok(place) => place,
