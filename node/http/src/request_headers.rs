@@ -94,8 +94,10 @@ pub(crate) fn check(parts: &Parts) -> Result<(), HttpError> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
 
     let changing = if is_read { &OF_READS[..] } else { &OF_WRITES[..] };
-    for name in changing {
-        if headers.contains_key(*name) && !honoured(method, path).contains(name) {
+    // Scanning a request's few headers is cheaper than a lookup, which parses and hashes the name.
+    let is_present = |name: &str| headers.keys().any(|present| present.as_str() == name);
+    for name in changing.iter().filter(|name| is_present(name)) {
+        if !honoured(method, path).contains(name) {
             let message = format!("{method} {path} does not support the header {name}, so nothing was done");
             return Err(HttpError::usage(message));
         }
