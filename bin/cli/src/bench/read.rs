@@ -145,9 +145,9 @@ async fn read(
             let mut received = Received::default();
             while let Ok(Some(item)) = tokio::time::timeout_at(end.into(), subscription.next()).await {
                 if let Item::Records(records) = item? {
-                    // Access each record, as a real subscriber would.
+                    // Decode each record, like a subscriber that does not keep the records.
                     received.records += records.len() as u64;
-                    received.bytes += records.iter().map(|record| record.payload.len() as u64).sum::<u64>();
+                    received.bytes += records.iter_borrowed().map(|record| record.payload.len() as u64).sum::<u64>();
                 }
             }
             received.seconds = begin.elapsed().as_secs_f64();
