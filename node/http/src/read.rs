@@ -212,8 +212,9 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
     }
 }
 
-/// Checks an id whose record is trimmed or compacted. After a restore, records that are newer than
-/// the id may have lower offsets, and the read would skip them.
+/// Validates the id at which a reader resumes, when the id's record is trimmed or compacted. Fails
+/// if a record at or before the id's offset has a later timestamp than the id. That happens when a
+/// restore from a backup has reused offsets, and the reader would miss the new records.
 async fn check_skipped(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
     let newer_ms = id.timestamp().saturating_add(1);
     let until = Some(id.offset + 1);

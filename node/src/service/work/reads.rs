@@ -56,8 +56,9 @@ pub(super) async fn read(
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
             let frame_at = |position: &mut Position| position.frame(&reader, &stream, log_first, first);
             let frame = match Waiter::Port.run(|| frame_at(&mut lock(&position))) {
-                // Wait without the position's lock, which other workers need. Wait only briefly, so
-                // that the lease does not expire.
+                // The record must be fetched from the bucket. Retry with a private read position,
+                // so that the shared one stays unlocked for other workers. The timeout is short,
+                // because the records' leases are already running.
                 Err(RecordReadError::Bucket(_)) => Waiter::Hurried.run(|| frame_at(&mut Position::default()))?,
                 frame => frame?,
             };
