@@ -19,6 +19,19 @@ pub(crate) fn new_node(dev: &mut Dev, name: &str) -> String {
     address
 }
 
+#[test]
+fn a_new_node_gets_the_shared_settings() {
+    let home = tempfile::tempdir().expect("a directory");
+    let dir = home.path().join("cluster");
+    let init = ["init", "--dir", dir.to_str().expect("UTF-8")];
+    let first = ["--node", "n1=127.0.0.1:6470", "--set", "bucket.url=s3://backups/log", "--set", "kafka.partitions=7"];
+    run(init.iter().chain(&first)).expect(0);
+    run(init.iter().chain(&["--join", "n2=127.0.0.1:6480"])).expect(0);
+
+    let config = std::fs::read_to_string(dir.join("n2/graven.toml")).expect("written");
+    assert!(config.contains("s3://backups/log") && config.contains("partitions = 7"), "{config}");
+}
+
 /// Name and role of each member, and whether a change is in progress.
 fn members(dev: &Dev) -> (Vec<(String, String)>, bool) {
     let list: Value = serde_json::from_slice(&dev.run(&["member", "list", "--json"]).expect(0).stdout).expect("JSON");

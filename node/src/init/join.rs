@@ -18,7 +18,8 @@ use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage
 /// far, in decimal.
 pub(super) const NEWEST_FILE: &str = "newest-node";
 /// Sections of the configuration that are the same on all nodes.
-const SHARED_SECTIONS: [&str; 8] = ["raft", "wal", "limits", "retention", "archive", "snapshot", "log", "http"];
+const SHARED_SECTIONS: [&str; 10] =
+    ["raft", "wal", "limits", "retention", "archive", "snapshot", "log", "http", "kafka", "bucket"];
 
 /// The input of `graven init --join`: a node to create for an existing cluster.
 #[derive(Debug, Clone)]
