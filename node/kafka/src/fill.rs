@@ -403,7 +403,8 @@ impl PartitionReader {
             let other_bytes = if begins_backlog { self.last_batch_bytes } else { self.batch.len() };
             self.batch.reserve(limit.min(self.max_bytes).min(other_bytes + append.encoded_len()));
 
-            for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(append.records_from(self.next)) {
+            let records = append.borrowed_records_from(self.next);
+            for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(records) {
                 let record_bytes = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
                 let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + record_bytes;
                 if size > limit.min(self.max_bytes) && !(needs_one && self.batch.len() == 0) {

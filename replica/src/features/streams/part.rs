@@ -1,6 +1,7 @@
 //! One stream's appends within one log entry or one index row of the archive. Also converts appends
 //! to frames for readers.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -303,6 +304,19 @@ impl Append {
         records.map(|(nth, record)| (if nth == 0 { own_meta(record) } else { record.meta() }, record.payload()))
     }
 
+    /// Like [`Append::records_from`], but borrows the bytes, which saves reference counting.
+    pub fn borrowed_records_from(&self, from: u64) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
+        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        self.group.records().enumerate().skip(skipped).map(|(nth, record)| {
+            let meta = match record.borrowed_meta() {
+                meta if nth > 0 => meta,
+                Cow::Borrowed(meta) => Cow::Borrowed(&meta[head_len(meta)..]),
+                Cow::Owned(meta) => Cow::Owned(meta[head_len(&meta)..].to_vec()),
+            };
+            (meta, record.borrowed_payload())
+        })
+    }
+
     pub(super) fn shares_entry(&self, other: &Append) -> bool {
         self.index == other.index
     }
@@ -328,7 +342,12 @@ impl Append {
 /// The metadata of an append's first record, without the stream header.
 fn own_meta(first: RecordRef<'_>) -> Bytes {
     let meta = first.meta();
-    meta.slice(StreamHeadRef::decode(&meta).map_or(0, |head| head.len)..)
+    meta.slice(head_len(&meta)..)
+}
+
+/// The size of the stream header in the metadata of an append's first record.
+fn head_len(meta: &[u8]) -> usize {
+    StreamHeadRef::decode(meta).map_or(0, |head| head.len)
 }
 
 /// Builds the frame that a reader gets for `appends`: numbered with stream offsets, and without
