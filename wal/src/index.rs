@@ -325,12 +325,6 @@ pub(crate) struct LogIndex {
     pub(crate) segments: Vec<SegmentIndex>,
 }
 
-/// A segment at the start of the log that can be deleted.
-pub(crate) struct Releasable {
-    pub(crate) id: u64,
-    pub(crate) capacity: u64,
-}
-
 /// The starting point of a scan: the record at file position `position` holds entry `index`, and
 /// consecutive entries follow up to index `until`, exclusive.
 pub(crate) struct Located {
@@ -451,38 +445,37 @@ impl LogIndex {
         runs
     }
 
-    /// The id and capacity of the first segment, if that segment can be deleted to trim the log
-    /// before `index`.
-    ///
-    /// All of the segment's entries must be below `index`, and recovery must still be able to tell
-    /// where the log begins. Recovery learns the log's start from a later reset record or from the
-    /// next segment's header block. That header is outdated if the next segment begins by
-    /// overwriting entries.
-    pub(crate) fn releasable(&self, index: u64) -> Option<Releasable> {
-        let [first, rest @ ..] = self.segments.as_slice() else { return None };
-        let next = rest.first()?;
-        if first.range().is_some_and(|(_, last)| last >= index) {
-            return None;
+    /// The smallest number of segments at the start that can be deleted to trim the log before
+    /// `index`; `None` if no deletion is possible. All their entries must be below `index`.
+    pub(crate) fn releasable(&self, index: u64) -> Option<usize> {
+        for (count, segment) in (1..self.segments.len()).zip(&self.segments) {
+            if segment.range().is_some_and(|(_, last)| last >= index) {
+                return None;
+            }
+            if self.can_begin_at(count) {
+                return Some(count);
+            }
         }
-
-        let starts_anew = rest.iter().any(|segment| segment.reset);
-        let first_remaining = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);
-        (starts_anew || first_remaining == next.opened_at.index + 1)
-            .then_some(Releasable { id: first.view.id, capacity: first.capacity })
+        None
     }
 
-    /// Removes the first segment, which must be [`LogIndex::releasable`].
-    pub(crate) fn drop_first(&mut self) -> Option<SegmentIndex> {
-        if self.segments.is_empty() {
-            return None;
+    /// Whether recovery could tell where the log begins without the segments before position `at`.
+    ///
+    /// Recovery learns the start from a reset record, or from the first segment's header block.
+    /// That header is outdated if the entry that it names was overwritten later.
+    fn can_begin_at(&self, at: usize) -> bool {
+        let rest = &self.segments[at..];
+        let first_remaining = rest.iter().find_map(SegmentIndex::range).map_or(self.last + 1, |(first, _)| first);
+        first_remaining == rest[0].opened_at.index + 1 || rest.iter().any(|segment| segment.reset)
+    }
+
+    /// Removes the first `count` segments, which must be [`LogIndex::releasable`].
+    pub(crate) fn drop_first(&mut self, count: usize) -> Vec<SegmentIndex> {
+        let dropped = self.segments.drain(..count).collect();
+        if !self.segments.iter().any(|segment| segment.reset) {
+            self.base = self.segments[0].opened_at;
         }
-        let dropped = self.segments.remove(0);
-        if let Some(next) = self.segments.first()
-            && !self.segments.iter().any(|segment| segment.reset)
-        {
-            self.base = next.opened_at;
-        }
-        Some(dropped)
+        dropped
     }
 
     /// Checks that the segments cover the log without gaps, and that their index points ascend.

@@ -13,6 +13,7 @@ mod free_space;
 pub mod fuzzing;
 mod index;
 pub mod inspect;
+mod joint_release;
 mod log;
 mod map;
 mod open;

@@ -12,6 +12,7 @@ use crate::create::UNFINISHED;
 use crate::disk::{Disk, DiskFile, LockError, WriteMode, is_full, is_unreadable};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
+use crate::joint_release;
 use crate::log::{Active, InvalidOption, Wal, settled_options};
 use crate::map::Mirror;
 use crate::pool::{FoundPrepared, Pool};
@@ -175,7 +176,8 @@ pub(crate) fn list_segments_under_change<D: Disk>(disk: &D) -> Result<Vec<u64>, 
         Err(cause) => return Err(io_at("list", 0, 0)(cause)),
     };
 
-    let mut ids: Vec<u64> = names.iter().filter_map(|name| segment_of(name)).collect();
+    let first_kept = joint_release::first_kept(&names).unwrap_or(0);
+    let mut ids: Vec<u64> = names.iter().filter_map(|name| segment_of(name)).filter(|id| *id >= first_kept).collect();
     ids.sort_unstable();
     if ids.is_empty() {
         let ours = |name: &String| {
@@ -361,6 +363,8 @@ fn settle<D: Disk>(
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
         Counters::add(&counters.syncs, 1);
     }
+
+    joint_release::finish(&disk).map_err(io_at("remove released segments from", 0, 0))?;
 
     let mut pool = Pool::new(disk.clone(), mode, &options, id + 1);
     take_prepared(&disk, &mut pool, id, prepared, mode, &mut replay.report, &counters)?;

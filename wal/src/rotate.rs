@@ -25,7 +25,8 @@ use crate::format::{
     Footer, OPENING_BYTES, Opening, POINT_BYTES, PREFIX_BYTES, RecordKind, TRAILER_BYTES, encode_trailer, extent,
     segment_name,
 };
-use crate::index::{Releasable, SegmentIndex};
+use crate::index::SegmentIndex;
+use crate::joint_release;
 use crate::log::{Active, PADDING, RetiredMirror, Wal};
 use crate::map::Mirror;
 use crate::pool::{Failure, Prepared};
@@ -65,6 +66,9 @@ impl<D: Disk> Wal<D> {
     /// Deletes the oldest segment if all its entries are below the index given to
     /// [`Wal::release_from_now`]. Returns whether a segment was deleted.
     ///
+    /// If later segments have superseded entries of the oldest one, they can only be deleted
+    /// together. The oldest one then stays until their entries are below that index too.
+    ///
     /// # Errors
     /// The first error closes the log for good.
     pub fn release_step(&mut self) -> Result<bool, AppendError> {
@@ -86,7 +90,7 @@ impl<D: Disk> Wal<D> {
     /// the file is about to be deleted and has no readers.
     fn release_step_with(&mut self, before_removal: impl FnOnce(&D, &str)) -> Result<bool, AppendError> {
         self.check_open()?;
-        let Some(Releasable { id, capacity }) = self.shared.read().releasable(self.release_to) else {
+        let Some(count) = self.shared.read().releasable(self.release_to) else {
             self.shared.sweep_held(&self.counters);
             return Ok(false);
         };
@@ -94,20 +98,49 @@ impl<D: Disk> Wal<D> {
         // Sync before deleting: the segment may be obsolete only because of an unsynced reset or
         // overwrite. A power failure could then lose both the old entries and the new entries.
         self.sync()?;
-        self.release_first(id, capacity, before_removal)?;
+
+        // Remove the segments from the sparse index first, so that no new reader can find them.
+        let released = self.shared.write().drop_first(count);
+        for segment in &released {
+            let id = segment.view.id;
+            assert!(segment.range().is_none_or(|(_, last)| last < self.release_to), "segment {id} has needed entries");
+        }
+
+        match <[SegmentIndex; 1]>::try_from(released) {
+            Ok([segment]) => self.release_one(segment, before_removal)?,
+            Err(segments) => self.release_together(segments)?,
+        }
         Ok(true)
     }
 
-    /// Takes the oldest segment out of the log, and recycles or removes its file.
-    fn release_first(
+    fn release_together(&mut self, released: Vec<SegmentIndex>) -> Result<(), AppendError> {
+        let first = released[0].view.id;
+        let count = released.len() as u64;
+        let bytes = released.iter().map(|segment| segment.capacity).sum();
+
+        for segment in released {
+            let leases = segment.view.release();
+            if leases.iter().any(|lease| lease.strong_count() > 0) {
+                self.shared.hold(leases, segment.capacity);
+            }
+        }
+
+        let deleted = joint_release::remove(&self.disk, first..first + count).map_err(Failure::at("remove", first, 0));
+        deleted.map_err(|failure| self.close_for(failure))?;
+
+        Counters::sub(&self.counters.segments, count);
+        Counters::sub(&self.counters.bytes_on_disk, bytes);
+        Ok(())
+    }
+
+    /// Recycles or removes the file of a segment that is no longer in the index.
+    fn release_one(
         &mut self,
-        id: u64,
-        capacity: u64,
+        released: SegmentIndex,
         before_removal: impl FnOnce(&D, &str),
     ) -> Result<(), AppendError> {
-        // Remove the segment from the sparse index first, so that no new reader can find it.
-        let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
-        assert!(released.range().is_none_or(|(_, last)| last < self.release_to), "segment {id} has needed entries");
+        let id = released.view.id;
+        let capacity = released.capacity;
 
         // A lease is a weak reference to a memory map, and shows whether readers still use the map.
         let leases = released.view.release();

@@ -208,6 +208,20 @@ impl Script {
                 ],
             ),
             Script::new(
+                "supersede across segments and release",
+                &[
+                    Append(6, 2400),
+                    Sync,
+                    Supersede(4),
+                    Append(5, 2400),
+                    Sync,
+                    Commit(0),
+                    Release(0),
+                    Append(1, 10),
+                    Sync,
+                ],
+            ),
+            Script::new(
                 "seal ahead and reopen",
                 &[Prepare, Append(3, 3000), Append(1, 900), Sync, Reopen, Append(1, 300), Sync],
             ),
@@ -444,6 +458,22 @@ pub(crate) fn look(reader: &LogReader, recovered: &Recovered) -> Result<Moment, 
         return Err(format!("known commit {} beyond the last entry {last}", recovered.known_commit));
     }
     Ok(Moment { frames, base: recovered.base.index, hard_state: recovered.hard_state })
+}
+
+#[test]
+fn every_segment_can_be_released_whatever_it_supersedes() {
+    for seed in 0..300 {
+        let mut script = Script::random(seed, 40);
+        script.steps.extend([Step::Append(12, 2400), Step::Sync, Step::Commit(0), Step::Release(0)]);
+        let disk = script.fresh_disk(seed);
+        let Ended::Whole(wal) = script.run(&disk, &mut Model::new()) else { panic!("seed {seed}: the log closed") };
+        assert_eq!(wal.stats().segments, 1, "seed {seed}");
+
+        let first_index = wal.reader().first_index();
+        drop(wal);
+        let (wal, recovered) = Wal::open(disk, script.options).expect("an intact log");
+        assert_eq!(look(&wal.reader(), &recovered).map(|found| found.base + 1), Ok(first_index), "seed {seed}");
+    }
 }
 
 /// The scripts must use every feature: a crash test of calls that are never made proves nothing.
