@@ -7,8 +7,10 @@ import signal
 import statistics
 import time
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from pathlib import Path
 
+from archive import evict
 from bench import PATIENCE_S, Bench, Cluster, callers, field_of, finish, started, thread_seconds
 from figures import Failed, Figures, show, table
 from peers import Peers
@@ -27,23 +29,33 @@ ROWS = {
 }
 
 
+@dataclass(frozen=True)
+class Size:
+    name: str
+    gigabytes: int
+    streams: int
+
+
+SIZES = [Size("base", 1, 1000), Size("log", 10, 1000), Size("streams", 1, 10_000)]
+
+
 def measure(bench: Bench, _: Peers, figures: Figures) -> None:
-    with figures.attempt(*names("base"), *names("log")), bench.cluster() as cluster:
-        create_streams(bench, cluster, bench.size(1000, 20))
-        middle_ms = fill(cluster, gigabytes=1)
-        measure_costs(bench, cluster, figures, "base", middle_ms)
+    """Fills a cluster of each size, and then lets them take turns. Only one runs at a time."""
+    with figures.attempt(*(f"{size.name} {row}" for size in SIZES for row in ROWS)), ExitStack() as clusters:
+        filled = []
+        for size in SIZES:
+            cluster = clusters.enter_context(bench.cluster())
+            create_streams(bench, cluster, bench.size(size.streams, size.streams // 50))
+            filled.append((size.name, cluster, fill(cluster, size.gigabytes)))
 
-        middle_ms = fill(cluster, gigabytes=9)
-        measure_costs(bench, cluster, figures, "log", middle_ms)
+            cluster.wait_until_idle()
+            status = Path(f"/proc/{cluster.pids[0]}/status").read_text()
+            figures.add(f"{size.name} memory", field_of(status, "RssAnon") / 1024)
+            cluster.stop()
 
-    with figures.attempt(*names("streams")), bench.cluster() as cluster:
-        create_streams(bench, cluster, bench.size(10_000, 200))
-        middle_ms = fill(cluster, gigabytes=1)
-        measure_costs(bench, cluster, figures, "streams", middle_ms)
-
-
-def names(size: str) -> list[str]:
-    return [f"{size} {row}" for row in ROWS]
+        for _round in range(bench.rounds):
+            for name, cluster, middle_ms in filled:
+                measure_costs(bench, cluster, figures, name, middle_ms)
 
 
 def create_streams(bench: Bench, cluster: Cluster, count: int) -> None:
@@ -69,31 +81,25 @@ def fill(cluster: Cluster, gigabytes: int) -> int:
 
 
 def measure_costs(bench: Bench, cluster: Cluster, figures: Figures, size: str, middle_ms: int) -> None:
+    """Starts and stops the cluster. Its page cache is empty at first, because only the small logs would fit."""
     bench.settle()
-    cluster.run("transfer n1")
+    evict(cluster.home)
+    begun = time.monotonic()
+    cluster.restart()
+    figures.add(f"{size} restart", 1000 * (time.monotonic() - begun))
     cluster.wait_until_idle()
 
     middle = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(middle_ms // 1000))
     # The two reads use different streams, so that one does not fill a cache for the other.
     figures.add(f"{size} first", read_ms(cluster, "", "start"))
     figures.add(f"{size} search", read_ms(cluster, "/1", f"@{middle}"))
-    figures.add(f"{size} memory", field_of(Path(f"/proc/{cluster.pids[0]}/status").read_text(), "RssAnon") / 1024)
+    figures.add(f"{size} idle", idle_ms_per_second(cluster.pids[0], 1))
+    figures.add(f"{size} append", cluster.measure(f"{callers(1, 1)} --seconds 1")["p50_us"])
 
-    for _ in range(bench.rounds):
-        cluster.wait_until_idle()
-        figures.add(f"{size} idle", idle_ms_per_second(cluster.pids[0], bench.size(2)))
-        figures.add(f"{size} append", cluster.measure(f"{callers(1, 1)} --seconds 1")["p50_us"])
-
-    for _ in range(bench.rounds):
-        (cluster.home / "one").write_text("one\n")
-        os.kill(cluster.pids[0], signal.SIGKILL)
-        figures.add(f"{size} failover", 1000 * cluster.seconds_of("append --stream t0 one"))
-
-        cluster.stop()
-        begun = time.monotonic()
-        cluster.restart()
-        figures.add(f"{size} restart", 1000 * (time.monotonic() - begun))
-        cluster.wait_until_idle()
+    (cluster.home / "one").write_text("one\n")
+    os.kill(cluster.pids[0], signal.SIGKILL)
+    figures.add(f"{size} failover", 1000 * cluster.seconds_of("append --stream t0 one"))
+    cluster.stop()
 
 
 def read_ms(cluster: Cluster, partition: str, start: str) -> float:
