@@ -2,8 +2,8 @@
 //!
 //! One thread serves all clients, so a blocking read on it would delay everybody's appends. Records
 //! are therefore read inline only if they are known to be in memory: in the active segment or in
-//! the page cache. All other reads run on the blocking pool, one read ahead of the subscriber. A
-//! subscription's first read from an older segment also runs on the blocking pool.
+//! the page cache. All other reads run on the blocking pool, as does a subscription's first read
+//! from an older segment.
 
 use std::sync::Arc;
 
@@ -24,10 +24,6 @@ use crate::damage::{DamageReports, intact};
 use crate::disk_calls::{DiskReads, Waiter, with_permit};
 use crate::refused::unreadable;
 
-/// A subscription stops reading ahead once this many consecutive bytes were found in the page
-/// cache. The value is larger than the kernel's usual readahead.
-const ENOUGH_IN_MEMORY: usize = 8 << 20;
-
 /// Reads committed frames for a subscription.
 #[derive(Debug)]
 pub struct NodeFeed {
@@ -40,11 +36,8 @@ pub struct NodeFeed {
     includes_trimmed: bool,
     /// Set when a damaged entry was found.
     broken: Option<Broken>,
-    /// A read of an older log segment that is running on the blocking pool. It may be a read-ahead.
+    /// A read of an older log segment that is running on the blocking pool.
     old: Option<OldRead>,
-    /// Consecutive bytes found in the page cache. Read-ahead is off while this count is at its
-    /// maximum, [`ENOUGH_IN_MEMORY`].
-    in_memory: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -76,9 +69,6 @@ struct Broken {
 struct OldRead {
     /// The log offset at which this read starts.
     from: u64,
-    /// Whether this is a read-ahead, started before the subscriber asked. A failed read-ahead is
-    /// repeated, because the cause may be gone by then.
-    ahead: bool,
     reading: Reading<Result<Found, RecordReadError>>,
 }
 
@@ -184,16 +174,7 @@ impl NodeFeed {
     }
 
     fn of_log(log: Log, view: watch::Receiver<View>, from: u64, until: Option<u64>) -> NodeFeed {
-        NodeFeed {
-            log,
-            view,
-            cursor: ReadCursor::new(from),
-            until,
-            includes_trimmed: false,
-            broken: None,
-            old: None,
-            in_memory: ENOUGH_IN_MEMORY,
-        }
+        NodeFeed { log, view, cursor: ReadCursor::new(from), until, includes_trimmed: false, broken: None, old: None }
     }
 
     /// Creates a feed of log records for an embedded state machine, starting at offset `from`. The
@@ -233,7 +214,6 @@ impl NodeFeed {
         self.cursor = cursor;
 
         let Some(index) = broken else {
-            self.read_ahead(&frames, view, max_bytes);
             return Ok(frames);
         };
         let failure = read_failure(damage_reports, &RecordReadError::Damaged { index });
@@ -257,58 +237,32 @@ impl NodeFeed {
         (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, cursor })
     }
 
-    /// Reads the next frames on the blocking pool, reusing a read-ahead if one is in progress. The
-    /// outer error means that the node is stopping.
+    /// Reads the next frames on the blocking pool, or resumes such a read. The outer error means
+    /// that the node is stopping.
     async fn read_in_background(
         &mut self,
         age: Age,
         view: &View,
         max_bytes: usize,
     ) -> Result<Result<Found, RecordReadError>, Failure> {
-        loop {
-            let from = self.cursor.next_offset();
-            let begun = self.old.take().filter(|old| old.from == from);
-            let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, false, view, max_bytes)));
-            // The read stays in `self.old` while it is awaited. If this future is dropped, the next
-            // call resumes the same read.
-            let found = old.reading.result().await;
-            let ahead = old.ahead;
-            self.old = None;
+        let from = self.cursor.next_offset();
+        let begun = self.old.take().filter(|old| old.from == from);
+        let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, view, max_bytes)));
 
-            let found = found?;
-            if !ahead || found.as_ref().is_ok_and(|found| !found.frames.is_empty() && found.broken.is_none()) {
-                return Ok(found);
-            }
-        }
+        // The read stays in `self.old` while it is awaited. If this future is dropped, the next
+        // call resumes the same read.
+        let found = old.reading.result().await;
+        self.old = None;
+        found
     }
 
-    /// Starts reading the next records in the background while the frames `given` are sent to the
-    /// subscriber. Read-ahead is used only in older log segments, and only if a recent read missed
-    /// the page cache.
-    fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
-        let next = self.cursor.next_offset();
-        // Skip the read-ahead while the cursor is in the archive, where `entry()` is `None`. The
-        // cursor does its own read-ahead there.
-        if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.cursor.entry().is_some() {
-            let age = self.age();
-            let reader = self.log.reader.log();
-            let is_cached = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
-            if age != Age::Current {
-                let bytes = self.in_memory + given.iter().map(Frame::encoded_len).sum::<usize>();
-                let is_next_cached = self.cursor.entry().is_some_and(is_cached);
-                self.in_memory = if is_next_cached { bytes.min(ENOUGH_IN_MEMORY) } else { 0 };
-                self.old = (self.in_memory < ENOUGH_IN_MEMORY).then(|| self.begin(age, true, view, max_bytes));
-            }
-        }
-    }
-
-    fn begin(&self, age: Age, ahead: bool, view: &View, max_bytes: usize) -> OldRead {
+    fn begin(&self, age: Age, view: &View, max_bytes: usize) -> OldRead {
         let permits = if age == Age::Old { &self.log.disk_reads.old } else { &self.log.disk_reads.recent };
         let reader = self.log.reader.clone();
         let cursor = self.cursor.clone();
         let view = *view;
         let from = cursor.next_offset();
-        OldRead { from, ahead, reading: Reading::start(permits, move || read(&reader, cursor, &view, max_bytes)) }
+        OldRead { from, reading: Reading::start(permits, move || read(&reader, cursor, &view, max_bytes)) }
     }
 }
 
@@ -355,8 +309,8 @@ impl Feed for NodeFeed {
                     Err(_) => return FeedItem::Progress { next_offset: self.cursor.next_offset() },
                 },
                 Step::Trimmed { from, to } => {
-                    // Drop any read-ahead, because its frames would keep deleted log segments from
-                    // freeing their disk space.
+                    // Drop an unfinished read, because its frames would keep deleted log segments
+                    // from freeing their disk space.
                     self.old = None;
                     return FeedItem::Trimmed { from, to };
                 }
@@ -495,12 +449,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_read_ahead_and_then_trimmed_is_not_given() {
+    async fn a_record_that_is_trimmed_during_its_read_is_not_given() {
         let (disk, _wal, log, view) = log();
         disk.evict();
-        let mut feed = NodeFeed::of_log(log, view.subscribe(), 0, None);
-        assert_eq!(offsets(feed.next(1).await), [0]);
+        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), 1, None);
+        let permits = log.disk_reads.old.acquire_many(READS_MAX as u32).await.expect("open");
+        assert!(feed.next(1).now_or_never().is_none());
         assert!(feed.old.is_some(), "record 1 is being read");
+        drop(permits);
+
         view.send_modify(|view| view.first_offset = 100);
         assert!(matches!(feed.next(1).await, FeedItem::Trimmed { from: 1, to: 100 }));
         assert_eq!(offsets(feed.next(1).await), [100]);
