@@ -50,9 +50,8 @@ pub(crate) struct HandshakeLimits {
 pub(crate) struct Admission {
     limits: HandshakeLimits,
     state: Mutex<State>,
-    /// The scheduled start time of the most recent handshake. Handshakes queue for this mutex, and
-    /// the handshake that holds it starts next.
-    queue: tokio::sync::Mutex<Option<Instant>>,
+    /// Handshakes queue for this mutex, and the one that holds it starts next.
+    queue: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -150,11 +149,6 @@ impl Admission {
         Decision::Accept(HandshakeSlot { admission: self.clone(), number, evicted })
     }
 
-    /// Waits until all handshakes that are currently queued have begun.
-    pub(crate) async fn wait_for_queued(&self) {
-        drop(self.queue.lock().await);
-    }
-
     /// The number of handshakes admitted so far.
     pub(crate) fn admitted(&self) -> u64 {
         lock(&self.state).next
@@ -201,25 +195,16 @@ pub(crate) struct HandshakeSlot {
 }
 
 impl HandshakeSlot {
-    /// Waits until this handshake may begin. Handshakes begin [`INTERVAL`] apart on average.
+    /// Waits until this handshake may begin. While it waits, it cannot be evicted.
     ///
     /// # Cancel safety
     /// When the future is dropped, the next handshake in the queue moves up.
     pub(crate) async fn wait_in_queue(&self) {
-        let mut last = self.admission.queue.lock().await;
+        let _turn = self.admission.queue.lock().await;
         // Yields to running handshakes, so that an overloaded thread starts fewer new ones.
         tokio::task::yield_now().await;
 
-        // Sleeps only if the start time is in the future. tokio's timers have a resolution of one
-        // millisecond, so even a zero sleep would delay the handshake.
-        let due = last.map(|last| last + INTERVAL).filter(|due| due.elapsed() <= TIMER_SLACK);
-        if let Some(due) = due.filter(|due| *due > Instant::now()) {
-            tokio::time::sleep_until(due.into()).await;
-        }
-
-        let now = Instant::now();
-        *last = Some(due.unwrap_or(now));
-        self.begin(now);
+        self.begin(Instant::now());
     }
 
     fn begin(&self, now: Instant) {
@@ -241,12 +226,6 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// Mean time between the starts of two handshakes. A handshake takes 0.5 ms and holds the QUIC
-/// endpoint's lock for part of that time. The gap lets established connections use the endpoint.
-const INTERVAL: Duration = Duration::from_millis(1);
-/// If the timer that spaces out handshakes fires late by at most this much, the following
-/// handshakes start sooner to catch up.
-const TIMER_SLACK: Duration = Duration::from_millis(8);
 /// How long a running handshake is protected from eviction. An honest client completes its
 /// handshake in this time, even over a slow network.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);

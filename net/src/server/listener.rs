@@ -224,14 +224,8 @@ impl Server {
         };
         let quic_admission = Admission::new(handshakes);
         let tcp_admission = Admission::new(handshakes);
-        let over_tcp = tcp_append::accept(
-            tcp_listener,
-            address,
-            renewals.clone(),
-            context.clone(),
-            tcp_admission.clone(),
-            quic_admission.clone(),
-        );
+        let over_tcp =
+            tcp_append::accept(tcp_listener, address, renewals.clone(), context.clone(), tcp_admission.clone());
         let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, quic_admission.clone());
         let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);

@@ -73,7 +73,6 @@ pub(super) async fn accept<S: Service>(
     mut renewals: watch::Receiver<Arc<Credentials>>,
     context: Arc<ServerContext<S>>,
     admission: Arc<Admission>,
-    quic_admission: Arc<Admission>,
 ) {
     let acceptor = |credentials: &Credentials| credentials.tcp_server(ALPN_APPEND).map(TlsAcceptor::from);
     let mut current = acceptor(&renewals.borrow()).ok();
@@ -111,7 +110,7 @@ pub(super) async fn accept<S: Service>(
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot, quic_admission.clone())));
+        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot)));
     }
 
     drop(listener);
@@ -132,12 +131,8 @@ async fn shake_hands<S>(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     slot: HandshakeSlot,
-    quic_admission: Arc<Admission>,
 ) -> Option<Authenticated> {
     let handshake = async {
-        // Queued QUIC handshakes go before this TCP handshake, because their clients have no
-        // connection yet. The TCP client can append over QUIC meanwhile.
-        let _ = tokio::time::timeout(GIVE_WAY_MAX, quic_admission.wait_for_queued()).await;
         slot.wait_in_queue().await;
 
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
@@ -162,9 +157,8 @@ async fn serve<S: Service>(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     slot: HandshakeSlot,
-    quic_admission: Arc<Admission>,
 ) {
-    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot, quic_admission));
+    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot));
     let Some(Authenticated { mut stream, caller, trusted }) = context.handshake_threads.run(handshake).await else {
         return;
     };
@@ -212,9 +206,6 @@ async fn serve_appends<S: Service>(
 /// If the configured port is 0, up to this many ports are tried to find a port that is free for
 /// both UDP and TCP. If no such port is found, the last port is used for UDP only.
 const PORT_CHOICES: u32 = 16;
-/// Maximum time for which a TCP handshake is delayed in favour of queued QUIC handshakes. It is
-/// well below the client's timeout for the TCP dial.
-const GIVE_WAY_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
 /// Delay before accepting TCP connections again after `accept` has failed.
