@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import statistics
 import time
 from contextlib import closing
@@ -27,6 +28,20 @@ LIMIT_ROWS = [
 HEADLINE_ROWS = [row for row in LIMIT_ROWS if "catch up" not in row.figure]
 
 
+def new_file_mb_per_second(bench: Bench) -> float:
+    """Writes as a follower does that catches up: into newly allocated space, with a sync for each window."""
+    window = os.urandom(4 << 20)
+    windows = bench.size(128)
+    bench.settle()
+    with bench.directory() as home, (home / "raw").open("wb", buffering=0) as file:
+        os.posix_fallocate(file.fileno(), 0, windows * len(window))
+        begun = time.monotonic()
+        for _ in range(windows):
+            file.write(window)
+            os.fdatasync(file.fileno())
+        return file.tell() / 1e6 / (time.monotonic() - begun)
+
+
 def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
     def take(name: str, arguments: str, key: str) -> None:
         figures.take(name, lambda: bench.measure(arguments)[key])
@@ -38,9 +53,7 @@ def measure_limits(bench: Bench, _: Peers, figures: Figures) -> None:
             figures.add("quic", quic["settings"][0]["receive_mb_per_second"])
             disk = bench.measure("fsync --writers 3 --size 24M --seconds 0.2")
             figures.add("one limit", 2 * quic["settings"][0]["p50_us"] + disk["raw"][0]["p50_us"])
-            one_writer = bench.measure(f"fsync --size {bench.size(256, 24)}M --seconds 0.2")
-            disk_mb_per_second = max(row["raw_same_method"]["mb_per_second"] for row in one_writer["wal"])
-            figures.add("copy", min(disk_mb_per_second, quic["settings"][0]["receive_mb_per_second"]))
+            figures.add("copy", min(new_file_mb_per_second(bench), quic["settings"][0]["receive_mb_per_second"]))
         take("one", f"{callers(1, 1)} --dev --seconds 1", "p50_us")
         take("many limit", f"floor --batch 1 --in-flight 64 {seconds}", "records_per_second")
         take("many", f"{callers(64, 4)} --dev {seconds}", "records_per_second")
