@@ -389,9 +389,8 @@ impl Replay {
             return Ok(Link::None);
         }
         if header.index <= self.index.base.index {
-            let starts_here =
-                self.index.segments.len() == 1 && !self.index.segments.iter().any(|segment| segment.reset);
-            return Ok(if !starts_here {
+            let was_reset = self.index.segments.iter().any(|segment| segment.reset);
+            return Ok(if was_reset {
                 Link::None
             } else if header.index <= self.known_commit {
                 Link::Settled
@@ -421,10 +420,10 @@ impl Replay {
         scanner: &mut Scanner<'_, D::File>,
         index: u64,
     ) -> Result<Option<LogBase>, OpenError> {
-        if index == self.index.base.index {
-            return Ok(Some(self.index.base));
-        }
-        let Some(lookup) = self.index.locate(index) else { return Ok(None) };
+        // Ask the index first, because an unanchored entry may have superseded the base.
+        let Some(lookup) = self.index.locate(index) else {
+            return Ok((index == self.index.base.index).then_some(self.index.base));
+        };
         let located = lookup.resolve(|point| point.index, index).map_err(|error| match error {
             ReadError::Damaged(damage) => OpenError::Damaged(damage),
             error => io_at("look up an entry in", scanner.segment, 0)(io::Error::other(error)),

@@ -76,7 +76,8 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Like [`Wal::release_step`], but returns the deleted file if no reader maps it. The file's
-    /// space is freed when the handle is dropped, or in steps by [`DiskFile::give_back`].
+    /// space is freed when the handle is dropped, or in steps by [`DiskFile::give_back`]. Segments
+    /// that are deleted together are freed at once.
     ///
     /// # Errors
     /// As [`Wal::release_step`].

@@ -476,6 +476,31 @@ fn every_segment_can_be_released_whatever_it_supersedes() {
     }
 }
 
+#[test]
+fn a_log_that_was_superseded_and_reset_opens_after_each_deletion() {
+    for seed in 0..300 {
+        let mut random = Random(seed);
+        let mut steps = vec![Step::Append(6, 2400)];
+        for _ in 0..4 {
+            steps.push(Step::Append(random.below(6) as usize + 1, random.below(2500) as usize));
+            steps.push(Step::Supersede(1 + random.below(8)));
+        }
+        steps.extend([Step::Reset(9), Step::Sync]);
+        let script = Script::new("supersede and reset", &steps);
+        let disk = script.fresh_disk(seed);
+        let Ended::Whole(wal) = script.run(&disk, &mut Model::new()) else { panic!("seed {seed}: the log closed") };
+
+        let mut wal = *wal;
+        let tail = wal.tail();
+        while wal.release_step().expect("healthy disk") {
+            drop(wal);
+            (wal, _) = Wal::open(disk.clone(), options()).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            assert_eq!(wal.tail(), tail, "seed {seed}");
+        }
+        assert_eq!(wal.stats().segments, 1, "seed {seed}");
+    }
+}
+
 /// The scripts must use every feature: a crash test of calls that are never made proves nothing.
 #[test]
 fn scripts_rotate_reuse_files_reset_and_release() {
