@@ -383,6 +383,12 @@ impl LogThread {
     }
 
     fn idle(&mut self) -> Result<(), DiskError> {
+        // Segments can become deletable without a new trim: through a rotation, or because the last
+        // run ended while it installed a checkpoint. Index 0 keeps all checkpoints.
+        if self.released.is_none() && self.wal.is_releasing() {
+            self.released = Some(0);
+        }
+
         // During deletions the main loop skips its usual pause, so check that the log has really
         // been idle.
         let is_deleting = self.released.is_some() || self.freeing.due().is_some();
