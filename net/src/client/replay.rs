@@ -99,7 +99,8 @@ impl Replay {
         // may give up.
         let patience = self.client.inner.pool.timeout / 4;
         let local = timeout(patience, compacted_at(&self.client, node, &self.source)).await;
-        let local = local.ok().and_then(Result::ok);
+        // An older node calls every stream plain, so its answer is void for a compacted one.
+        let local = local.ok().and_then(Result::ok).filter(|local| local.is_some() || self.at_start.is_none());
         let seems_plain = self.at_start.is_none() && self.moves == 0 && local.flatten().is_none();
 
         let compacted = if local.is_some() && timeout(patience, self.has_served_all(node)).await.unwrap_or(false) {
