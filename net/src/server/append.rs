@@ -14,7 +14,7 @@ use graven_protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
 use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::answers::Answers;
 use super::client_limits::ClientLimits;
@@ -45,6 +45,9 @@ pub(super) struct AppendContext {
     ///
     /// [`StreamKind::NumberedAppend`]: graven_protocol::StreamKind::NumberedAppend
     pub(super) is_numbered: bool,
+    /// Whether a follower relays this stream for a client, which resends its appends if the stream
+    /// ends.
+    pub(super) is_relayed: bool,
     /// Becomes true when the node shuts down. No more appends are read then, but those already
     /// received are answered.
     pub(super) draining: watch::Receiver<bool>,
@@ -66,6 +69,7 @@ impl AppendContext {
             streams: Semaphore::new(STREAMS_MAX),
             max_record_bytes: context.max_record_bytes,
             is_numbered: false,
+            is_relayed: false,
             draining: context.draining.clone(),
         }
     }
@@ -208,11 +212,13 @@ async fn read_groups<S: Service>(
             context.delay_after_refusals(refused).await;
         }
         let charges = async {
-            let connection = context.connection.charge(len + GROUP_OVERHEAD_BYTES).await;
-            let client = context.client.charge(len + GROUP_OVERHEAD_BYTES).await;
-            [connection, client, context.server.charge(len + GROUP_OVERHEAD_BYTES).await]
+            let bytes = len + GROUP_OVERHEAD_BYTES;
+            let own = async { [context.connection.charge(bytes).await, context.client.charge(bytes).await] };
+            let [connection, client] =
+                if context.is_relayed { timeout(RELAYED_WAIT_MAX, own).await.ok()? } else { own.await };
+            Some([connection, client, context.server.charge(bytes).await])
         };
-        let charges = context.window.wait(charges).await;
+        let Some(charges) = context.window.wait(charges).await else { return Ok(()) };
 
         let Some(parts) = read_group(&mut chunks, &mut recv, &context.window, len).await? else { return Ok(()) };
         let group = parse(parts, crc).map_err(Violation::deliberate)?;
@@ -360,6 +366,10 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
+/// How long a relayed stream may wait for its client's limits before it is ended. Its unread bytes
+/// fill a receive window that all streams from its follower share, including those of other
+/// clients and those that it is waiting for.
+const RELAYED_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Minimum rate at which a client must send the bytes of an append: 512 kbit/s.
 const GROUP_BYTES_PER_SECOND: usize = 64 << 10;
 /// Maximum number of append streams on a connection. Each stream may buffer a flow-control window

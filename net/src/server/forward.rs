@@ -173,6 +173,7 @@ async fn serve_as<S: Service>(
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let mut appends = AppendContext::new(context, &caller, ReceiveWindow::of_another_connection(budget));
     appends.is_numbered = kind == StreamKind::NumberedAppend as u8;
+    appends.is_relayed = !appends.is_numbered;
 
     match StreamKind::from_u8(kind) {
         Some(StreamKind::Unary) => streams::serve_unary(context, caller, &Semaphore::new(1), send, recv).await,

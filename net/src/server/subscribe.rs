@@ -34,8 +34,7 @@ pub(super) async fn serve<S: Service>(
 
     loop {
         // Backpressure: the next batch is requested only after quinn has accepted the previous
-        // batch. A slow client therefore costs two batches of memory, counting the feed's
-        // read-ahead.
+        // batch. A slow client therefore costs one batch of memory, besides what the feed holds.
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(mut frames) => {
                 // Strips the command section (the part other than records) from the log entries of
