@@ -251,6 +251,23 @@ fn a_file_counts_only_when_it_was_read_back_and_is_uploaded_again_if_its_size_ch
 }
 
 #[test]
+fn a_sweep_notices_a_truncated_object_without_a_scrub() {
+    let bucket = Memory::default();
+    let mut leader = Leader::with(LASTING);
+    leader.run(&bucket, 200);
+    assert!(leader.node.append());
+    leader.run(&bucket, 200);
+
+    // No base records the size of a log object.
+    let listing = at_once(Listing::read(&bucket, CLUSTER)).expect("reachable");
+    let key = Name::Log(listing.logs().last().expect("uploaded")).key(CLUSTER);
+    bucket.objects.borrow_mut().insert(key.clone(), Bytes::new());
+
+    leader.run(&bucket, 500);
+    assert!(!bucket.objects.borrow()[&key].is_empty(), "it is uploaded again");
+}
+
+#[test]
 fn a_new_leader_reads_the_log_objects_that_no_other_continues() {
     let (bucket, mut leader) = (Memory::default(), Leader::with(LASTING));
     leader.run(&bucket, 200);
