@@ -337,6 +337,7 @@ impl Cluster {
             let mut rng = self.rng.fork();
             let place = self.node_mut(node);
             let after = place.disk.crash(seed);
+            after.full(place.disk_bytes);
             let before = std::mem::replace(&mut place.disk, after);
             if flips {
                 self.stats.flips += flip_bits(&before, &self.node(node).disk, &mut rng);
@@ -381,7 +382,7 @@ impl Cluster {
         let pace = if self.profile.is_distant() { self.profile.pace } else { 1 };
         self.profile = Profile { client_loss: 0, slow_sync: 0, slow_lives: 0, pace, ..self.profile };
         for node in 1..=self.nodes.len() as u64 {
-            self.node(node).disk.full(None);
+            self.node(node).disk.full(self.node(node).disk_bytes);
             match &mut self.node_mut(node).process {
                 Some(process) => process.lag_us = None,
                 None => self.schedule(self.now_us + 1_000, Event::Start { node }),

@@ -5,9 +5,9 @@
 //! files. Without pins, a cluster that trims faster than a follower catches up would send it one
 //! checkpoint after another forever.
 //!
-//! A pin is limited by [`PIN_CHECKPOINTS_MAX`] and [`PIN_US_MAX`], and ends if this node's disk is
-//! full. The leader then raises an alarm, deletes the entries, and offers the follower a newer
-//! checkpoint.
+//! A pin is limited by [`PIN_CHECKPOINTS_MAX`] and [`PIN_US_MAX`], and ends if the disk of this
+//! node or of the follower fills up. The leader then raises an alarm, deletes the entries, and
+//! offers the follower a newer checkpoint.
 //!
 //! A pin also ends if the follower is silent for [`PIN_SILENT_US`], or if leadership is lost. The
 //! next leader may have deleted the entries, so the follower may have to start over
@@ -80,6 +80,10 @@ impl Pin {
             Some(Over::Quietly)
         } else if held > max_held {
             Some(Over::Loudly("the log grew by more than is kept for a transfer"))
+        } else if held > 0 && follower.full && follower.matched.0 >= self.index {
+            // The follower has the checkpoint, but cannot reach the entries that would free its
+            // disk. A newer checkpoint skips them.
+            Some(Over::Loudly("its disk is full"))
         } else if held > 0 && now.since(self.since) > PIN_US_MAX {
             Some(Over::Loudly("it took longer than the log is kept for a transfer"))
         } else {
@@ -205,6 +209,15 @@ mod tests {
             PIN.reason_to_end(&fetching(Tick(0)), Tick(PIN_SILENT_US + 1), &kept(4), HELD_MAX, 30),
             Some(Over::Quietly)
         );
+    }
+
+    #[test]
+    fn a_full_follower_loses_its_pin_only_after_it_has_installed_the_checkpoint() {
+        let full = |state, matched| Follower { full: true, ..follower(state, matched, Tick(0)) };
+        let reason = |follower| PIN.reason_to_end(&follower, Tick(1), &kept(4), HELD_MAX, 30);
+
+        assert_eq!(reason(full(ProgressState::Snapshot, 7)), None);
+        assert_eq!(reason(full(ProgressState::Replicate, 17)), Some(Over::Loudly("its disk is full")));
     }
 
     #[test]

@@ -247,8 +247,9 @@ const LASTING_US: u64 = 6_000_000;
 const WRITER_PATIENCE_US: u64 = 3_000_000;
 /// Allowance for the syncs and the pauses of group commit during a burst.
 const DISKS_US: u64 = 300_000;
-/// The round-trip time that a detour must save to count as a shortcut: two election timeouts.
-const SHORTCUT_US: u64 = 300_000;
+/// The round-trip time that a detour must save to count as a shortcut. Election timeouts end
+/// within 300 ms, so with this saving the first of several nearly always ends too early.
+const SHORTCUT_US: u64 = 250_000;
 const MEASURE_EVERY_US: u64 = 250_000;
 const ATTEMPT_EVERY_US: u64 = 50_000;
 

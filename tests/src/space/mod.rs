@@ -48,6 +48,7 @@ impl Cluster {
         for node in 1..=self.nodes.len() as u64 {
             let size = self.node(node).disk.used_bytes() + self.rng.between(DISK_BYTES, DISK_BYTES * 3 / 2);
             self.node_mut(node).disk_bytes = Some(size);
+            self.node(node).disk.full(Some(size));
         }
         self.schedule_faults();
 
@@ -70,14 +71,28 @@ impl Cluster {
             self.step_with_chores()?;
         }
         self.await_leader("room", |replica| replica.balance().filter(|balance| !balance.is_refusing))?;
-        self.run_until_done()
+        self.run_until_done().inspect_err(|_| self.trace_disks())
+    }
+
+    /// Writes to the trace what fills each disk.
+    fn trace_disks(&mut self) {
+        for node in &self.nodes {
+            let names = node.disk.names();
+            let sizes = names.iter().filter_map(|name| Some((name, node.disk.bytes_of(name)?.len())));
+            let files = Vec::from_iter(sizes);
+            self.trace.line(self.now_us, format_args!("n{} of {:?} bytes has {files:?}", node.id, node.disk_bytes));
+
+            if let Some(process) = &node.process {
+                self.trace.line(self.now_us, format_args!("n{} holds {:?}", node.id, process.replica.holds()));
+            }
+        }
     }
 
     /// Lets a node measure its disk, as the daemon's log thread does.
     pub(crate) fn measure_disk(&mut self, node: u64, life: u64) -> Checked {
-        let Some(size) = self.node(node).disk_bytes else { return Ok(()) };
-        // Crashes and the end of the faults remove the limit.
-        self.node(node).disk.full(Some(size));
+        if self.node(node).disk_bytes.is_none() {
+            return Ok(());
+        }
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
 
         // Unlike the daemon's, this log keeps no megabytes of spare segments, so it replaces each
