@@ -119,7 +119,7 @@ impl FollowerReports {
         let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
         report.held.extend(&self.archive);
         report.held.sort_unstable();
-        if let Some(spare) = ctx.space.spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
+        if let Some(spare) = ctx.space.report_spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
             report.held.extend([ROOM_FOLLOWS, ctx.log.last().index, spare.cast_unsigned()]);
         }
 

@@ -114,6 +114,8 @@ pub(crate) struct Account {
     pub(super) obligations: Obligations,
     pub(super) copies: i64,
     pub(super) own_limit: Option<i64>,
+    /// The value of `own_limit` in this node's last report to a leader.
+    pub(super) reported_limit: Option<i64>,
     pub(super) limits: Limits,
     /// Whether the feature level allows refusing new data before a disk is full.
     pub(super) is_enforced: bool,
@@ -237,9 +239,10 @@ impl Account {
         self.own_room() < self.disk.log
     }
 
-    /// The number that this node reports to its leader: its room after its last entry, before
-    /// pending copies are subtracted.
-    pub(crate) fn spare(&self) -> Option<i64> {
+    /// Notes a report to the leader, and returns its number: this node's room after its last entry,
+    /// before pending copies are subtracted.
+    pub(crate) fn report_spare(&mut self) -> Option<i64> {
+        self.reported_limit = self.own_limit;
         Some(self.own_limit? - self.written.total())
     }
 

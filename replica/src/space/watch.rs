@@ -24,20 +24,21 @@ impl Replica {
         let spare = disk.free - signed(self.ctx.disk.queued_bytes()) - obligations.working - checkpoint;
 
         let account = &mut self.ctx.space;
-        let is_news = account.spare().is_none_or(|expected| (spare - expected).abs() > spare.abs() / NEWS_PARTS);
-        let is_overestimated =
-            account.spare().is_some_and(|expected| expected - spare > obligations.margin / NEWS_PARTS);
         account.disk = disk;
         account.obligations = obligations;
         account.copies = copies(&self.tables, disk.segment);
-        account.own_limit = Some(account.written.total() + spare);
+        let own_limit = account.written.total() + spare;
+        account.own_limit = Some(own_limit);
 
-        // The leader can predict what the entries take, but not this node's checkpoints and files.
-        if is_overestimated && account.own_room() <= 0 {
-            self.reports.hurry();
-        } else if is_news {
-            self.reports.note_news();
+        // The leader can predict what the entries take, but not this node's checkpoints, files and
+        // unused ends of segments. These add up from one report to the next.
+        let tolerance = account.own_room().max(obligations.margin) / NEWS_PARTS;
+        match account.reported_limit.map(|reported| reported - own_limit) {
+            Some(overestimate) if overestimate > tolerance => self.reports.hurry(),
+            Some(overestimate) if -overestimate <= spare.abs() / NEWS_PARTS => {}
+            _ => self.reports.note_news(),
         }
+
         self.watch_space(now.tick);
         self.settle(now);
     }
