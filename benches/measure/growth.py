@@ -18,6 +18,8 @@ from peers import Peers
 # Each writer has a topic, whose partitions are the streams.
 WRITERS = 10
 RECORD_BYTES = 4000
+# The first pass of the scrubber would still be running in the large log, and be over in the small ones.
+NO_SCRUB = "wal.scrub_bytes_per_second=0"
 ROWS = {
     "first": "the first record of a stream, ms",
     "search": "a search by time, ms",
@@ -44,7 +46,7 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
     with figures.attempt(*(f"{size.name} {row}" for size in SIZES for row in ROWS)), ExitStack() as clusters:
         filled = []
         for size in SIZES:
-            cluster = clusters.enter_context(bench.cluster())
+            cluster = clusters.enter_context(bench.cluster(NO_SCRUB))
             create_streams(bench, cluster, bench.size(size.streams, size.streams // 50))
             filled.append((size.name, cluster, fill(cluster, size.gigabytes)))
 
