@@ -5,7 +5,7 @@ use std::io;
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
 use crate::format::{Checkpoint, Flaw, HEADER_BYTES, Head, file_bytes_max};
-use crate::spare::{SPARE, spare_bytes};
+use crate::spare::{SPARE, keep_spare, spare_bytes};
 
 const PREFIX: &str = "checkpoint-";
 const DAMAGED: &str = ".damaged";
@@ -142,6 +142,8 @@ fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(),
 
     if written.as_ref().is_err_and(CheckpointError::is_full) {
         remove_if_there(disk, UNFINISHED)?;
+        // Segments would take the reserve's space, and a later checkpoint may be smaller.
+        keep_spare(disk)?;
     }
     written
 }
@@ -279,6 +281,18 @@ mod tests {
     fn checkpoint(index: u64) -> Checkpoint {
         let base = LogBase { index, term: 1, ..LogBase::default() };
         Checkpoint { cluster: 5, base, state: vec![index as u8; 5000] }
+    }
+
+    #[test]
+    fn a_checkpoint_that_does_not_fit_leaves_the_reserve_in_place() {
+        let disk = SimDisk::new(1);
+        disk.full(Some(12_000));
+        save(&disk, &checkpoint(1)).expect("empty disk");
+        keep_spare(&disk).expect("healthy disk");
+
+        let large = Checkpoint { state: vec![2; 9000], ..checkpoint(2) };
+        assert!(save(&disk, &large).is_err_and(|error| error.is_full()));
+        assert!(spare_bytes(&disk) > 5000);
     }
 
     #[test]
