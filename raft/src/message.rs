@@ -188,7 +188,8 @@ impl Message {
 }
 
 /// A follower's status report to the leader: its wall clock and the snapshots that it stores. Raft
-/// itself does not use the report.
+/// itself does not use the report. The leader's driver also sends one to a follower whose disk is
+/// full, with the last entry that the leader has deleted in `held`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The follower's wall clock, in milliseconds since 1970.

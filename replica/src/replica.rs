@@ -35,6 +35,7 @@ use crate::membership::leader_transfer::LeaderTransfers;
 use crate::replicate::divergence::{DivergenceCheck, Said};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
+use crate::replicate::full_followers::{self, FullFollowers};
 use crate::replicate::install_checkpoint::{Installing, Installs, base_of};
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
@@ -72,6 +73,7 @@ pub struct Replica {
     pub(crate) snapshot_files: SnapshotFiles,
     pub(crate) reports: FollowerReports,
     pub(crate) lags: FollowerLags,
+    full_followers: FullFollowers,
     pub(crate) sender: EntrySender,
     pub(crate) installs: Installs,
     pub(crate) pins: LogPins,
@@ -89,6 +91,7 @@ impl Replica {
         self.ctx.log.maybe_release(self.ctx.disk.durable, now.tick);
         self.make_offers(now);
         self.lags.look(&self.ctx, now.tick);
+        self.full_followers.look(&mut self.ctx, &mut self.checkpoints, now);
         self.leases.look(now.tick);
         self.watch_space(now.tick);
         self.reports.maybe_send(&mut self.ctx, now);
@@ -129,8 +132,12 @@ impl Replica {
         }
 
         if let Some((_, report)) = report.filter(|(term, _)| *term == self.ctx.core.term()) {
-            self.reports.receive(&self.ctx, now, from, report);
-            self.watch_space(now.tick);
+            if self.ctx.core.leader() == Some(from) {
+                full_followers::on_notice(&self.ctx, &mut self.checkpoints, &report);
+            } else {
+                self.reports.receive(&self.ctx, now, from, report);
+                self.watch_space(now.tick);
+            }
         }
         self.settle(now);
     }

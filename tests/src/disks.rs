@@ -40,7 +40,7 @@ impl Cluster {
     /// Frees space on all disks.
     pub fn free_disks(&mut self) {
         self.trace.line(self.now_us, format_args!("all disks have room"));
-        self.nodes.iter().for_each(|node| node.disk.full(None));
+        self.nodes.iter().for_each(|node| node.disk.full(node.disk_bytes));
     }
 
     /// Stalls the disk of `node` for `us`.

@@ -121,7 +121,7 @@ impl Cluster {
                 self.stats.full_disks += 1;
                 self.after(50_000, 700_000, Event::Fault(Fault::Room));
             }
-            Fault::Room => self.nodes.iter().for_each(|node| node.disk.full(None)),
+            Fault::Room => self.nodes.iter().for_each(|node| node.disk.full(node.disk_bytes)),
             Fault::Transfer => self.push_leadership(node),
             Fault::Pause => self.pause(node),
             Fault::Member => self.change_members(),

@@ -182,6 +182,8 @@ pub(crate) struct Checkpoints {
     pub(crate) first_staged: Option<u64>,
     /// The leader has finished all transactions that staged an entry at or before this index.
     pub(crate) finished_up_to: u64,
+    /// The last entry of a follower that has stalled on a full disk.
+    pub(crate) follower_stalled_at: Option<u64>,
     /// The entries that may not be in the bucket yet.
     pub(crate) hold: Option<LogHold>,
     /// The day of the last checkpoint's timestamp. Initially the day of the first entry seen.
@@ -210,6 +212,16 @@ impl Checkpoints {
     /// Allows the log before `offset` to be deleted, because its records are archived or trimmed.
     pub(crate) fn needs_no_log_before(&mut self, offset: u64) {
         self.unneeded = self.unneeded.max(offset);
+    }
+
+    /// Allows the log to be deleted up to the last checkpoint at or before the entry `index`,
+    /// because the leader has deleted that entry. A leader deletes only trimmed or archived records
+    /// and finished transactions.
+    pub(crate) fn needs_no_entries_up_to(&mut self, index: u64) {
+        if let Some(kept) = self.kept.iter().rfind(|kept| kept.index <= index).copied() {
+            self.needs_no_log_before(kept.next_offset);
+            self.finished_up_to = self.finished_up_to.max(kept.index);
+        }
     }
 
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
@@ -251,7 +263,7 @@ impl Checkpoints {
     /// Whether `grown` bytes of log since the last checkpoint justify the next one.
     fn is_due(&self, ctx: &Context, tables: &Tables, grown: u64) -> bool {
         let is_pressed = ctx.space.is_pressed();
-        if grown < ctx.config.checkpoint_bytes && !is_pressed {
+        if grown < ctx.config.checkpoint_bytes && !is_pressed && self.follower_stalled_at.is_none() {
             return false;
         }
 
@@ -265,10 +277,21 @@ impl Checkpoints {
         // Freeing must not wait for appends, which may be refused until space is freed.
         let first_needed = tables.trims.visible().first_offset.max(self.unneeded);
         let frees_all = first_needed >= ctx.log.readable().next_offset && self.first_staged.is_none();
+        if frees_all && self.would_overtake_follower(ctx) {
+            return true;
+        }
+
         let next_bytes = self.next_bytes(tables);
         let gain = grown + self.last_bytes.saturating_sub(next_bytes);
         let is_urgent = is_pressed && frees_all && grown > 0 && gain >= next_bytes.max(ctx.config.checkpoint_bytes / 4);
         is_urgent || grown >= self.spacing(ctx, tables)
+    }
+
+    /// Whether a new checkpoint would be the first one after a stalled follower's last entry.
+    fn would_overtake_follower(&self, ctx: &Context) -> bool {
+        let newest = self.kept.last().map_or(0, |kept| kept.index);
+        let uncovered = newest..ctx.log.readable().index;
+        self.saving == 0 && self.follower_stalled_at.is_some_and(|index| uncovered.contains(&index))
     }
 
     /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown

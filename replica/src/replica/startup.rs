@@ -29,6 +29,7 @@ use crate::membership::leader_transfer::LeaderTransfers;
 use crate::replicate::divergence::DivergenceCheck;
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
+use crate::replicate::full_followers::FullFollowers;
 use crate::replicate::install_checkpoint::Installs;
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::EntrySender;
@@ -110,6 +111,7 @@ impl Replica {
             snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
             reports: FollowerReports::found(&restored.snapshots, restored.states.newest),
             lags: FollowerLags::default(),
+            full_followers: FullFollowers::default(),
             sender: EntrySender::default(),
             installs: Installs::default(),
             pins: LogPins::default(),

@@ -20,7 +20,7 @@ const REPORT_EVERY_US: u64 = 1_000_000;
 /// state keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
 /// The lowest feature level at which every node can decode a follower's status report.
-const REPORTS_LEVEL: u32 = 2;
+pub(super) const REPORTS_LEVEL: u32 = 2;
 /// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
 /// catalogue never holds more snapshots than this.
 pub(crate) const HELD_MAX: usize = 256;
@@ -36,6 +36,8 @@ pub(crate) struct Heard {
     /// The follower's limit in the [account](crate::space::account) of disk space; `None` if the
     /// follower has not reported its free space.
     pub(crate) limit: Option<i64>,
+    /// Whether the follower lags so far that `limit` does not account for its whole backlog.
+    pub(crate) is_far_behind: bool,
 }
 
 /// This node's own status report, and the status reports that it has received from followers while
@@ -139,13 +141,15 @@ impl FollowerReports {
         let known = ctx.members.newest().is_some_and(|members| members.present().any(|member| member.id == from.0));
         if ctx.leads() && known {
             let mut limit = None;
+            let mut is_far_behind = false;
             if let [.., ROOM_FOLLOWS, index, spare] = report.held[..] {
                 limit = Some(ctx.space.limit_of(index, spare.cast_signed()));
+                is_far_behind = ctx.space.is_far_behind(index);
                 report.held.truncate(report.held.len() - 3);
             }
 
             report.held.truncate(HELD_MAX);
-            self.heard.insert(from, Heard { at: now, report, limit });
+            self.heard.insert(from, Heard { at: now, report, limit, is_far_behind });
         }
     }
 

@@ -5,11 +5,13 @@
 //!
 //! - **Checkpoint for a follower that needs deleted entries**: `install_checkpoint.rs`. Elsewhere:
 //!   `node/src/transfer/checkpoints.rs`.
+//! - **A follower with a full disk**: `full_followers.rs`.
 //! - **Divergence**: `divergence.rs`. Elsewhere: `node/src/transfer/divergence.rs`.
 
 pub mod divergence;
 pub mod follower_lag;
 pub(crate) mod follower_report;
+pub(crate) mod full_followers;
 pub(crate) mod install_checkpoint;
 pub(crate) mod log_pins;
 pub(crate) mod send_entries;

@@ -112,6 +112,9 @@ pub(crate) struct Account {
     /// See [`Balance::capacity_bytes`]; `None` before the first measurement.
     pub(crate) capacity: Option<u64>,
     pub(super) obligations: Obligations,
+    /// An estimate of the obligations of the node whose disk limits the majority. Requests that
+    /// need no room use that node's margin, which may be much smaller than the leader's.
+    pub(super) majority_obligations: Obligations,
     pub(super) copies: i64,
     pub(super) own_limit: Option<i64>,
     /// The value of `own_limit` in this node's last report to a leader.
@@ -152,7 +155,7 @@ impl Account {
     /// Decides whether the leader may log a request.
     #[inline]
     pub(crate) fn admit(&self, demand: Demand) -> Result<(), Rejection> {
-        let Obligations { margin, working, .. } = self.obligations;
+        let Obligations { margin, working, .. } = self.majority_obligations;
         // New data may exceed the remaining room by a quarter of the margin. If it had to fit
         // exactly, small requests would keep taking the room that a larger one is waiting for.
         let for_data = |bytes: i64| (bytes - margin / 4).max(1);
@@ -161,7 +164,7 @@ impl Account {
             Demand::Data(bytes) => for_data(bytes as i64),
             Demand::Deferred(bytes) => for_data(bytes as i64 + with_padding(bytes as i64, self.disk.segment)),
             Demand::Output(bytes) => bytes as i64 - working / 2,
-            Demand::Commit => -working - self.obligations.checkpoint,
+            Demand::Commit => -working - self.majority_obligations.checkpoint,
             Demand::Bookkeeping(_) | Demand::Owed => return Ok(()),
         };
         if needed <= self.room() { Ok(()) } else { self.refuse(demand, needed) }
@@ -185,7 +188,7 @@ impl Account {
         let Demand::Bookkeeping(bytes) = demand else { return Ok(()) };
 
         // Checkpoints and archive files can use up the margin too.
-        let Obligations { margin, working, .. } = self.obligations;
+        let Obligations { margin, working, .. } = self.majority_obligations;
         let is_nearly_full = self.is_enforced && self.room() + working < margin / 4 * 3;
         if !self.is_short() && !is_nearly_full {
             return Ok(());
@@ -198,7 +201,7 @@ impl Account {
         }
 
         let used = self.rations.entry(Arc::clone(&by.name)).or_default();
-        if *used > self.obligations.margin / RATION_PARTS {
+        if *used > self.majority_obligations.margin / RATION_PARTS {
             let message = "the disks are nearly full, so each caller may make only a few changes a second; try again";
             return Err(Rejection::refused(ErrorCode::Unavailable, message));
         }
@@ -209,18 +212,18 @@ impl Account {
     /// Whether entries have used half of the margin since the room ran out. Low room alone does not
     /// prove that, because archiving also lowers the room temporarily.
     pub(crate) fn is_short(&self) -> bool {
-        let half = self.obligations.margin / 2;
+        let half = self.majority_obligations.margin / 2;
         self.is_enforced && self.room() < -half && self.spent() - self.spent_with_room > half
     }
 
     /// Notes that a hold on old data was released. To give the release time to free space,
     /// [`Account::is_short`] stays false until another eighth of the margin is used.
     pub(crate) fn note_release(&mut self) {
-        self.spent_with_room = self.spent() - self.obligations.margin / 8 * 3;
+        self.spent_with_room = self.spent() - self.majority_obligations.margin / 8 * 3;
     }
 
     pub(crate) fn pressure(&self) -> Pressure {
-        let Obligations { file, margin, working, .. } = self.obligations;
+        let Obligations { file, margin, working, .. } = self.majority_obligations;
         Pressure {
             room: unsigned(self.limits.least - self.spent() - self.wanted()),
             affords_step: self.room() + working >= file + margin / 4,
@@ -249,6 +252,11 @@ impl Account {
     /// The limit of a follower that had `spare` bytes after the entry `index`.
     pub(crate) fn limit_of(&self, index: u64, spare: i64) -> i64 {
         self.written.at(index) + spare.clamp(-UNLIMITED, UNLIMITED)
+    }
+
+    /// Whether [`Account::limit_of`] charges a follower at `index` for only a part of its backlog.
+    pub(crate) fn is_far_behind(&self, index: u64) -> bool {
+        self.written.has_forgotten(index)
     }
 
     pub(super) fn spent(&self) -> i64 {

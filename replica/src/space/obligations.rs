@@ -71,6 +71,15 @@ impl Obligations {
         let working = (margin + archiving).min(capacity / 2);
         Obligations { checkpoint, file, margin: margin.min(working), working }
     }
+
+    /// The obligations of a node that has the same data and settings as this node of `capacity`
+    /// bytes, but `shortfall` bytes less room.
+    pub(super) fn with_less_room(self, capacity: i64, shortfall: i64) -> Obligations {
+        let without_margin = capacity - self.margin - shortfall;
+        let margin = (without_margin / (MARGIN_PARTS - 1)).max(MARGIN_MIN.min(4 * self.file)).min(self.margin);
+
+        Obligations { margin, working: self.working - self.margin + margin, ..self }
+    }
 }
 
 /// The obligations that all nodes share: staged batches are copied when their transaction commits,

@@ -70,7 +70,8 @@ impl Replica {
     #[must_use]
     pub fn lacks_room(&self, follower: NodeId, now: Tick) -> bool {
         let account = &self.ctx.space;
-        self.reported_limit(follower, now).is_some_and(|limit| limit - account.spent() < account.obligations.margin)
+        let margin = account.majority_obligations.margin;
+        self.reported_limit(follower, now).is_some_and(|limit| limit - account.spent() < margin)
     }
 
     /// The names of the members that this leader knows to have little or no room.
@@ -104,7 +105,12 @@ impl Replica {
         account.tight_since = is_tight.then(|| account.tight_since.unwrap_or(now));
         account.is_starved = account.tight_since.is_some_and(|since| now.since(since) > STARVED_US);
 
-        self.ctx.space.limits = self.limits(own_limit, now);
+        let limits = self.limits(own_limit, now);
+        let account = &mut self.ctx.space;
+        let capacity = signed(account.capacity.unwrap_or(0));
+        account.limits = limits;
+        account.majority_obligations = account.obligations.with_less_room(capacity, own_limit - limits.majority);
+
         self.maybe_hand_over(now);
     }
 
@@ -112,16 +118,22 @@ impl Replica {
         self.reports.heard().get(&node).filter(|heard| now.since(heard.at.tick) < SILENT_US)?.limit
     }
 
+    /// The limit of a follower that counts for a majority with room.
+    fn reliable_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
+        let is_far_behind = self.reports.heard().get(&node)?.is_far_behind;
+        self.reported_limit(node, now).filter(|_| !is_far_behind)
+    }
+
     fn limits(&self, own_limit: i64, now: Tick) -> Limits {
         let account = &self.ctx.space;
         let reached = |own: i64, silent: i64| {
             let limit =
-                |node| if node == self.ctx.id() { own } else { self.reported_limit(node, now).unwrap_or(silent) };
+                |node| if node == self.ctx.id() { own } else { self.reliable_limit(node, now).unwrap_or(silent) };
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
         };
 
-        // A silent node counts with the lowest known limit. So it cannot stand in for a tight node,
-        // but its silence alone does not cause refusals.
+        // A node that is silent or far behind counts with the lowest known limit. So it cannot
+        // stand in for a tight node, but does not cause refusals by itself.
         let reported = self.reports.heard().keys().filter_map(|node| self.reported_limit(*node, now));
         let least = reported.fold(own_limit, i64::min);
         let majority = reached(own_limit, least).min(own_limit);
@@ -183,3 +195,60 @@ const HAND_OVER_US: u64 = 8_000_000;
 /// How long a node is tight before it counts as starved. This exceeds the default pause between
 /// uploads, so that a burst of appends leaves no gap in the bucket.
 const STARVED_US: u64 = 15_000_000;
+
+#[cfg(test)]
+mod tests {
+    use graven_raft::{Message, Report};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::space::Demand;
+    use crate::testing::{START, TestNode};
+
+    const GIB: i64 = 1 << 30;
+
+    fn leader_with_100_gib() -> TestNode {
+        let disk = SimDisk::new(1);
+        disk.full(Some(100 << 30));
+        let mut leader = TestNode::start(&disk, 3, START);
+        leader.measure();
+        leader
+    }
+
+    /// Lets `follower` report that it has `spare` bytes after the entry `index`.
+    fn report(leader: &mut TestNode, follower: u64, index: u64, spare: i64) {
+        let report = Report { wall_ms: START.wall_ms, snapshot: 0, held: vec![0, index, spare.cast_unsigned()] };
+        let message = Message::Report { term: leader.replica.view().term, report };
+        leader.replica.receive(leader.now, NodeId(follower), message);
+    }
+
+    #[test]
+    fn a_leader_with_a_large_disk_does_not_spend_its_margin_on_small_followers() {
+        let mut leader = leader_with_100_gib();
+        let last = leader.replica.view().last_index;
+        report(&mut leader, 2, last, 1000);
+        report(&mut leader, 3, last, 1000);
+
+        let account = &leader.replica.ctx.space;
+        assert_eq!(account.admit(Demand::Output(50_000)), Ok(()));
+        assert_eq!(account.admit(Demand::Output(8 << 20)), Err(Rejection::DiskFull));
+        assert_eq!(account.admit(Demand::Data(8 << 20)), Err(Rejection::DiskFull));
+    }
+
+    #[test]
+    fn a_follower_with_room_stands_in_for_a_tight_one_only_once_it_has_caught_up() {
+        let mut leader = leader_with_100_gib();
+        let behind = leader.replica.view().last_index;
+        let last = behind + 2048;
+        for index in behind + 1..=last {
+            leader.replica.ctx.space.written.add(index, 1 << 20);
+        }
+        report(&mut leader, 2, last, 0);
+
+        report(&mut leader, 3, behind, GIB);
+        assert_eq!(leader.replica.ctx.space.admit(Demand::Data(100)), Err(Rejection::DiskFull));
+
+        report(&mut leader, 3, last - 8, GIB);
+        assert_eq!(leader.replica.ctx.space.admit(Demand::Data(100)), Ok(()));
+    }
+}

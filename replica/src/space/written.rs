@@ -38,6 +38,12 @@ impl Written {
         self.last = Sample { index, total: self.last.total + bytes };
     }
 
+    /// Whether [`Written::at`] may overstate the total after the entry `index`.
+    pub(super) fn has_forgotten(&self, index: u64) -> bool {
+        let oldest = self.samples.front().unwrap_or(&self.last);
+        index < oldest.index || self.last.total - self.at(index) >= BACKLOG_BYTES_MAX
+    }
+
     /// The approximate total after the entry `index`. The result is at most [`BACKLOG_BYTES_MAX`]
     /// below the current total, because a node that lags further may never receive all later
     /// entries.

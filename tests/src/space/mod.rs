@@ -22,6 +22,8 @@ use crate::workload::Request;
 
 /// The smallest disk has space for 16 to 32 more segments, and others for up to half as many again.
 const DISK_BYTES: u64 = 1 << 20;
+/// In a quarter of the runs, one node has a disk whose margin exceeds the other disks.
+const LARGE_DISK_BYTES: u64 = 1 << 30;
 /// How often the daemon's background tasks run.
 const CHORES_EVERY_US: u64 = 40_000;
 /// How long the background tasks go on after the last turn.
@@ -46,7 +48,9 @@ impl Cluster {
     pub(crate) fn run_on_small_disks(&mut self) -> Checked {
         self.finish_writers();
         for node in 1..=self.nodes.len() as u64 {
-            let size = self.node(node).disk.used_bytes() + self.rng.between(DISK_BYTES, DISK_BYTES * 3 / 2);
+            let free = self.rng.between(DISK_BYTES, DISK_BYTES * 3 / 2);
+            let is_large = node == 1 && free.is_multiple_of(4);
+            let size = self.node(node).disk.used_bytes() + if is_large { LARGE_DISK_BYTES } else { free };
             self.node_mut(node).disk_bytes = Some(size);
             self.node(node).disk.full(Some(size));
         }

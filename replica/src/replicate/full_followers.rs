@@ -1,0 +1,63 @@
+//! Helps followers that have stalled on a full disk.
+//!
+//! A follower learns from the log what it may delete. If it cannot store the next entry, it never
+//! reaches the trims and archive steps that would free its disk. So the leader
+//!
+//! - tells it how much of the leader's own log is deleted, and the follower deletes as much;
+//! - makes a checkpoint after the follower's last entry as soon as the whole log is unneeded, so
+//!   that the follower can [install](super::install_checkpoint) that checkpoint.
+//!
+//! The notice is a [`Report`] from the leader, which older followers ignore.
+
+use std::collections::BTreeMap;
+
+use graven_raft::{Index, Message, NodeId, Report, Tick};
+
+use super::follower_report::REPORTS_LEVEL;
+use crate::context::Context;
+use crate::disk::checkpoint::Checkpoints;
+use crate::effect::{Effect, Now};
+
+#[derive(Debug, Default)]
+pub(crate) struct FullFollowers {
+    looked: Option<Tick>,
+    /// The last entry of each follower that was full and behind at the last look.
+    behind: BTreeMap<NodeId, Index>,
+}
+
+impl FullFollowers {
+    /// Helps the full followers that have stored nothing since the last look.
+    pub(crate) fn look(&mut self, ctx: &mut Context, checkpoints: &mut Checkpoints, now: Now) {
+        if self.looked.is_some_and(|looked| now.tick.since(looked) < LOOK_EVERY_US) {
+            return;
+        }
+        self.looked = Some(now.tick);
+
+        let behind = ctx.core.progress().filter(|follower| follower.full && follower.matched < ctx.core.commit());
+        let behind = behind.map(|follower| (follower.node, follower.matched)).collect();
+        let mut stalled = std::mem::replace(&mut self.behind, behind);
+        stalled.retain(|node, matched| self.behind.get(node) == Some(matched));
+
+        checkpoints.follower_stalled_at = stalled.values().max().map(|matched| matched.0);
+
+        if ctx.feature_level() >= REPORTS_LEVEL {
+            for to in stalled.into_keys() {
+                let report = Report { wall_ms: now.wall_ms, snapshot: 0, held: vec![ctx.core.base().index.0] };
+                let message = Message::Report { term: ctx.core.term(), report };
+                ctx.effects.push_back(Effect::Send { to, message });
+            }
+        }
+    }
+}
+
+/// Handles the leader's notice on a follower.
+pub(crate) fn on_notice(ctx: &Context, checkpoints: &mut Checkpoints, notice: &Report) {
+    if let [leaders_base] = notice.held[..]
+        && ctx.disk.is_full
+    {
+        checkpoints.needs_no_entries_up_to(leaders_base);
+    }
+}
+
+/// Much longer than a follower with space takes to store an entry.
+const LOOK_EVERY_US: u64 = 250_000;
