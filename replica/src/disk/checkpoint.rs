@@ -166,9 +166,8 @@ pub(crate) struct Checkpoints {
     /// The part of `last_bytes` that [`table_bytes`] does not count.
     other_bytes: u64,
     saving: usize,
-    /// The time at which the last save of a checkpoint failed because the disk was full; `None` if
-    /// the last save succeeded.
-    refused: Option<Tick>,
+    /// The last save of a checkpoint, if it failed because the disk was full.
+    refused: Option<RefusedSave>,
     released: u64,
     /// The log's first record offset at startup, or after the last checkpoint was installed from
     /// the leader.
@@ -191,6 +190,13 @@ pub(crate) struct Checkpoints {
     /// The log's first offset, shared with reader threads. This value is raised before any log
     /// segment is deleted.
     pub(crate) first_offset: Arc<AtomicU64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RefusedSave {
+    at: Tick,
+    /// The value of [`Checkpoints::grown`] at that time.
+    grown: u64,
 }
 
 impl Checkpoints {
@@ -294,11 +300,19 @@ impl Checkpoints {
         self.saving == 0 && self.follower_stalled_at.is_some_and(|index| uncovered.contains(&index))
     }
 
+    /// Whether it is too early to retry a refused save. A growing log ends the delay: the disk has
+    /// space again, and entries without a later checkpoint could fill it for good.
+    fn awaits_retry(&self, ctx: &Context, now: Tick) -> bool {
+        self.refused.is_some_and(|refused| {
+            now.since(refused.at) < RETRY_US && self.grown < refused.grown + ctx.config.checkpoint_bytes
+        })
+    }
+
     /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown
     /// enough since the previous checkpoint.
     pub(crate) fn maybe_make(&mut self, ctx: &mut Context, sessions: &Sessions, tables: &Tables, now: Tick) {
         let at = ctx.log.readable();
-        if self.refused.is_some_and(|refused| now.since(refused) < RETRY_US) || self.saving >= SAVING_MAX {
+        if self.awaits_retry(ctx, now) || self.saving >= SAVING_MAX {
             return;
         }
 
@@ -338,12 +352,13 @@ impl Checkpoints {
     /// up to a checkpoint.
     pub(crate) fn on_saved(&mut self, now: Tick, kept: Kept, grown: u64, saved: bool) {
         self.saving -= 1;
-        self.refused = (!saved).then_some(now);
+
         if saved {
             self.kept.push(kept);
         } else {
             self.grown += grown;
         }
+        self.refused = (!saved).then_some(RefusedSave { at: now, grown: self.grown });
     }
 
     /// Handles the removal of a damaged checkpoint by making a new checkpoint due immediately.
