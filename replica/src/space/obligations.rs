@@ -50,6 +50,8 @@ pub(super) struct Obligations {
     pub(super) checkpoint: i64,
     /// The size of one archive file.
     pub(super) file: i64,
+    /// The size of the log between two checkpoints.
+    spacing: i64,
     /// The space for bookkeeping.
     pub(super) margin: i64,
     /// The margin, plus the space that archiving needs before it frees the first segment.
@@ -69,16 +71,19 @@ impl Obligations {
 
         // A disk of only a few segments still takes some records.
         let working = (margin + archiving).min(capacity / 2);
-        Obligations { checkpoint, file, margin: margin.min(working), working }
+        Obligations { checkpoint, file, spacing, margin: margin.min(working), working }
     }
 
-    /// The obligations of a node that has the same data and settings as this node of `capacity`
-    /// bytes, but `shortfall` bytes less room.
-    pub(super) fn with_less_room(self, capacity: i64, shortfall: i64) -> Obligations {
-        let without_margin = capacity - self.margin - shortfall;
-        let margin = (without_margin / (MARGIN_PARTS - 1)).max(MARGIN_MIN.min(4 * self.file)).min(self.margin);
+    /// Estimates the obligations of a node that has the same data and settings as this node, but
+    /// `shortfall` bytes less room. `capacity` and `segment` are this node's.
+    pub(super) fn with_less_room(self, capacity: i64, segment: i64, shortfall: i64) -> Obligations {
+        // The margin and the spacing each take up to one part of a node's capacity.
+        let part = (capacity - shortfall - self.margin - self.spacing) / (MARGIN_PARTS - 2);
+        let margin = part.max(MARGIN_MIN.min(4 * segment)).min(self.margin);
+        let spacing = part.max(self.checkpoint).max(segment).min(self.spacing);
 
-        Obligations { margin, working: self.working - self.margin + margin, ..self }
+        let working = (margin + self.file + spacing + segment).min(self.working);
+        Obligations { margin, spacing, working, ..self }
     }
 }
 

@@ -109,7 +109,8 @@ impl Replica {
         let account = &mut self.ctx.space;
         let capacity = signed(account.capacity.unwrap_or(0));
         account.limits = limits;
-        account.majority_obligations = account.obligations.with_less_room(capacity, own_limit - limits.majority);
+        account.majority_obligations =
+            account.obligations.with_less_room(capacity, account.disk.segment, own_limit - limits.majority);
 
         self.maybe_hand_over(now);
     }
@@ -118,17 +119,28 @@ impl Replica {
         self.reports.heard().get(&node).filter(|heard| now.since(heard.at.tick) < SILENT_US)?.limit
     }
 
-    /// The limit of a follower that counts for a majority with room.
+    /// The limit that a follower will still have when it has caught up; `None` if it is silent or
+    /// too far behind to tell.
     fn reliable_limit(&self, node: NodeId, now: Tick) -> Option<i64> {
+        let follower = self.ctx.core.progress().find(|follower| follower.node == node)?;
         let is_far_behind = self.reports.heard().get(&node)?.is_far_behind;
-        self.reported_limit(node, now).filter(|_| !is_far_behind)
+        let limit = self.reported_limit(node, now).filter(|_| !is_far_behind)?;
+
+        // The checkpoints among the missing entries can take as much space as the entries.
+        let written = &self.ctx.space.written;
+        Some(limit - (written.total() - written.at(follower.matched.0)))
     }
 
     fn limits(&self, own_limit: i64, now: Tick) -> Limits {
         let account = &self.ctx.space;
-        let reached = |own: i64, silent: i64| {
-            let limit =
-                |node| if node == self.ctx.id() { own } else { self.reliable_limit(node, now).unwrap_or(silent) };
+        let reached = |own: i64, floor: i64| {
+            let limit = |node| {
+                if node == self.ctx.id() {
+                    own
+                } else {
+                    self.reliable_limit(node, now).map_or(floor, |limit| limit.max(floor))
+                }
+            };
             quorum::reached(self.ctx.core.membership(), limit).unwrap_or(own)
         };
 
