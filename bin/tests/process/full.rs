@@ -308,6 +308,24 @@ fn a_full_follower_makes_room_when_what_it_lacks_is_trimmed() {
     assert_eq!(pids(&bare, 3), before, "without a restart");
 }
 
+/// The trim follows records that do not fit on the follower. The leader still has those records, so
+/// it offers no checkpoint.
+#[test]
+fn a_full_follower_makes_room_when_only_records_that_it_has_are_trimmed() {
+    let Some(bare) = cluster(&[LARGE, LARGE, SMALL]) else { return };
+    bare.run(&["append", "--batch", "500"], &lines(0, TOO_MANY)).expect(0);
+    let keep = TOO_MANY / 2;
+    let stored = || bare.says(3, "next_offset").as_u64().unwrap_or(0) as usize;
+    wait_for("the node to be full", || (is_full(&bare, 3) && stored() > keep).then_some(()));
+    assert!(stored() < TOO_MANY);
+
+    bare.run(&["trim", "--before", &keep.to_string()], b"").expect(0);
+
+    assert_eq!(bare.wait_for_equal_offsets(), TOO_MANY as u64);
+    let here = bare.run(&["read", "--node", "n3", "--from", &keep.to_string()], b"").expect(0).stdout;
+    assert!(here == lines(keep, TOO_MANY - keep), "what was kept is there");
+}
+
 #[test]
 fn a_node_on_a_disk_without_a_free_byte_starts_votes_and_reads() {
     let Some(mut bare) = cluster(&[SMALL]) else { return };
