@@ -588,10 +588,11 @@ impl Replica {
             return true;
         }
 
+        let released = self.checkpoints.released;
         let entry = next_completion(&self.ctx, &self.reports, &self.tables)
             .or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins))
             .or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables))
-            .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now))
+            .or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, released, now))
             .or_else(|| self.next_timeouts(now));
         let Some(entry) = entry else { return false };
         self.propose(now, entry).is_ok()

@@ -64,6 +64,24 @@ fn the_disk_is_bounded_by_bytes_and_every_kept_record_can_be_read() {
 }
 
 #[test]
+fn freed_values_of_keys_do_not_make_retention_delete_records() {
+    let dev = Dev::start(1, &[TINY_SEGMENTS, "retention.bytes=2M"]);
+    append(&dev, 0, 500);
+
+    // Twice the limit passes through the log, which always stays below the limit.
+    let value = "v".repeat(20_000);
+    for _ in 0..8 {
+        dev.run(&["archive", "now"]).expect(0);
+        wait_for("a small log", || says(&dev, 1, "bytes").filter(|bytes| *bytes < 1 << 20));
+        for _ in 0..25 {
+            dev.run(&["key", "put", "setting", &value]).expect(0);
+        }
+    }
+
+    assert_eq!(says(&dev, 1, "first_offset"), Some(0));
+}
+
+#[test]
 fn records_go_when_they_are_old_and_nobody_appends() {
     let dev = Dev::start(3, &[TINY_SEGMENTS, "retention.age=3s", "retention.share=0.5"]);
     append(&dev, 0, 500);

@@ -168,7 +168,8 @@ pub(crate) struct Checkpoints {
     saving: usize,
     /// The last save of a checkpoint, if it failed because the disk was full.
     refused: Option<RefusedSave>,
-    released: u64,
+    /// The index of the last entry that was deleted from the log.
+    pub(crate) released: u64,
     /// The log's first record offset at startup, or after the last checkpoint was installed from
     /// the leader.
     pub(crate) log_begins: u64,

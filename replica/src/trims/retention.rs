@@ -201,16 +201,20 @@ impl RetentionMarks {
 
     /// The highest offset up to which the log can be trimmed while keeping the configured size. For
     /// the archived part, the size of the archive files counts, not that of the original log.
-    fn too_much(&self, archive: &FileList) -> Option<u64> {
+    ///
+    /// The entries up to the index `released` are deleted, and do not count. The archive's front does
+    /// not show this for entries without records, such as changes of keys: they share one offset.
+    fn too_much(&self, archive: &FileList, released: u64) -> Option<u64> {
         let keep = self.retention.bytes?;
-        let excess = self.end.bytes.checked_sub(keep);
-        let in_log = excess.and_then(|excess| self.newest(|place| place.bytes <= excess));
-        if in_log.is_some_and(|before| before >= archive.front) {
-            return in_log;
+        let is_in_log = |place: &&Waypoint| place.next_offset >= archive.front && place.index >= released;
+        let log_start = self.places.iter().find(is_in_log).unwrap_or(&self.end);
+
+        let mut kept = self.end.bytes - log_start.bytes;
+        if kept >= keep {
+            let excess = self.end.bytes - keep;
+            return self.newest(|place| place.bytes <= excess);
         }
 
-        let front = self.places.iter().find(|place| place.next_offset >= archive.front).unwrap_or(&self.end);
-        let mut kept = self.end.bytes - front.bytes;
         for file in archive.newest_first() {
             if kept >= keep {
                 return Some(file.next_offset);
@@ -247,12 +251,14 @@ impl RetentionMarks {
         part.clamp(LOOK_EVERY_US, PAUSE_MAX_US)
     }
 
-    /// The next trim entry, if this leader has to propose one now.
+    /// The next trim entry, if this leader has to propose one now. `released` is the index of the
+    /// last entry that this node has deleted.
     pub(crate) fn next_trim(
         &mut self,
         ctx: &Context,
         reports: &FollowerReports,
         tables: &Tables,
+        released: u64,
         now: Now,
     ) -> Option<ControlEntry> {
         let due = self.deadline(ctx).is_some_and(|due| due <= now.tick) || self.has_news;
@@ -276,7 +282,7 @@ impl RetentionMarks {
         let time_ms = trim_time(ctx, reports, now);
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
-        let wanted = self.too_much(archive).max(aged.map(|trim| trim.before)).unwrap_or(0).max(first);
+        let wanted = self.too_much(archive, released).max(aged.map(|trim| trim.before)).unwrap_or(0).max(first);
         self.wanted = self.wanted.max(wanted);
 
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
@@ -414,7 +420,7 @@ mod tests {
             for index in 1..=20_000 {
                 marks.extend(mark(index, 0), entry);
                 let total = index * entry;
-                before = marks.too_much(&NO_ARCHIVE).unwrap_or(before).max(before);
+                before = marks.too_much(&NO_ARCHIVE, 0).unwrap_or(before).max(before);
                 let stay = total - before / 10 * entry;
                 assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
                 assert!(stay < keep + marks.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
@@ -434,9 +440,9 @@ mod tests {
         let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
         let mut marks = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
         assert!(marks.places.len() <= PLACES_MAX);
-        assert_eq!(marks.too_much(&NO_ARCHIVE), Some((4_999 - 16) * 10));
+        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((4_999 - 16) * 10));
         marks.extend(mark(5_000, 5_000), 1 << 16);
-        assert_eq!(marks.too_much(&NO_ARCHIVE), Some((5_000 - 16) * 10));
+        assert_eq!(marks.too_much(&NO_ARCHIVE, 0), Some((5_000 - 16) * 10));
     }
 
     /// Four files of 100 bytes, with the offsets up to 40.
@@ -458,16 +464,28 @@ mod tests {
         let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
         let marks = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
         assert_eq!([2_000, 2_001, 4_001].map(|ms| marks.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
-        assert_eq!(marks.too_much(&archive(90)), Some(20));
+        assert_eq!(marks.too_much(&archive(90), 0), Some(20));
     }
 
     #[test]
     fn bytes_that_the_archive_has_freed_do_not_count() {
         let mut marks = marks(Some((1 << 20) + 150), None);
         (1..=100).for_each(|index| marks.extend(mark(index, 0), 64 << 10));
-        assert_eq!(marks.too_much(&archive(100)), Some(830), "the log after the front exceeds the limit");
-        assert_eq!(marks.too_much(&archive(840)), Some(20), "the log and two files reach the limit");
-        assert_eq!(marks.too_much(&archive(850)), None);
+        assert_eq!(marks.too_much(&archive(100), 0), Some(830), "the log after the front exceeds the limit");
+        assert_eq!(marks.too_much(&archive(840), 0), Some(20), "the log and two files reach the limit");
+        assert_eq!(marks.too_much(&archive(850), 0), None);
+    }
+
+    #[test]
+    fn deleted_entries_without_records_do_not_count() {
+        let mut marks = marks(Some((1 << 20) + 150), None);
+        for index in 1..=100 {
+            marks.extend(Mark { next_offset: 40, ..mark(index, 0) }, 64 << 10);
+        }
+
+        assert_eq!(marks.too_much(&archive(40), 83), Some(40), "the remaining log exceeds the limit");
+        assert_eq!(marks.too_much(&archive(40), 84), Some(20), "the log and two files reach the limit");
+        assert_eq!(marks.too_much(&archive(40), 85), None);
     }
 
     #[test]
