@@ -2,7 +2,7 @@
 //! have space.
 
 use graven_frame::Kind;
-use graven_replica::DiskJob;
+use graven_replica::{Chore, DiskJob};
 
 use super::{Checked, violated};
 
@@ -12,7 +12,10 @@ use super::{Checked, violated};
 /// Records used it.
 pub fn kept(node: u64, before: bool, after: bool, jobs: &[DiskJob]) -> Checked {
     let is_records = |job: &DiskJob| {
-        job.hard_state.is_none()
+        // The install of a checkpoint writes no frames. Like a trim, it frees space.
+        let installs = matches!(job.chore, Some(Chore::Install(_)));
+        !installs
+            && job.hard_state.is_none()
             && job.frames.iter().all(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor | Kind::Staged))
     };
     if before && !after && jobs.iter().all(is_records) {
