@@ -52,7 +52,9 @@ fn lane(criterion: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("runtime");
     let house = common::House::new();
     let mut nodes = runtime.block_on(common::cluster(&house, 2));
-    let (mut follower, mut leader) = (nodes.pop().expect("two nodes"), nodes.pop().expect("two nodes"));
+    let mut follower = nodes.pop().expect("two nodes");
+    let mut leader = nodes.pop().expect("two nodes");
+
     let echo = runtime.spawn(async move {
         while let Some(event) = follower.events.recv().await {
             if let PeerEvent::Append { from, head, .. } = event {
@@ -60,6 +62,7 @@ fn lane(criterion: &mut Criterion) {
             }
         }
     });
+
     let mut bench = criterion.benchmark_group("lane");
     for (name, size) in [("256 B", 256), ("64 KiB", 64 << 10)] {
         let frames = [common::frame(1, vec![common::bytes(1, size)])];
@@ -76,6 +79,7 @@ fn lane(criterion: &mut Criterion) {
         });
     }
     bench.finish();
+
     runtime.block_on(leader.plane.close());
     echo.abort();
 }

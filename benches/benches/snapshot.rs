@@ -193,7 +193,8 @@ fn beside_a_removal(disk: &RealDisk, mib: u64, rounds: usize) {
 const PACE_BYTES: u64 = 200 << 20;
 
 fn pace(bytes_per_second: u64) -> Box<dyn Pace> {
-    let (begin, mut total) = (Instant::now(), 0);
+    let begin = Instant::now();
+    let mut total = 0;
     Box::new(move |bytes: usize| {
         total += bytes as u64;
         let due = Duration::from_secs_f64(total as f64 / bytes_per_second as f64);

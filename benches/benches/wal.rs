@@ -44,7 +44,8 @@ fn scale() -> Scale {
     if is_test() {
         Scale { file_bytes: 4 << 20, log_bytes: 1 << 20, rounds: 0, round: Duration::ZERO, samples: 10 }
     } else {
-        let (rounds, round) = (15, Duration::from_millis(80));
+        let rounds = 15;
+        let round = Duration::from_millis(80);
         Scale { file_bytes: 64 << 20, log_bytes: 48 << 20, rounds, round, samples: 20 }
     }
 }
@@ -94,7 +95,8 @@ fn timed(work: &mut dyn Work, iterations: u64) -> Duration {
 
 /// Repetitions per second.
 fn rate(work: &mut dyn Work, time: Duration) -> f64 {
-    let (mut spent, mut done) = (Duration::ZERO, 0);
+    let mut spent = Duration::ZERO;
+    let mut done = 0;
     while done == 0 || spent < time {
         spent += timed(work, REST_EVERY);
         done += REST_EVERY;
@@ -211,7 +213,8 @@ impl Log {
     fn append(&mut self) {
         let mut frames = Vec::with_capacity(self.together);
         for number in 0..self.together as u64 {
-            let (index, base_offset) = (self.wal.last_index() + 1 + number, self.next_offset);
+            let index = self.wal.last_index() + 1 + number;
+            let base_offset = self.next_offset;
             let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset, count: 1, timestamp_ms: 0 };
             let frame = Frame::seal(spec, self.chain, self.body.clone(), self.body_crc);
             (self.chain, self.next_offset) = (frame.header().chain, base_offset + 1);
@@ -292,7 +295,8 @@ fn rotation(_: &mut Criterion) {
         let dir = directory();
         let mut log = Log::with_segments(dir.path().join("log"), segment_bytes);
         log.begin(batch_bytes, 1);
-        let (mut plain, mut rotating) = (Vec::new(), Vec::new());
+        let mut plain = Vec::new();
+        let mut rotating = Vec::new();
         while rotating.len() <= 2 * scale().rounds {
             let rotations = log.wal.stats().rotations;
             let took = timed(&mut log, 1).as_secs_f64();

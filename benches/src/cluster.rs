@@ -34,7 +34,8 @@ impl Leader {
     #[must_use]
     pub fn new(nodes: u64, clients: u64) -> Leader {
         let now = Now { tick: Tick(0), wall_ms: 1 };
-        let (replies, sessions) = (Vec::new(), Vec::new());
+        let replies = Vec::new();
+        let sessions = Vec::new();
         let mut leader = Leader { replica: replica(nodes, now), now, request: 0, sessions, replies, acknowledged: 0 };
         while !leader.replica.leads() {
             leader.now.tick = leader.replica.next_deadline().expect("an election is due");
@@ -113,9 +114,11 @@ impl Leader {
                     _ => {}
                 }
             }
+
             if written.is_none() && self.replies.is_empty() {
                 return;
             }
+
             if let Some(sequence) = written {
                 let report =
                     DiskReport { sequence, room: FreeSpace::unlimited(), waits: false, saved: Saved::default() };
@@ -177,7 +180,8 @@ impl CoreLeader {
 
     fn settle(&mut self) {
         loop {
-            let (mut written, mut committed) = (Vec::new(), None);
+            let mut written = Vec::new();
+            let mut committed = None;
             while let Some(output) = self.core.poll() {
                 match output {
                     Output::Persist(write) => written.push((write.term, write.last)),
@@ -192,12 +196,14 @@ impl CoreLeader {
                     _ => {}
                 }
             }
+
             if let Some(index) = committed {
                 self.core.applied(self.now, index);
             }
             if written.is_empty() && self.replies.is_empty() {
                 return;
             }
+
             for (term, last) in written {
                 self.core.durable(self.now, term, last);
             }
@@ -237,10 +243,12 @@ fn replica(nodes: u64, now: Now) -> Replica {
         role: MemberRole::Voter,
     };
     let members = Members { nodes: (1..=nodes).map(member).collect(), feature_level: NEWEST_LEVEL };
+
     let body = Body::from_chunks(vec![Bytes::from(members.encode().expect("within the size limits"))]);
     let spec = HeaderSpec { kind: Kind::Membership, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
     let crc = body.crc();
     let first = Frame::seal(spec, Chain::START, body, crc);
+
     let restored = Restored {
         hard_state: HardState { term: Term(1), vote: None },
         base: LogBase::default().into(),
@@ -253,6 +261,7 @@ fn replica(nodes: u64, now: Now) -> Replica {
         snapshots: Vec::new(),
         states: StatesKept::default(),
     };
+
     let config = ReplicaConfig {
         raft: Config::new(NodeId(1), 1),
         ring_bytes: RING_BYTES,

@@ -34,6 +34,7 @@ impl Reading {
             builder.push(&[], &vec![7; record_bytes]).expect("within the size limits");
         }
         let group = builder.finish(GroupHeaderSpec::default());
+
         // The first entry of a log is a control entry.
         let spec = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
         let mut log = vec![Frame::seal(spec, Chain::START, Body::default(), Body::default().crc())];
@@ -46,6 +47,7 @@ impl Reading {
             chain = frame.header().chain;
             log.push(frame);
         }
+
         let options = Options { segment_bytes: 16 << 20, ..Options::default() };
         let identity = Identity { cluster: 1, node: 1, incarnation: 1 };
         Wal::create(RealDisk::open(dir), identity, options.clone(), &log[..1]).expect("created");
@@ -54,6 +56,7 @@ impl Reading {
             wal.append(frames).expect("appended");
         }
         wal.sync().expect("synced");
+
         let view = View {
             term: Term(1),
             role: Role::Follower,

@@ -113,7 +113,7 @@ impl Replica {
             }
         };
 
-        self.proposals.proposed(index, (draft.client, bytes), draft.replies.len(), now.tick);
+        self.proposals.proposed(index, draft.client, bytes, draft.replies.len(), now.tick);
         self.stage_timer.closed(index, draft.spec.count, now.tick);
         for (request, answer) in draft.replies {
             self.ctx.replies.on_commit(index, request, answer);

@@ -629,11 +629,10 @@ impl Replica {
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
         if !self.installs.is_installing() {
             self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);
-            let needed = (
-                self.tables.first_offset(self.checkpoints.first_at_start),
-                self.snapshot_files.needed_by_state_machine(ctx),
-            );
-            self.checkpoints.maybe_release(ctx, &mut self.pins, needed, now.tick);
+
+            let first_offset = self.tables.first_offset(self.checkpoints.first_at_start);
+            let state_needs = self.snapshot_files.needed_by_state_machine(ctx);
+            self.checkpoints.maybe_release(ctx, &mut self.pins, first_offset, state_needs, now.tick);
         }
 
         self.proposals.window.readable(at.index, now.tick);

@@ -68,7 +68,9 @@ pub(crate) fn round<D: Disk>(
 fn in_flight(queue: &SyncSender<Request>, count: usize, until: Instant) -> Vec<f64> {
     let (answer, answers) = sync_channel(count);
     let send = || queue.send(Request { sent: Instant::now(), answer: answer.clone() }).is_ok();
-    let (mut waiting, mut waits) = ((0..count).filter(|_| send()).count(), Vec::new());
+
+    let mut waiting = (0..count).filter(|_| send()).count();
+    let mut waits = Vec::new();
     while waiting > 0
         && let Ok(sent) = answers.recv()
     {
@@ -89,7 +91,9 @@ fn serve<D: Disk>(
     joining: Joining,
     requests: &Receiver<Request>,
 ) -> Fallible<Vec<f64>> {
-    let (mut syncs, mut batch, mut expected) = (Vec::new(), Vec::new(), 1);
+    let mut syncs = Vec::new();
+    let mut batch = Vec::new();
+    let mut expected = 1;
     while let Ok(first) = requests.recv() {
         batch.push(first);
         match joining {
@@ -105,10 +109,12 @@ fn serve<D: Disk>(
                 }
             }
         }
+
         wal.append(&frames(wal.tail(), body, batch.len()))?;
         let start = Instant::now();
         wal.sync()?;
         syncs.push(start.elapsed().as_secs_f64());
+
         expected = batch.len();
         for request in batch.drain(..) {
             // The receiver is gone, because the round is over.
@@ -143,7 +149,8 @@ impl Measured {
 
     /// One line of results. The median and mean of the syncs are from the same rounds.
     pub(crate) fn told(&self) -> String {
-        let (sync, mean) = (quantile(&self.syncs, 0.5), self.syncs.iter().sum::<f64>() / self.syncs.len() as f64);
+        let sync = quantile(&self.syncs, 0.5);
+        let mean = self.syncs.iter().sum::<f64>() / self.syncs.len() as f64;
         let wait = quantile(&self.waits, 0.99);
         format!(
             "{:.0} records/s, {:.1} a sync; sync p50 {:.0} us, mean {:.0} us, p99 {:.0} us; wait p50 {:.0} us, p99 {:.0} us: {:.2} times the sync's p50, {:.2} times its mean ({} syncs)",

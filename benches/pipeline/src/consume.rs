@@ -28,8 +28,10 @@ pub(crate) fn lanes<'a>(run: &'a Run<'a>, consumers: usize, tally: &'a Tally) ->
 }
 
 fn consume(run: &Run<'_>, address: &str, mut next: Vec<(i32, u64)>, tally: &Tally) -> Result<()> {
-    let (mut connection, mut progress) = (Connection::open(address)?, Instant::now());
+    let mut connection = Connection::open(address)?;
+    let mut progress = Instant::now();
     let lacks = |(partition, offset): &(i32, u64)| *offset < run.ends[*partition as usize].load(Ordering::SeqCst);
+
     while !next.is_empty() && (!run.is_over.load(Ordering::SeqCst) || next.iter().any(lacks)) {
         fetch(&mut connection, &run.topic.name, &mut next, &mut |records, age| {
             tally.add(run, records, age);
@@ -68,26 +70,35 @@ pub(crate) fn fetch(
         out.put_i32(PARTITION_BYTES);
     }
     out.put_bytes(0, 4 + 2); // No forgotten topics and no rack.
-    let (mut from, now_ms) = (&connection.call()?[4..], now_ms());
+
+    let mut from = &connection.call()?[4..];
+    let now_ms = now_ms();
     check(from.get_i16(), "Fetch")?;
-    let (_session, _topics, _name) = (from.get_i32(), from.get_i32(), take_string(&mut from));
+    let _session = from.get_i32();
+    let _topics = from.get_i32();
+    let _name = take_string(&mut from);
+
     for at in 0..from.get_i32() as usize {
         let partition = from.get_i32();
         check(from.get_i16(), "Fetch")?;
         // Brokers usually answer in the order of the request.
         let at = (at..next.len()).chain(0..at).find(|at| next[*at].0 == partition).ok_or("an unknown partition")?;
+
         from.advance(3 * 8);
         let aborted = from.get_i32().max(0) as usize;
         from.advance(16 * aborted + 4);
-        let (len, offset) = (from.get_i32().max(0) as usize, &mut next[at].1);
+        let len = from.get_i32().max(0) as usize;
+        let offset = &mut next[at].1;
         let mut batches = from.split_off(..len).ok_or("a response is cut short")?;
+
         // The last batch may be cut short.
         while batches.len() >= 12
             && let Some(mut batch) = batches.split_off(..12 + (&batches[8..]).get_u32() as usize)
         {
             let first = batch.get_u64();
             batch.advance(4 + 4 + 1 + 4 + 2);
-            let (end, timestamp_ms) = (first + 1 + u64::from(batch.get_u32()), batch.get_i64());
+            let end = first + 1 + u64::from(batch.get_u32());
+            let timestamp_ms = batch.get_i64();
             if !(first..end).contains(offset) {
                 return Err(format!("partition {partition} has the records {first}..{end} in place of {offset}").into());
             }

@@ -96,7 +96,9 @@ pub(crate) struct Topic {
 impl Topic {
     /// Creates a topic, and waits until all of its partitions are served.
     pub(crate) fn create(broker: &str, partitions: usize) -> Result<Topic> {
-        let (name, mut connection) = (format!("pipeline-{}", now_ms()), Connection::open(broker)?);
+        let name = format!("pipeline-{}", now_ms());
+        let mut connection = Connection::open(broker)?;
+
         let out = connection.begin(CREATE_TOPICS);
         out.put_i32(1);
         put_string(out, &name);
@@ -105,9 +107,11 @@ impl Topic {
         out.put_bytes(0, 4 + 4); // No assignments and no settings.
         out.put_i32(PATIENCE.as_millis() as i32);
         out.put_u8(0); // Not only a validation.
+
         let mut from = &connection.call()?[4 + 4..];
         take_string(&mut from);
         check(from.get_i16(), "CreateTopics")?;
+
         retry(|| {
             let leaders = leaders(&mut connection, &name)?;
             for (address, partitions) in &leaders {
@@ -124,18 +128,29 @@ fn leaders(connection: &mut Connection, topic: &str) -> Result<BTreeMap<String, 
     out.put_i32(1);
     put_string(out, topic);
     out.put_u8(0); // Creates no topic.
-    let (mut from, mut brokers) = (&connection.call()?[4..], BTreeMap::new());
+
+    let mut from = &connection.call()?[4..];
+    let mut brokers = BTreeMap::new();
     for _ in 0..from.get_i32() {
-        let (id, host, port) = (from.get_i32(), take_string(&mut from), from.get_i32());
+        let id = from.get_i32();
+        let host = take_string(&mut from);
+        let port = from.get_i32();
         let _rack = take_string(&mut from);
         brokers.insert(id, format!("{host}:{port}"));
     }
-    let (_cluster, _controller, _topics) = (take_string(&mut from), from.get_i32(), from.get_i32());
+
+    let _cluster = take_string(&mut from);
+    let _controller = from.get_i32();
+    let _topics = from.get_i32();
     check(from.get_i16(), "Metadata")?;
-    let (_name, _is_internal) = (take_string(&mut from), from.get_u8());
+    let _name = take_string(&mut from);
+    let _is_internal = from.get_u8();
+
     let mut leaders = BTreeMap::<_, Vec<_>>::new();
     for _ in 0..from.get_i32() {
-        let (_error, partition, leader) = (from.get_i16(), from.get_i32(), from.get_i32());
+        let _error = from.get_i16();
+        let partition = from.get_i32();
+        let leader = from.get_i32();
         leaders.entry(brokers.get(&leader).ok_or("a partition has no leader")?.clone()).or_default().push(partition);
         // Skips the replicas, and those in sync.
         for _ in 0..2 {

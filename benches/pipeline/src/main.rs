@@ -61,7 +61,8 @@ struct Options {
 
 impl Options {
     fn parse(mut args: impl Iterator<Item = String>) -> Result<Options> {
-        let (linger, duration) = (Duration::from_millis(1), Duration::from_secs(6));
+        let linger = Duration::from_millis(1);
+        let duration = Duration::from_secs(6);
         let mut options = Options { base_port: 5470, size: 1024, linger, duration, ..Options::default() };
         (options.partitions, options.producers, options.consumers) = (100, 4, 4);
         while let Some(name) = args.next() {
@@ -158,7 +159,8 @@ fn measure(options: &Options) -> Result<()> {
     live["publish_ms"] = json!({ "p50": run.published.percentile_ms(50), "p99": run.published.percentile_ms(99) });
     live["end_to_end_ms"] = json!({ "p50": run.delivered.percentile_ms(50), "p99": run.delivered.percentile_ms(99) });
 
-    let (before, tally) = (Times::when_idle(pids), Tally::default());
+    let before = Times::when_idle(pids);
+    let tally = Tally::default();
     in_parallel(&run, consume::lanes(&run, 1, &tally))?;
     let catch_up = Times::now(pids).since(&before, tally.count());
     println!("{}", json!({ "stored": run.published.count(), "live": live, "catch_up": catch_up }));

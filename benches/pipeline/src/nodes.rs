@@ -28,7 +28,8 @@ pub(crate) struct Dev {
 
 impl Dev {
     pub(crate) fn start(program: &str, base_port: u16) -> Result<Dev> {
-        let (dir, mut command) = (TempDir::new()?, Command::new(program));
+        let dir = TempDir::new()?;
+        let mut command = Command::new(program);
         command.args(["dev", "-q", "--set", "http.plain=true", "--base-port", &base_port.to_string(), "--dir"]);
         let process = command.arg(dir.path().join("cluster")).stdout(Stdio::piped()).spawn()?;
         let mut dev = Dev { broker: format!("127.0.0.1:{}", base_port + 3), pids: Vec::new(), process, _dir: dir };
@@ -39,7 +40,7 @@ impl Dev {
         }
         let parent = format!("PPid:\t{}\n", dev.process.id());
         let is_node =
-            |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
+            |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains(&parent));
         dev.pids = numbers_in("/proc").filter(is_node).collect();
         Ok(dev)
     }
@@ -71,7 +72,8 @@ impl Times {
     /// The times once the processes are idle, or after [`IDLE_WAIT_MAX`]. A node prepares segments
     /// after a start and after a load, which must not count for the next phase.
     pub(crate) fn when_idle(pids: &[u32]) -> Times {
-        let (begun, mut before) = (Instant::now(), Times::now(pids));
+        let begun = Instant::now();
+        let mut before = Times::now(pids);
         let total = |times: &Times| Duration::from_nanos(times.threads.values().map(|(_, ns)| ns).sum());
         loop {
             std::thread::sleep(IDLE_FOR);

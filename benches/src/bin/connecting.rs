@@ -59,7 +59,8 @@ async fn beside_a_crowd(dev: &Dev, clients: usize) -> Result<Vec<f64>> {
     // At this rate the crowd does next to nothing but connect. It ends when all have their session.
     let mut command = dev.cold_appends(clients, 1);
     command.args(["--rate", "1"]);
-    let (begun, crowd) = (Instant::now(), std::thread::spawn(move || figures_of(&mut command)));
+    let begun = Instant::now();
+    let crowd = std::thread::spawn(move || figures_of(&mut command));
     let meanwhile = latencies(&mut appender, || !crowd.is_finished()).await?;
     let took = begun.elapsed().as_secs_f64();
     let failed = number(&crowd.join().map_err(|_| "the crowd's thread panicked")??, "errors")?;

@@ -119,7 +119,7 @@ fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool
     let behind = last_index - known_commit;
     if behind > 0 {
         text.push_str(&format!(
-            "  entries up to {known_commit} are known to be committed; the {behind} entries after them become committed too, acknowledged or not\n"
+            "  entries up to {known_commit} are known to be committed; the {behind} after them will be committed too, acknowledged or not\n"
         ));
     }
 

@@ -26,7 +26,8 @@ const FIXED_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "KEY"), ("AWS_SECRE
 
 /// Serves all requests, and returns its URL and the head of each request.
 fn mock() -> (String, Receiver<String>) {
-    let (listener, (heads, seen)) = (TcpListener::bind("127.0.0.1:0").expect("a free port"), channel());
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let (heads, seen) = channel();
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     std::thread::spawn(move || {
         let mut paths = Vec::new();
@@ -74,17 +75,23 @@ fn client(url: &str, source: CredentialSource, env: &[(&str, &str)]) -> Bucket {
     let section = BucketSection::of_url("s3://b").expect("valid");
     let section = BucketSection { endpoint: Some(url.to_owned()), credentials: source, ..section };
     let env = [env, &[("AWS_EC2_METADATA_SERVICE_ENDPOINT", url)]].concat();
-    Bucket::with_env(&section, &|name| env.iter().find(|it| it.0 == name).map(|it| it.1.to_owned())).expect("valid")
+    Bucket::with_env(&section, &|name| env.iter().find(|(key, _)| *key == name).map(|&(_, value)| value.to_owned()))
+        .expect("valid")
 }
 
 #[test]
 fn credentials_come_only_from_the_configured_source_and_reach_no_message() {
-    let ((url, seen), temp) = (mock(), tempfile::tempdir().expect("a directory"));
-    let (token, file) = (temp.path().join("token"), temp.path().join("keys"));
+    let (url, seen) = mock();
+    let temp = tempfile::tempdir().expect("a directory");
+    let token = temp.path().join("token");
+    let file = temp.path().join("keys");
     std::fs::write(&token, "web-t0ken").expect("written");
     let profiles = "[other]\naws_access_key_id=NO\n[default]\naws_access_key_id = FILE\naws_secret_access_key = s3cret";
     std::fs::write(&file, profiles).expect("written");
-    let (token, sts, container) = (token.to_str().expect("UTF-8"), format!("{url}/sts"), format!("{url}/container"));
+
+    let token = token.to_str().expect("UTF-8");
+    let sts = format!("{url}/sts");
+    let container = format!("{url}/container");
     let env = [
         ("AWS_ACCESS_KEY_ID", "ENV"),
         ("AWS_SECRET_ACCESS_KEY", "s3cret"),
@@ -94,6 +101,7 @@ fn credentials_come_only_from_the_configured_source_and_reach_no_message() {
         ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &container),
     ];
+
     for (source, first, key) in [
         (CredentialSource::Env, "GET /b/echo", "ENV"),
         (CredentialSource::File(file), "GET /b/echo", "FILE"),
@@ -110,12 +118,14 @@ fn credentials_come_only_from_the_configured_source_and_reach_no_message() {
             "{heads:?}"
         );
     }
+
     let missing = CredentialSource::File(temp.path().join("missing"));
     for source in [CredentialSource::Env, missing, CredentialSource::WebIdentity, CredentialSource::Container] {
         let bucket = client(&url, source, &[]);
         assert!(matches!(bucket.wait(bucket.get("echo")), Err(BucketError::Denied(_))));
         assert_eq!(seen.try_iter().count(), 0, "an incomplete source falls back to no other one");
     }
+
     let invalid = format!("{url}/invalid");
     let bucket = client(&url, CredentialSource::Container, &[env[5], (env[6].0, &invalid)]);
     let said = bucket.wait(bucket.get("echo")).expect_err("no credentials").to_string();
@@ -126,8 +136,8 @@ fn credentials_come_only_from_the_configured_source_and_reach_no_message() {
 async fn a_reader_returns_its_permit_and_tells_a_lost_object_from_a_lost_bucket() {
     let (url, _seen) = mock();
     let bucket = client(&url, CredentialSource::Env, &[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]);
-    let (objects, permits) =
-        (ObjectReader::new(bucket, watch::channel(false).1), std::sync::Arc::new(Semaphore::new(1)));
+    let objects = ObjectReader::new(bucket, watch::channel(false).1);
+    let permits = std::sync::Arc::new(Semaphore::new(1));
     let mut answers = objects.hangs.subscribe();
     let first = objects.read("lost", 0..1, 1);
     answers.changed().await.expect("the reader exists");

@@ -203,7 +203,7 @@ impl Draft {
             return Ok(None);
         }
         let append = target.append.as_mut().ok_or(Rejection::Malformed)?;
-        tables.streams.admit(append, group, tables.locks, (self.feature_level, self.spec.timestamp_ms)).map(Some)
+        tables.streams.admit(append, group, tables.locks, self.feature_level, self.spec.timestamp_ms).map(Some)
     }
 
     /// Puts a valid append into the tables and the entry.

@@ -209,7 +209,7 @@ impl ProposalQueue {
 
     /// Tells flow control and group commit about the entry just proposed at `index`. The entry's
     /// bytes are charged to `client`.
-    pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), appends: usize, now: Tick) {
+    pub(crate) fn proposed(&mut self, index: u64, client: u64, bytes: usize, appends: usize, now: Tick) {
         self.window.proposed(index, client, bytes, now);
         self.group_commit.closed(index, appends);
     }

@@ -375,7 +375,8 @@ impl Checkpoints {
         &mut self,
         ctx: &mut Context,
         pins: &mut LogPins,
-        (first_offset, state_needs): (u64, u64),
+        first_offset: u64,
+        state_needs: u64,
         now: Tick,
     ) {
         self.first_offset.store(first_offset, Ordering::Release);
@@ -395,7 +396,7 @@ impl Checkpoints {
         };
         let Some(at) = last(&self.kept, max_index) else { return };
 
-        let unpinned = pins.release_up_to(ctx, (&self.kept, PIN_CHECKPOINTS_MAX), now, at.index);
+        let unpinned = pins.release_up_to(ctx, &self.kept, PIN_CHECKPOINTS_MAX, now, at.index);
         let hold = self.hold.filter(|hold| hold.after >= released && !ctx.is_starved());
         let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));
         let Some(at) = last(&self.kept, unpinned) else { return };

@@ -120,7 +120,8 @@ impl LogPins {
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,
-        (kept, max_held): (&[Kept], usize),
+        kept: &[Kept],
+        max_held: usize,
         now: Tick,
         until: u64,
     ) -> u64 {

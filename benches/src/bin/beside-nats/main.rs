@@ -47,7 +47,9 @@ impl Figures {
         for caller in callers {
             times.extend(caller.await??);
         }
-        let (took, cpu, records) = (begun.elapsed().as_secs_f64(), cpu_seconds()?, times.len() as f64);
+        let took = begun.elapsed().as_secs_f64();
+        let cpu = cpu_seconds()?;
+        let records = times.len() as f64;
         times.sort_by(f64::total_cmp);
         let at = |per_mille: usize| times[times.len() * per_mille / 1000];
         Ok(Figures {
@@ -102,11 +104,13 @@ fn main() -> Result<()> {
     let first = if args.next_if_eq("--untold").is_some() { First::Follower } else { First::Leader };
     let rounds: u64 = args.next().map_or(Ok(5), |text| text.parse())?;
     let seconds: u64 = args.next().map_or(Ok(8), |text| text.parse())?;
+
     let parse = |text: String| if text == "work" { Ok(Load::Work) } else { text.parse().map(Load::Appends) };
     let mut loads = args.map(parse).collect::<std::result::Result<Vec<Load>, _>>()?;
     if loads.is_empty() {
         loads.extend([1, 64, 256, 700, 1000].map(Load::Appends).into_iter().chain([Load::Work]));
     }
+
     let mut found = vec![[vec![], vec![]]; loads.len()];
     for round in 0..rounds {
         for (load, found) in loads.iter().copied().zip(&mut found) {
@@ -122,6 +126,7 @@ fn main() -> Result<()> {
             }
         }
     }
+
     println!("| load | | graven | NATS | ratio |\n|---|---|---|---|---|");
     for (load, [graven, nats]) in loads.iter().zip(&found) {
         let row = |what: &str, figure: fn(&Figures) -> f64| {

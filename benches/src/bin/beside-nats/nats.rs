@@ -60,7 +60,8 @@ impl Cluster {
         let connector = certify(dir.path())?;
         let sockets: Vec<TcpListener> =
             (0..2 * NODES).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<_>>()?;
-        let ports: Vec<u16> = sockets.iter().map(|it| Ok(it.local_addr()?.port())).collect::<std::io::Result<_>>()?;
+        let ports: Vec<u16> =
+            sockets.iter().map(|socket| Ok(socket.local_addr()?.port())).collect::<std::io::Result<_>>()?;
         drop(sockets);
         let (clients, routes) = ports.split_at(NODES);
         let mut cluster = Cluster { servers: Vec::new(), ports: clients.to_vec(), connector, _dir: dir };
@@ -90,7 +91,8 @@ impl Cluster {
 
 /// Creates a certificate authority, and one certificate for servers and clients.
 fn certify(dir: &Path) -> Result<TlsConnector> {
-    let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
+    let ca_key = KeyPair::generate()?;
+    let key = KeyPair::generate()?;
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = ca.self_signed(&ca_key)?;
@@ -191,11 +193,15 @@ async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Re
     if is_work {
         create(cluster, "$JS.API.CONSUMER.DURABLE.CREATE.LOG.W", CONSUMER).await?;
     }
+
     let dialled = if first == First::Leader { leader } else { (leader + 1) % NODES };
     let pids: Vec<u32> = cluster.servers.iter().map(Child::id).collect();
-    let (begun, cpu_before) = (Instant::now(), cpu_seconds(&pids)?);
+    let begun = Instant::now();
+    let cpu_before = cpu_seconds(&pids)?;
+
     let tasks = (0..kind.callers()).map(|_| {
-        let (connector, port) = (cluster.connector.clone(), cluster.ports[dialled]);
+        let connector = cluster.connector.clone();
+        let port = cluster.ports[dialled];
         tokio::spawn(async move {
             // A busy server closes connections whose handshake takes too long; real clients retry.
             let mut caller = loop {
@@ -204,8 +210,10 @@ async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Re
                     connected => break connected?,
                 }
             };
+
             let payload: [u8; 256] = std::array::from_fn(|_| rand::random());
-            let (mut times, mut asked) = (Vec::new(), begun);
+            let mut times = Vec::new();
+            let mut asked = begun;
             while begun.elapsed() < time {
                 if is_work {
                     caller.append(&work::record(begun)).await?;
@@ -221,5 +229,6 @@ async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Re
             Ok(times)
         })
     });
+
     Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(&pids)? - cpu_before)).await
 }

@@ -30,12 +30,15 @@ pub(super) fn graven(dev: &Dev, seconds: u64) -> Result<Figures> {
 
 async fn load(config: ClientConfig, pids: &[u32], time: Duration) -> Result<Figures> {
     Client::connect(config.clone()).await?.stream("work").create(Default::default()).await?;
-    let (begun, cpu_before) = (Instant::now(), cpu_seconds(pids)?);
+
+    let begun = Instant::now();
+    let cpu_before = cpu_seconds(pids)?;
     let tasks = (0..CALLERS).map(|_| {
         let config = config.clone();
         tokio::spawn(async move {
             let stream = Client::connect(config).await?.stream("work");
-            let (mut work, mut times) = (stream.work("workers").await?, Vec::new());
+            let mut work = stream.work("workers").await?;
+            let mut times = Vec::new();
             while begun.elapsed() < time {
                 stream.append([record(begun)]).await?;
                 let task = work.next().await.ok_or("the stream is closed")??;
@@ -46,5 +49,6 @@ async fn load(config: ClientConfig, pids: &[u32], time: Duration) -> Result<Figu
             Ok(times)
         })
     });
+
     Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(pids)? - cpu_before)).await
 }

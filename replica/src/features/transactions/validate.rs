@@ -104,7 +104,7 @@ impl Replica {
                 self.proposals.key_shares.add(client, spec.timestamp_ms);
             }
         }
-        self.proposals.proposed(spec.index, (client, header.frame_len()), 1, now.tick);
+        self.proposals.proposed(spec.index, client, header.frame_len(), 1, now.tick);
         self.stage_timer.closed(spec.index, header.count, now.tick);
         self.ctx.replies.on_commit(spec.index, request, answer);
         header.frame_len()
@@ -273,7 +273,7 @@ fn validate(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Re
             }
             Step::Revision { key, revision } => check_revision(tables, &key, Some(revision)),
             Step::Advance { cursor, offset, expected, by_admin } => {
-                cursors.advance(by, cursor, (expected, offset), by_admin)
+                cursors.advance(by, cursor, expected, offset, by_admin)
             }
             Step::Ack { cursor, hold, offsets } => cursors.ack(by, cursor, hold, offsets),
             Step::Lock(fence) if tables.locks.latest().is_held(fence) => Ok(()),
@@ -326,7 +326,7 @@ fn append(
     let first = group.first_record();
     let meta = first.borrowed_meta();
     let mut append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
-    let admitted = streams.admit(&mut append, group, locks.latest(), (level, spec.timestamp_ms))?;
+    let admitted = streams.admit(&mut append, group, locks.latest(), level, spec.timestamp_ms)?;
 
     let offset = streams.latest(append.id).map_or(0, |stream| stream.info.next_offset);
     effects.appended.push((append.head.name.to_owned(), offset..offset + u64::from(append.count)));

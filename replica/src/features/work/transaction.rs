@@ -31,7 +31,8 @@ impl<'a> CursorSteps<'a> {
         &mut self,
         by: &Submitter,
         key: CursorKey,
-        (expected, offset): (Option<u64>, u64),
+        expected: Option<u64>,
+        offset: u64,
         by_admin: bool,
     ) -> Result<(), Rejection> {
         let found = self.trial.row(&key).map(|row| row.offset());

@@ -15,7 +15,8 @@ pub(crate) struct Diff {
 
 impl Diff {
     pub(crate) fn parse(text: &str) -> Result<Diff> {
-        let (mut path, mut hunks) = (None, Vec::new());
+        let mut path = None;
+        let mut hunks = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with("--- ")) {
             if let Some(name) = line.strip_prefix("+++ b/") {
                 path = Some(PathBuf::from(name));

@@ -80,7 +80,8 @@ impl<'a> Runner<'a> {
         if let Baseline::Tests(results) = baseline {
             results[&mutant.command.arguments].clone()?;
         }
-        let (began, log) = (Instant::now(), self.log(&mutant.name));
+        let began = Instant::now();
+        let log = self.log(&mutant.name);
         let program = self.build(&mutant.command.target, &mutant.diff.apply(self.sources)?, &log)?;
         let built = Instant::now();
         let (status, output) = self.run(&program, &mutant.command.arguments, &log)?;

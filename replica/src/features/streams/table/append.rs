@@ -89,7 +89,8 @@ impl Streams {
         append: &mut StreamAppend<'_>,
         group: &Group,
         locks: &Locks,
-        (level, now_ms): (u32, u64),
+        level: u32,
+        now_ms: u64,
     ) -> Result<Group, Rejection> {
         let mut head = append.head;
         let stream = self.latest(append.id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
@@ -159,7 +160,7 @@ impl Streams {
         let first = group.first_record();
         let meta = first.borrowed_meta();
         let mut append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
-        let placed = self.admit(&mut append, group, &Locks::default(), (RECORD_TIME_LEVEL, index)).expect("valid");
+        let placed = self.admit(&mut append, group, &Locks::default(), RECORD_TIME_LEVEL, index).expect("valid");
         self.append(index, &append, at, index);
         placed
     }
