@@ -30,7 +30,7 @@
 //! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery, the current leader |
 //! | `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
-//! | `subscription`, `reader`, `replay`, `backup` | reading the log |
+//! | `subscription`, `entry_records`, `reader`, `replay`, `backup` | reading the log |
 //! | `keys` | the key-value store |
 //! | `locks`, `lease` | locks, elections, and their sessions |
 //! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
@@ -77,6 +77,7 @@ pub use self::batch::{Batch, IntoBatch};
 pub use self::config::{ClientConfig, ConfigError};
 use self::connection_pool::ConnectionPool;
 pub use self::cursors::Cursor;
+pub use self::entry_records::{BorrowedRecord, Record, Records, RecordsIter};
 pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
 pub use self::keys::*;
 use self::lease::LeaseJob;
@@ -86,7 +87,7 @@ pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscribe_options::SubscribeOptions;
-pub use self::subscription::{BorrowedRecord, Item, Record, Records, RecordsIter, Subscription};
+pub use self::subscription::{Item, Subscription};
 pub use self::topic_cursor::TopicCursor;
 pub use self::topic_writer::TopicWriter;
 pub use self::transactions::Transaction;
@@ -107,6 +108,7 @@ mod config;
 mod connection_pool;
 mod cursors;
 mod dial;
+mod entry_records;
 mod error;
 mod keys;
 mod known_nodes;
