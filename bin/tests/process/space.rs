@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Done, client_command, finish, wait_for};
+use crate::common::{Dev, Done, client_command, finish, isolated, wait_for};
+use crate::http::has_curl;
 
 /// One node with about 15 MiB of room. `None` if the test cannot mount a disk.
 fn small_node(settings: &[&str]) -> Option<Bare> {
@@ -78,6 +79,34 @@ fn a_queue_that_has_filled_the_disk_is_named_and_drains_without_an_operator() {
     bare.run(&["read", "--stream", "jobs", "--cursor", "billing"], b"").expect(0);
     wait_for("appends to resume", || (bare.run(&append, &noise(1 << 20)).code() == 0).then_some(()));
     wait_for("the finding to go", || (!doctor().contains("no_room")).then_some(()));
+}
+
+#[test]
+fn forks_hold_the_inherited_records_that_their_source_has_deleted() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &["archive.after=never"]);
+    let append = ["append", "--stream", "source", "--chunk", "10000", "--batch", "1"];
+    dev.run_with(&append, &noise(1_000_000)).expect(0);
+
+    let url = format!("localhost:{}/v1/stream/fork", dev.base_port + 2);
+    let fork = ["-fs", "-X", "PUT", &url, "-H", "stream-forked-from: /v1/stream/source"];
+    finish(isolated("curl").args(fork), b"").expect(0);
+    dev.run_with(&append, &noise(2_000_000)).expect(0);
+
+    let held = || {
+        let space = json(&dev.run(&["space", "--json"]).expect(0));
+        space["holds"].as_array()?.iter().find(|hold| hold["name"] == "forks of source")?["bytes"].as_u64()
+    };
+    assert_eq!(held(), None);
+
+    dev.run(&["stream", "trim", "source", "--before", "50"]).expect(0);
+    wait_for("half of the inherited records", || held().filter(|bytes| bytes.abs_diff(500_000) < 100_000));
+    dev.run(&["stream", "drop", "source"]).expect(0);
+    wait_for("all inherited records", || held().filter(|bytes| bytes.abs_diff(1_000_000) < 100_000));
+    dev.run(&["stream", "drop", "fork"]).expect(0);
+    assert_eq!(held(), None);
 }
 
 #[test]

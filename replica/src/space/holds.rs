@@ -13,6 +13,7 @@ use crate::replica::Replica;
 use crate::scheduled::target_of;
 use crate::snapshots::files::needed_by_snapshot;
 use crate::streams::table::Stream;
+use crate::streams::usage::kept_for_forks;
 
 impl Replica {
     /// The largest holds, largest first. Takes time in proportion to the number of streams.
@@ -64,11 +65,15 @@ impl Replica {
     /// The largest streams, and the rest of the log and the archive.
     fn holds_of_records(&self) -> Vec<Hold> {
         let log_first = self.tables.trims.visible().first_offset;
-        let mut streams =
-            Vec::from_iter(self.streams().all().map(|stream| (untrimmed_bytes(stream, log_first), stream)));
-        let in_streams: u64 = streams.iter().map(|(bytes, _)| bytes).sum();
+        let existing = self.streams().all().filter(|stream| !stream.info.is_dropped);
+        let own = existing.map(|stream| KeptRecords { stream, bytes: stream.kept_bytes(), is_for_forks: false });
+        let inherited =
+            kept_for_forks(self.streams()).map(|(stream, bytes)| KeptRecords { stream, bytes, is_for_forks: true });
+        let mut streams = Vec::from_iter(own.chain(inherited).map(|records| records.after_log_trim(log_first)));
+
+        let in_streams: u64 = streams.iter().map(|records| records.bytes).sum();
         if streams.len() > HOLDS_MAX {
-            streams.select_nth_unstable_by_key(HOLDS_MAX, |(bytes, _)| Reverse(*bytes));
+            streams.select_nth_unstable_by_key(HOLDS_MAX, |records| Reverse(records.bytes));
             streams.truncate(HOLDS_MAX);
         }
 
@@ -81,19 +86,20 @@ impl Replica {
             (stored as u64).min(bytes)
         };
 
-        let mut holds = Vec::from_iter(streams.into_iter().map(|(bytes, stream)| self.hold_of(stream, on_disk(bytes))));
+        let mut holds = Vec::from_iter(streams.iter().map(|records| self.hold_of(records, on_disk(records.bytes))));
         let remedy = if self.ctx.config.state_machine { STATE_MACHINE } else { LOG };
         holds.push(hold("log", "records outside of streams, and dead bytes", on_disk(raw - in_streams), remedy));
         holds
     }
 
-    fn hold_of(&self, stream: &Stream, bytes: u64) -> Hold {
+    fn hold_of(&self, records: &KeptRecords<'_>, bytes: u64) -> Hold {
+        let stream = records.stream;
         let name = &stream.info.name;
         let slowest = self.stream_cursors().of_stream(stream.info.id, "").min_by_key(|(_, cursor)| cursor.offset());
 
         if let Some(target) = target_of(name).and_then(|id| self.streams().get(id)) {
             hold("scheduled", &target.info.name, bytes, SCHEDULED)
-        } else if stream.info.is_dropped {
+        } else if records.is_for_forks {
             hold("forks", &format!("forks of {name}"), bytes, FORKS)
         } else if let Some((cursor, _)) = slowest.filter(|_| stream.is_kept_until_read()) {
             hold("cursor", &format!("{cursor} of {name}"), bytes, CURSOR)
@@ -127,16 +133,27 @@ impl Replica {
     }
 }
 
-/// The size of a stream's records from the log offset `log_first` on. A trim of the log does not
-/// update a stream's size, so assume that its records are spread evenly.
-fn untrimmed_bytes(stream: &Stream, log_first: u64) -> u64 {
-    let begins = stream.mark().place.saturating_sub(1);
-    if begins >= log_first {
-        return stream.kept_bytes();
-    }
+/// Records of one stream that stay on the disk for the same reason.
+struct KeptRecords<'a> {
+    stream: &'a Stream,
+    /// Their size before compression.
+    bytes: u64,
+    /// Whether the stream has trimmed or dropped them, so that only its forks return them.
+    is_for_forks: bool,
+}
 
-    let left = u128::from(stream.newest().saturating_sub(log_first));
-    (u128::from(stream.kept_bytes()) * left / u128::from(stream.newest().saturating_sub(begins).max(1))) as u64
+impl KeptRecords<'_> {
+    /// Leaves out the records before the log offset `log_first`. A trim of the log does not update
+    /// a stream's size, so assume that its records are spread evenly.
+    fn after_log_trim(mut self, log_first: u64) -> Self {
+        let begins = self.stream.mark().place.saturating_sub(1);
+        if begins < log_first {
+            let left = self.stream.newest().saturating_sub(log_first);
+            let all = self.stream.newest().saturating_sub(begins).max(1);
+            self.bytes = (u128::from(self.bytes) * u128::from(left) / u128::from(all)) as u64;
+        }
+        self
+    }
 }
 
 fn hold(kind: &str, name: &str, bytes: u64, remedy: &str) -> Hold {
@@ -151,7 +168,7 @@ const COMPACTED: &str =
     "`graven archive now` compacts it, except for min.compaction.lag.ms; else enlarge the disks, or write tombstones";
 const CURSOR: &str = "let its consumer catch up; if nobody needs the records, `graven cursor set` skips them";
 const FOLLOWER: &str = "wait until the node has caught up";
-const FORKS: &str = "enlarge the disks, or delete the forks of this dropped stream with `graven stream drop`";
+const FORKS: &str = "enlarge the disks, or delete the forks of this stream with `graven stream drop`";
 const LOG: &str = "`graven archive now` frees the dead bytes; else enlarge the disks, or delete old records with \
     [retention] or `graven trim`";
 const READERS: &str = "wait: readers that have stalled are disconnected within a minute";

@@ -202,8 +202,9 @@ impl RetentionMarks {
     /// The highest offset up to which the log can be trimmed while keeping the configured size. For
     /// the archived part, the size of the archive files counts, not that of the original log.
     ///
-    /// The entries up to the index `released` are deleted, and do not count. The archive's front does
-    /// not show this for entries without records, such as changes of keys: they share one offset.
+    /// The entries up to the index `released` are deleted, and do not count. The archive's front
+    /// does not show this for entries without records, such as changes of keys, because they share
+    /// one offset.
     fn too_much(&self, archive: &FileList, released: u64) -> Option<u64> {
         let keep = self.retention.bytes?;
         let is_in_log = |place: &&Waypoint| place.next_offset >= archive.front && place.index >= released;

@@ -1,7 +1,7 @@
 //! Estimates the disk space used by a client's streams, to enforce the client's disk quota.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -153,6 +153,33 @@ impl Uncertain {
 /// The [upper bound](Tally::bytes_max) of the disk space of the streams in `own`.
 pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
     Tally::of(streams, own, record_bytes_max, 0).bytes_max()
+}
+
+/// The streams that have forks, each with the estimated size of the records that only its forks can
+/// still return. Assumes that a stream's deleted records have equal sizes.
+pub(crate) fn kept_for_forks(streams: &Streams) -> impl Iterator<Item = (&Arc<Stream>, u64)> {
+    let mut inherited = BTreeMap::<u64, Range<u64>>::new();
+    for fork in streams.all().filter(|stream| !stream.info.is_dropped) {
+        for source in fork.sources() {
+            let offsets = fork.first_offset()..source.end.0 + u64::from(source.end.1 > 0);
+            if !offsets.is_empty() {
+                let all = inherited.entry(source.id).or_insert_with(|| offsets.clone());
+                *all = all.start.min(offsets.start)..all.end.max(offsets.end);
+            }
+        }
+    }
+
+    inherited.into_iter().filter_map(|(id, offsets)| {
+        let source = streams.get(id)?;
+        let is_dropped = source.info.is_dropped;
+        let deleted = own_first(source)..if is_dropped { source.info.next_offset } else { source.first_offset() };
+        let deleted_bytes = source.info.bytes - if is_dropped { 0 } else { source.kept_bytes() };
+
+        let records = offsets.end.min(deleted.end).saturating_sub(offsets.start.max(deleted.start));
+        let deleted_records = deleted.end.saturating_sub(deleted.start).max(1);
+        let bytes = u128::from(deleted_bytes) * u128::from(records) / u128::from(deleted_records);
+        Some((source, bytes as u64))
+    })
 }
 
 /// The offset of the first record that `stream` has not inherited.
