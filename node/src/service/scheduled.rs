@@ -20,13 +20,16 @@ use super::streams::feed::unread;
 use crate::ask::ask;
 use crate::context::{NodeContext, ReplicatedLog, Storage};
 use crate::disk_calls::{Waiter, with_permit};
+use crate::range::now_ms;
 
-/// Pause between two checks for due records, while any record is scheduled. A scheduled record may
+/// Pause between two checks for due records, while any record is due soon. A scheduled record may
 /// be delivered late by about this much.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Pause between two checks for due records, while no record is scheduled. A newly scheduled record
+/// Pause between two checks for due records, while no record is due soon. A newly scheduled record
 /// is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
+/// A record is due soon within this time. It allows for a node whose clock is somewhat behind.
+const SOON_MS: u64 = 5_000;
 
 /// Starts the task that delivers scheduled records.
 pub(crate) fn start(context: &NodeContext) {
@@ -76,6 +79,9 @@ impl Rounds {
             return Ok(PAUSE);
         }
 
+        // A round takes time for each stream with waiting records, even if none of them is due.
+        let pause = if survey.has_work_by(now_ms() + SOON_MS) { PAUSE } else { IDLE_PAUSE };
+
         let mut mover = std::mem::take(&mut self.mover);
         let reader = storage.records.clone();
         let plan = move || (Waiter::Hurried.run(|| mover.plan(&reader, &survey)), mover);
@@ -96,6 +102,6 @@ impl Rounds {
         for answer in join_all(Vec::from_iter(moves.into_iter().map(submit))).await {
             answer?;
         }
-        Ok(if has_more { Duration::ZERO } else { PAUSE })
+        Ok(if has_more { Duration::ZERO } else { pause })
     }
 }

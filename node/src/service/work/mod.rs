@@ -40,6 +40,9 @@ const TAKE_BYTES_MAX: usize = 1900 << 10;
 /// How often a waiting worker's request polls for records that are due for redelivery. A new append
 /// wakes the request immediately.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// The same for a queue that has finished all records. Apart from an append, only a command that
+/// sets or drops its cursor can end that wait.
+const CHECK_DRAINED_EVERY: Duration = Duration::from_secs(1);
 /// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
 /// workers get later records, which may be readable.
 const UNDELIVERED_DELAY_MS: u64 = 2000;
@@ -229,13 +232,12 @@ pub(super) async fn wait(context: &NodeContext, stream: &Stream, name: &str, unt
         let key = key.clone();
         let end = followed.stream.borrow_and_update().as_ref().map_or(0, |stream| stream.info.next_offset);
         // A deleted cursor ends the wait too, so that the worker's next request gets the error.
-        let has_work = move |replica: &Replica| {
-            replica.stream_cursors().get(&key).is_none_or(|queue| queue.has_work(end, now_ms()))
+        let pause_without_work = move |replica: &Replica| {
+            let queue = replica.stream_cursors().get(&key).filter(|queue| !queue.has_work(end, now_ms()))?;
+            Some(if queue.offset() >= end { CHECK_DRAINED_EVERY } else { CHECK_EVERY })
         };
-        if look(&context.log, has_work).await? {
-            return Ok(true);
-        }
-        let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), followed.stream.changed()).await;
+        let Some(pause) = look(&context.log, pause_without_work).await? else { return Ok(true) };
+        let _ = timeout_at(until.min(Instant::now() + pause), followed.stream.changed()).await;
     }
     Ok(false)
 }

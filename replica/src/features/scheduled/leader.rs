@@ -220,6 +220,12 @@ impl DeliveryInput {
     pub fn is_empty(&self) -> bool {
         self.hidden.is_empty()
     }
+
+    /// Whether any waiting record is due at `time_ms`, or a hidden stream needs work now.
+    #[must_use]
+    pub fn has_work_by(&self, time_ms: u64) -> bool {
+        !self.tasks.is_empty() || self.hidden.first().is_some_and(|hidden| hidden.schedule().next_due_ms <= time_ms)
+    }
 }
 
 /// The work to do for one hidden stream: deliver its due records, or reclaim its space.
