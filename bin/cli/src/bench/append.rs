@@ -26,7 +26,7 @@ pub(super) struct Append {
     target: Target,
     #[command(flatten)]
     load: Load,
-    /// Seconds to measure
+    /// Whole seconds to measure
     #[arg(long, value_name = "T", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     /// Start the clock before the first connection, and connect all clients at once

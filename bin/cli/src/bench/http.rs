@@ -47,7 +47,7 @@ pub(super) struct Http {
     /// Connections that follow the log meanwhile
     #[arg(long, value_name = "F", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     followers: u32,
-    /// Seconds to measure
+    /// Whole seconds to measure
     #[arg(long, value_name = "T", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 }

@@ -44,7 +44,7 @@ pub(super) struct Read {
     /// Append so many records per second, and follow them
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
-    /// Seconds to measure; without --rate it ends when all records are read
+    /// Whole seconds to measure; without --rate it ends when all records are read
     #[arg(long, value_name = "T", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 }

@@ -18,7 +18,7 @@ use crate::{Global, context, out};
 /// Measure what many streams cost
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Example: graven bench stream --dev --streams 100000\n\nCreates the streams, 256 at a time. Then 64 callers append 256 bytes at a time, in turns to one stream and to any of them, and one reader opens streams at random and waits for the first record. The memory is what the largest node has more than before.\n\nJSON: created_per_s, one_stream_per_s, any_stream_per_s, open_p50_us, open_p99_us, memory_bytes."
+    after_help = "Example: graven bench stream --dev --streams 100000\n\nCreates the streams, 256 at a time. Then 64 callers append 256 bytes at a time, in turns to one stream and to any of them, and one reader opens streams at random and waits for the first record. The memory is what the largest node has more than before.\n\nThe streams are named bench/0, bench/1 and so on, and stay. A later run uses them again, so they count neither as created nor for the memory.\n\nJSON: streams, created,  created_per_s, one_stream_per_s, any_stream_per_s, open_p50_us, open_p99_us, memory_bytes."
 )]
 pub(super) struct Stream {
     #[command(flatten)]
@@ -53,8 +53,9 @@ impl Stream {
 
         let begin = Instant::now();
         let created = futures_util::stream::iter(&streams).map(|stream| stream.create(StreamAttributes::default()));
-        created.buffer_unordered(CREATED_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
-        let created_per_s = f64::from(self.streams) / begin.elapsed().as_secs_f64();
+        let are_new: Vec<bool> = created.buffer_unordered(CREATED_AT_ONCE).try_collect().await?;
+        let created = are_new.into_iter().filter(|is_new| *is_new).count();
+        let created_per_s = created as f64 / begin.elapsed().as_secs_f64();
 
         let mut one = 0;
         let mut any = 0;
@@ -78,6 +79,7 @@ impl Stream {
         let per_s = |appends: u64| (appends as f64 / self.seconds).round();
         Ok(json!({
             "streams": self.streams,
+            "created": created,
             "created_per_s": created_per_s.round(),
             "one_stream_per_s": per_s(one),
             "any_stream_per_s": per_s(any),
@@ -119,7 +121,7 @@ fn text(figures: &Value) -> String {
     let of = |pointer: &str| number(figures, pointer);
     format!(
         "{} streams created, {}/s\nappends: {}/s to one stream, {}/s to any\nopen and read one: p50 {} us, p99 {} us\nmemory of a node: {} more\n",
-        of("/streams"),
+        of("/created"),
         of("/created_per_s"),
         of("/one_stream_per_s"),
         of("/any_stream_per_s"),

@@ -43,7 +43,7 @@ pub(super) struct Floor {
     /// Calls in flight [default: as many as fit into a client's window]
     #[arg(long, value_name = "F", value_parser = clap::value_parser!(u32).range(1..))]
     in_flight: Option<u32>,
-    /// Seconds to measure
+    /// Whole seconds to measure
     #[arg(long, value_name = "T", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 }

@@ -176,7 +176,7 @@ impl Report {
 
 const HEAD: [&str; 10] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "SPREAD", "MB/S", "P50", "P99", "P99.9", "MAX"];
 const COLUMNS: &str = "
-METHOD       the system calls that write and sync a batch
+METHOD       how the raw file writes and syncs a batch
 WAL.SYNC     the value of wal.sync in graven.toml that corresponds to the method
 PREPARED     what was done to the file beforehand; a node zero-fills its segments
 BATCH        bytes written for each sync
