@@ -68,7 +68,7 @@ fn freed_values_of_keys_do_not_make_retention_delete_records() {
     let dev = Dev::start(1, &[TINY_SEGMENTS, "retention.bytes=2M"]);
     append(&dev, 0, 500);
 
-    // Twice the limit passes through the log, which always stays below the limit.
+    // Write 4 MB of values in rounds. Archiving frees each round, so the log stays below 2 MiB.
     let value = "v".repeat(20_000);
     for _ in 0..8 {
         dev.run(&["archive", "now"]).expect(0);

@@ -133,10 +133,10 @@ impl Replica {
     }
 }
 
-/// Records of one stream that stay on the disk for the same reason.
+/// The records of one stream that either the stream itself or only its forks keep on the disk.
 struct KeptRecords<'a> {
     stream: &'a Stream,
-    /// Their size before compression.
+    /// The size of the records before compression.
     bytes: u64,
     /// Whether the stream has trimmed or dropped them, so that only its forks return them.
     is_for_forks: bool,

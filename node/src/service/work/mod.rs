@@ -40,8 +40,8 @@ const TAKE_BYTES_MAX: usize = 1900 << 10;
 /// How often a waiting worker's request polls for records that are due for redelivery. A new append
 /// wakes the request immediately.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// The same for a queue that has finished all records. Apart from an append, only a command that
-/// sets or drops its cursor can end that wait.
+/// How often a waiting worker's request polls a queue that has finished all records. The poll only
+/// has to notice that the cursor was set or dropped.
 const CHECK_DRAINED_EVERY: Duration = Duration::from_secs(1);
 /// Redelivery delay for records that were leased but could not be handed to their worker. Meanwhile
 /// workers get later records, which may be readable.

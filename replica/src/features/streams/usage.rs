@@ -54,7 +54,7 @@ impl Tally {
                 streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
 
             for source in stream.sources() {
-                let offsets = stream.first_offset()..source.end.0 + u64::from(source.end.1 > 0);
+                let offsets = stream.first_offset()..source.next_offset();
                 if offsets.is_empty() {
                     continue;
                 }
@@ -161,7 +161,7 @@ pub(crate) fn kept_for_forks(streams: &Streams) -> impl Iterator<Item = (&Arc<St
     let mut inherited = BTreeMap::<u64, Range<u64>>::new();
     for fork in streams.all().filter(|stream| !stream.info.is_dropped) {
         for source in fork.sources() {
-            let offsets = fork.first_offset()..source.end.0 + u64::from(source.end.1 > 0);
+            let offsets = fork.first_offset()..source.next_offset();
             if !offsets.is_empty() {
                 let all = inherited.entry(source.id).or_insert_with(|| offsets.clone());
                 *all = all.start.min(offsets.start)..all.end.max(offsets.end);
