@@ -212,8 +212,11 @@ def room_of_leader(world: World) -> int:
 
 def exceed_share(world: World) -> None:
     """A restricted application keeps ever more records, in new streams and forks. Its share must stop it."""
+    fork_chance = world.random.choice((0, 0.3, 1))
+    # A pending kill may hit this request, which is repeated only while the cluster is not tight.
+    stream = create_bulk(world, SHOP, "forever")
+
     world.is_tight = world.ports.prefers_leader = True
-    fork_chance, stream = world.random.choice((0, 0.3, 1)), create_bulk(world, SHOP, "forever")
     while stream:
         free = room_of_leader(world)
         if free < DISK_BYTES / 8:
