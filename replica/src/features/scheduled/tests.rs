@@ -69,10 +69,14 @@ impl Office {
         self.request(&"".into(), step(due, payloads)).expect("scheduled");
     }
 
-    fn plan(&mut self, times: usize) -> Vec<Move> {
+    fn survey(&mut self) -> DeliveryInput {
         self.node.replica.survey_schedules(self.node.now, RequestId(1));
-        let (survey, reader) =
-            (self.answer().expect("surveyed").typed::<DeliveryInput>().expect("a survey"), self.reader());
+        self.answer().expect("surveyed").typed().expect("a survey")
+    }
+
+    fn plan(&mut self, times: usize) -> Vec<Move> {
+        let survey = self.survey();
+        let reader = self.reader();
         let plans = (0..times).map(|_| self.mover.plan(&reader, &survey));
         plans.inspect(|plan| assert!(plan.error.is_none(), "{plan:?}")).flat_map(|plan| plan.moves).collect()
     }
@@ -150,6 +154,20 @@ fn records_are_appended_in_the_order_of_their_times_also_after_a_checkpoint_and_
     office.run(10_000);
     assert_eq!(office.records("jobs"), ["a", "b", "c", &large, "d"]);
     assert_eq!((office.waiting(), office.node.replica.streams().first_kept()), ((0, None), None));
+}
+
+#[test]
+fn a_survey_has_work_from_the_earliest_due_time_on() {
+    let mut office = Office::new();
+    assert!(!office.survey().has_work_by(u64::MAX));
+
+    let due_ms = office.node.now.wall_ms + DAY_MS;
+    office.schedule(Due::AtMs(due_ms + DAY_MS), &["later"]);
+    office.schedule(Due::AtMs(due_ms), &["earlier"]);
+
+    let survey = office.survey();
+    assert!(!survey.has_work_by(due_ms - 1));
+    assert!(survey.has_work_by(due_ms));
 }
 
 #[test]
