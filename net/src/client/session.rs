@@ -163,8 +163,8 @@ pub(super) enum Verdict {
     Renew,
 }
 
-/// Bytes of an append that extend its deadline by one more client timeout. With the default
-/// timeout, that allows for links of 4 Mbit/s.
+/// An append's deadline grows by one client timeout for each multiple of this size. With the
+/// default timeout, that allows for links as slow as 4 Mbit/s.
 const BYTES_PER_TIMEOUT: usize = 4 << 20;
 
 impl Session {

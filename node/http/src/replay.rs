@@ -9,7 +9,7 @@ use hyper::header::{HeaderMap, HeaderValue};
 
 use super::stream_reads::COMPACTED;
 
-/// A read of streams without an explicit end.
+/// A read of streams for which the caller gave no end offset. Compaction may move `end` forward.
 pub(crate) struct Replay {
     pub(crate) by: Admitted,
     pub(crate) streams: Streams,

@@ -27,8 +27,9 @@ const SURVEYS_MAX: usize = 1 << 17;
 pub(crate) struct Surveys(Mutex<HashMap<u64, OldRecords>>);
 
 impl Surveys {
-    /// Continues the survey of a partition for a request whose scans end at `deadline`. An
-    /// incomplete survey is only logged, so that large old partitions remain searchable.
+    /// Continues to scan the timestamps of a partition's old records. `deadline` is the request's
+    /// deadline for all scans. An incomplete scan is logged but does not fail the request, so that
+    /// large old partitions remain searchable.
     pub(crate) async fn advance(&self, reads: &StreamReads, partition: &Partition, deadline: Instant) -> OldRecords {
         let stream = &partition.stream;
         let mut old = self.lock().get(&stream.info.id).copied().unwrap_or_default();

@@ -183,8 +183,8 @@ impl Readers {
 
         // A consumer that is sent to a node in its own zone gets no records here.
         let read_replica = rack.and_then(|rack| session.port.brokers.read_replica(&session.port.node, rack));
-        // The first fill finds offsets that are out of range. Only the leader may report them: a
-        // consumer that gets that error from a follower returns to the leader.
+        // Before redirecting, read once without waiting, to detect out-of-range offsets. The leader
+        // must report those: a consumer that gets that error from a follower returns to the leader.
         let min_bytes = if read_replica.is_some() { 0 } else { min_bytes };
         answer = gather(&reads, answer, min_bytes, deadline).await;
 

@@ -126,8 +126,8 @@ async fn keep_placing_leader(log: Weak<ReplicatedLog>, zones: Arc<Zones>) {
     }
 }
 
-/// The voters that should lead instead of this node, in the order of `raft.leader_zones`. Empty
-/// unless this node leads from another zone.
+/// The voters that should lead instead of this node, in the order of `raft.leader_zones`. Empty if
+/// this node is in one of those zones, or is not the leader.
 fn preferred_leaders(log: &ReplicatedLog, zones: &Zones) -> Vec<String> {
     let leader_zones = &log.local.config.leader_zones;
     if zones.own().is_some_and(|own| leader_zones.contains(&own)) {

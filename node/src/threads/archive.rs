@@ -241,7 +241,7 @@ impl<'a> ArchiveThread<'a> {
             let is_urgent = round.problem.is_some() || self.is_pressed;
             self.next_survey = now + (now - began) * if is_urgent { URGENT_SURVEY_REST } else { SURVEY_REST };
         }
-        // A dropped file makes room for a step that did not fit.
+        // Evicting a file frees disk space, so an archive step that did not fit may fit now.
         if round.placed > 0 {
             self.next_survey = now;
         }

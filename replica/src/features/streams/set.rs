@@ -85,7 +85,7 @@ pub struct Loss {
 }
 
 impl SetCursor {
-    /// A cursor at the log offset `next`, without streams.
+    /// A cursor at the log offset `next`, whose set of streams is still empty.
     #[must_use]
     pub fn new(next: u64) -> SetCursor {
         SetCursor { next, members: Vec::new(), losses: VecDeque::new() }

@@ -128,7 +128,7 @@ struct Session {
     deadline: Instant,
     warnings: Vec<String>,
     stop: Stop,
-    /// The cases of each inner list take turns.
+    /// Groups of cases to measure. Groups run in sequence; the cases of a group are interleaved.
     plan: Vec<Vec<Case>>,
     progress: Progress,
     /// The total amount of work, in the units of [`Case::weight`]. Scales the progress bar.

@@ -9,7 +9,7 @@ use crate::error::CliResult;
 
 /// The longest turn. Short turns give many rounds, within each of which the disk changes little.
 const TURN: Duration = Duration::from_millis(10);
-/// The median of fewer rounds would be unreliable, and their spread too small.
+/// Minimum number of rounds. Fewer would give an unreliable median and understate the spread.
 const MIN_ROUNDS: u32 = 3;
 
 /// A file or log, and the figures that its turns add to.

@@ -144,7 +144,8 @@ fn number(status: &NodeStatus, field: &str) -> Option<u64> {
     if let Some(NodeValue::Number(number)) = status.more.get(field)? { Some(*number) } else { None }
 }
 
-/// The first start of a cluster and a single crash cause fewer elections in an hour.
+/// A node that wins this many elections within an hour causes a warning. A cluster's first start
+/// plus a single crash stay below this threshold.
 const ELECTIONS_MIN: u64 = 3;
 /// The age of an unsynced write at which `/readyz` fails too.
 const STALLED_MS: u64 = 5000;
