@@ -1,5 +1,5 @@
 //! The archive thread: runs the [archiver](graven_replica::archive::archiver) of this node's
-//! archive files, and decides how often the archiver scans the log and verifies the archive files.
+//! archive files, and decides how often the archiver runs and verifies the archive files.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,6 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
+use super::archive_surveys::{SURVEY_REST, Survey, SurveySchedule};
 use super::spawn;
 use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
@@ -46,12 +47,6 @@ const PRESSED: Duration = Duration::from_millis(200);
 /// delay keeps slightly lagging readers of the whole log from seeing gaps. It does not apply while
 /// archiving is behind.
 const SETTLING: Duration = Duration::from_secs(3);
-/// After a scan of the log that finds nothing to archive, the thread pauses for this multiple of
-/// the scan's duration.
-const SURVEY_REST: u32 = 50;
-/// Replaces [`SURVEY_REST`] under pressure or after a failed archive step. It is small, because
-/// appends may be refused until the next step frees space.
-const URGENT_SURVEY_REST: u32 = 3;
 /// Pause between two passes that verify all archive files. Between passes, readers also detect
 /// damage.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
@@ -114,15 +109,13 @@ struct ArchiveThread<'a> {
     settling_since: Instant,
     /// The smallest size of the log since the start.
     min_log_bytes: u64,
-    next_survey: Instant,
+    surveys: SurveySchedule,
     /// The index of the next archive file to verify.
     scrub_index: usize,
     next_scrub: Instant,
     /// When to log the next warning about the archive's current problem; `None` if there is no
     /// problem.
     next_warning: Option<Instant>,
-    /// See [`Round::is_pressed`].
-    is_pressed: bool,
     reach: Option<KnownReach>,
 }
 
@@ -167,11 +160,10 @@ impl<'a> ArchiveThread<'a> {
             settling: 0,
             settling_since: now,
             min_log_bytes: u64::MAX,
-            next_survey: now,
+            surveys: SurveySchedule::new(now),
             scrub_index: 0,
             next_scrub: now,
             next_warning: None,
-            is_pressed: false,
             reach: None,
         }
     }
@@ -204,14 +196,13 @@ impl<'a> ArchiveThread<'a> {
 
         let demand = context.archive.demand();
         let timing = timing(&context.local.config, demand);
-        self.nodes.is_behind = self.is_behind(timing) || self.is_pressed;
+        self.nodes.is_behind = self.is_behind(timing) || self.surveys.is_pressed();
         if self.nodes.is_behind {
             self.settled = context.log.view.borrow().next_offset;
         }
 
-        let is_newly_refusing =
-            !self.is_pressed && context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
-        let until = (began >= self.next_survey || demand.is_some() || is_newly_refusing).then_some(self.settled);
+        let is_refusing = context.storage.space.balance().is_some_and(|balance| balance.is_refusing);
+        let until = (self.surveys.is_due(began, is_refusing) || demand.is_some()).then_some(self.settled);
         let mut task = self.nodes.wait(look(&context.log, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
         task.timing = timing;
@@ -226,24 +217,24 @@ impl<'a> ArchiveThread<'a> {
             let _ =
                 self.nodes.wait(ask(&context.log, |replica, now, request| replica.submit(now, request, "", trims)))?;
         }
-        if until.is_some() && task.archive.offered().is_none() {
-            self.is_pressed = round.is_pressed;
-        }
 
         self.update_reach(list);
         self.publish(list, &round);
         self.log_round(&round);
 
         let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
-        if has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy {
+        let is_busy = has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy;
+        if is_busy {
             self.busy_until = now + BUSY_FOR;
-        } else if until.is_some() && task.archive.offered().is_none() {
-            let is_urgent = round.problem.is_some() || self.is_pressed;
-            self.next_survey = now + (now - began) * if is_urgent { URGENT_SURVEY_REST } else { SURVEY_REST };
         }
+        if until.is_some() && task.archive.offered().is_none() {
+            let has_failed = round.problem.is_some();
+            self.surveys.record(Survey { began, ended: now, is_busy, is_pressed: round.is_pressed, has_failed });
+        }
+
         // Evicting a file frees disk space, so an archive step that did not fit may fit now.
         if round.placed > 0 {
-            self.next_survey = now;
+            self.surveys.end_rest(now);
         }
         if now >= self.busy_until || round.problem.is_some() {
             self.nodes.clients.clear();
@@ -259,7 +250,7 @@ impl<'a> ArchiveThread<'a> {
             IDLE
         } else if now < self.busy_until || demand.is_some() {
             BUSY
-        } else if self.is_pressed {
+        } else if self.surveys.is_pressed() {
             PRESSED
         } else {
             IDLE
@@ -370,7 +361,7 @@ fn timing(config: &NodeConfig, demand: Option<Demand>) -> Timing {
     Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() }
 }
 
-/// The archive archiver's connections to the other nodes, and its I/O pacing.
+/// The archiver's connections to the other nodes, and its I/O pacing.
 struct Nodes<'a> {
     context: &'a ArchiveContext,
     runtime: &'a Runtime,

@@ -13,6 +13,7 @@
 //! The clients' endpoint ([`crate::service`]) runs beside them on its own runtime.
 
 pub(crate) mod archive;
+mod archive_surveys;
 pub(crate) mod bucket;
 mod freeing;
 pub(crate) mod load;

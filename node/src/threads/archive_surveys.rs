@@ -1,0 +1,103 @@
+//! Decides when the archive thread surveys the log, that is, scans it for something to archive.
+
+use std::time::{Duration, Instant};
+
+/// After a survey that finds nothing, the next one waits for this multiple of its duration.
+pub(super) const SURVEY_REST: u32 = 50;
+/// Replaces [`SURVEY_REST`] under pressure or after a failed archive step. It is small, because
+/// appends may be refused until the next step frees space.
+const URGENT_REST: u32 = 3;
+/// Limits the urgent rest, because a stalled disk or host can make any survey take very long.
+const URGENT_REST_MAX: Duration = Duration::from_secs(5);
+
+/// The result of a survey.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Survey {
+    pub(super) began: Instant,
+    pub(super) ended: Instant,
+    /// Whether the archive changed, or has more work.
+    pub(super) is_busy: bool,
+    /// Whether a node runs out of room.
+    pub(super) is_pressed: bool,
+    pub(super) has_failed: bool,
+}
+
+/// The time of the next survey, which depends only on the last one.
+#[derive(Debug)]
+pub(super) struct SurveySchedule {
+    next: Instant,
+    is_pressed: bool,
+}
+
+impl SurveySchedule {
+    pub(super) fn new(now: Instant) -> SurveySchedule {
+        SurveySchedule { next: now, is_pressed: false }
+    }
+
+    /// Whether the last survey found that a node runs out of room.
+    pub(super) fn is_pressed(&self) -> bool {
+        self.is_pressed
+    }
+
+    /// Whether a survey should run now. Refused appends end a rest that began without pressure.
+    pub(super) fn is_due(&self, now: Instant, is_refusing: bool) -> bool {
+        now >= self.next || (is_refusing && !self.is_pressed)
+    }
+
+    pub(super) fn record(&mut self, survey: Survey) {
+        let duration = survey.ended - survey.began;
+        let rest = if survey.is_busy {
+            Duration::ZERO
+        } else if survey.is_pressed || survey.has_failed {
+            (duration * URGENT_REST).min(URGENT_REST_MAX)
+        } else {
+            duration * SURVEY_REST
+        };
+
+        self.next = survey.ended + rest;
+        self.is_pressed = survey.is_pressed;
+    }
+
+    pub(super) fn end_rest(&mut self, now: Instant) {
+        self.next = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Surveys of all kinds and of several durations.
+    fn all_surveys(began: Instant) -> impl Iterator<Item = Survey> {
+        [1, 1_000, 60_000].into_iter().flat_map(move |ms| {
+            (0..8).map(move |flags| Survey {
+                began,
+                ended: began + Duration::from_millis(ms),
+                is_busy: flags & 1 != 0,
+                is_pressed: flags & 2 != 0,
+                has_failed: flags & 4 != 0,
+            })
+        })
+    }
+
+    #[test]
+    fn refused_appends_get_a_survey_soon_after_any_earlier_surveys() {
+        for first in all_surveys(Instant::now()) {
+            for second in all_surveys(first.ended) {
+                let mut schedule = SurveySchedule::new(first.began);
+                schedule.record(first);
+                schedule.record(second);
+                assert!(schedule.is_due(second.ended + URGENT_REST_MAX, true), "{first:?}, then {second:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_survey_that_finds_no_work_is_followed_by_a_rest() {
+        for survey in all_surveys(Instant::now()) {
+            let mut schedule = SurveySchedule::new(survey.began);
+            schedule.record(survey);
+            assert_eq!(schedule.is_due(survey.ended, false), survey.is_busy, "{survey:?}");
+        }
+    }
+}
