@@ -29,6 +29,9 @@ use self::watchdog::watch;
 /// Deadline for any command of a test, on a busy machine with one slow core.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(150);
 
+/// Deadline for a script or a nested test run, which consists of many commands.
+pub(crate) const SCRIPT_PATIENCE: Duration = Duration::from_secs(600);
+
 /// Timeout of clients. It covers several elections, which a busy machine may cause.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(60);
 
@@ -100,6 +103,11 @@ pub(crate) fn run(args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Done {
 
 /// Runs a command with this input. Panics after [`PATIENCE`].
 pub(crate) fn finish(command: &mut Command, input: &[u8]) -> Done {
+    finish_within(command, input, PATIENCE)
+}
+
+/// Runs a command with this input. After the deadline, kills it and panics with its output.
+pub(crate) fn finish_within(command: &mut Command, input: &[u8], within: Duration) -> Done {
     watch();
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("graven starts");
@@ -108,7 +116,10 @@ pub(crate) fn finish(command: &mut Command, input: &[u8]) -> Done {
     thread::spawn(move || stdin.write_all(&input));
     let stdout = collect(child.stdout.take().expect("piped"));
     let stderr = collect(child.stderr.take().expect("piped"));
-    let status = wait_for_exit(&mut child, PATIENCE);
+
+    let Some(status) = exit_or_kill(&mut child, within) else {
+        panic!("{command:?} still runs after {within:?}\nstdout: {}\nstderr: {}", tail(&stdout), tail(&stderr));
+    };
     let stderr = String::from_utf8_lossy(&collected(&stderr)).into_owned();
     Done { status, stdout: collected(&stdout), stderr }
 }
@@ -128,17 +139,28 @@ fn collected(output: &mpsc::Receiver<Vec<u8>>) -> Vec<u8> {
     output.recv_timeout(PATIENCE).expect("the pipe is closed after the process has ended")
 }
 
+/// The end of a killed process's output. It is empty if a descendant keeps the pipe open.
+fn tail(output: &mpsc::Receiver<Vec<u8>>) -> String {
+    let bytes = output.recv_timeout(Duration::from_secs(10)).unwrap_or_default();
+    String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(4096)..]).into_owned()
+}
+
 /// Waits for a process. Kills it and panics after the deadline.
 pub(crate) fn wait_for_exit(child: &mut Child, within: Duration) -> ExitStatus {
+    exit_or_kill(child, within).unwrap_or_else(|| panic!("process {} still runs after {within:?}", child.id()))
+}
+
+/// Waits for a process. Kills it and returns `None` after the deadline.
+fn exit_or_kill(child: &mut Child, within: Duration) -> Option<ExitStatus> {
     let deadline = Instant::now() + within;
     loop {
         if let Some(status) = child.try_wait().expect("wait") {
-            return status;
+            return Some(status);
         }
         if Instant::now() > deadline {
             let _ = child.kill();
             let _ = child.wait();
-            panic!("process {} still runs after {within:?}", child.id());
+            return None;
         }
         thread::sleep(Duration::from_millis(5));
     }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use crate::bare::{skipped, works};
 use crate::common::watchdog::{DEADLINE_VARIABLE, watch};
-use crate::common::{finish, is_running, isolated, wait_for};
+use crate::common::{SCRIPT_PATIENCE, finish, finish_within, is_running, isolated, wait_for};
 
 /// Variables that would redirect a client, a node or curl.
 const FOREIGN: [&str; 4] = ["GRAVEN_CLIENT", "NOTIFY_SOCKET", "http_proxy", "ALL_PROXY"];
@@ -40,8 +40,9 @@ fn tests_pass_with_ignored_and_blocked_signals_and_foreign_variables() {
     command.args(["--ignore-signal=HUP,INT,QUIT", "--block-signal=TERM"]);
     command.arg(std::env::current_exe().expect("a path")).arg("--exact").args(tests);
     command.envs(FOREIGN.map(|name| (name, temp.path().join("missing"))));
-    // Shorter than the limit of `finish`, which would leave the cluster running.
-    let said = finish(command.env(DEADLINE_VARIABLE, "120"), b"").expect(0).text();
+    // The inner deadline comes first, because the outer one would leave the cluster running.
+    command.env(DEADLINE_VARIABLE, (SCRIPT_PATIENCE.as_secs() - 30).to_string());
+    let said = finish_within(&mut command, b"", SCRIPT_PATIENCE).expect(0).text();
     assert!(said.contains("2 passed"), "{said}");
 }
 
