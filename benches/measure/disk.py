@@ -30,10 +30,11 @@ def measure(bench: Bench, _: Peers, figures: Figures) -> None:
 
 
 def excerpt(report: str) -> str:
-    """The log's rows for the smallest and the largest batch of the default method, and the verdict."""
+    """Any warnings, the log's rows for the smallest and the largest batch of the default method, and the verdict."""
+    warnings = [line for line in report.splitlines() if line.startswith("warning: ")]
     head, *rows = report.split("\ngraven's log")[1].splitlines()[1:]
     verdict = report[report.index("\nverdict\n") + 1 :]
-    return "\n".join([head, rows[0], rows[len(BATCHES) - 1], verdict])
+    return "\n".join([*warnings, head, rows[0], rows[len(BATCHES) - 1], verdict])
 
 
 def cells(figures: Figures) -> list[list[str]]:
