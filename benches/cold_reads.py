@@ -28,6 +28,8 @@ import s3
 MB = 1_000_000
 RECORD_BYTES = 1000
 NODES = ("n1", "n2", "n3")
+# Appends that outrun the uploads are refused until those catch up.
+MAX_REFUSAL_S = 30
 
 
 def parse_options() -> argparse.Namespace:
@@ -125,8 +127,8 @@ class Bench:
     def command(self, *arguments: str) -> list[str]:
         return [str(self.options.program), "-q", f"--client={self.dir}/client.toml", "--timeout=60s", *arguments]
 
-    def run(self, *arguments: str, data: bytes = b"") -> bytes:
-        return subprocess.run(self.command(*arguments), input=data, check=True, stdout=subprocess.PIPE).stdout
+    def run(self, *arguments: str) -> bytes:
+        return subprocess.run(self.command(*arguments), check=True, stdout=subprocess.PIPE).stdout
 
     def timed(self, *arguments: str) -> float:
         began = time.monotonic()
@@ -140,18 +142,37 @@ class Bench:
                 total += file.stat().st_blocks * 512
         return total
 
+    def append(self, stream: str, lines: list[bytes]) -> float:
+        """Stores each line once, and returns for how many seconds the cluster refused some as `disk_full`."""
+        command = self.command("append", "--json", f"--stream={stream}", "--batch=200")
+        began = time.monotonic()
+        refused_s = 0.0
+
+        while (done := subprocess.run(command, input=b"".join(lines), capture_output=True, check=False)).returncode:
+            error = json.loads(done.stderr.splitlines()[-1])["error"]
+            if (error["code"], error["outcome"]) != ("disk_full", "refused") or refused_s > MAX_REFUSAL_S:
+                sys.exit(f"an append failed after {refused_s:.0f} s of refusals: {error['message']}")
+            if acknowledged := error["details"]["acknowledged"]:
+                lines = lines[acknowledged["records"] :]
+
+            time.sleep(0.2)
+            refused_s = time.monotonic() - began
+        return refused_s
+
     def fill(self) -> None:
         lines = [base64.b64encode(os.urandom(RECORD_BYTES * 3 // 4)) + b"\n" for _ in range(8 * MB // RECORD_BYTES)]
         chunk_mb = max(1, min(8, self.options.megabytes // self.options.streams))
-        chunk, peak, began = b"".join(lines[: chunk_mb * MB // RECORD_BYTES]), 0, time.monotonic()
+        chunk, peak, began = lines[: chunk_mb * MB // RECORD_BYTES], 0, time.monotonic()
+        longest_refusal_s = 0.0
         for number in range(self.options.megabytes // chunk_mb):
             time.sleep(max(0, began + number * chunk_mb / self.options.append_rate - time.monotonic()))
-            self.run("append", f"--stream=s{number % self.options.streams}", "--batch=200", data=chunk)
+            longest_refusal_s = max(longest_refusal_s, self.append(f"s{number % self.options.streams}", chunk))
             peak = max(peak, *map(self.disk_bytes, NODES))
         self.run("archive", "now")
         wait_for("the uploads", lambda: json.loads(self.run("bucket", "status", "--json"))["waiting_bytes"] == 0)
         wait_for("a node to drop files", lambda: all(self.disk_bytes(node, "*.index") for node in NODES))
         print(f"records: {self.options.megabytes} MB; most disk space of a node: {peak / MB:.0f} MB")
+        print(f"longest refusal of appends: {longest_refusal_s:.1f} s")
 
     def reads(self) -> None:
         recent = self.timed("read", "--stream=s0", "--from=end", "--node=n1")
