@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_net::server::Caller;
 use graven_net::task;
+use graven_node::handle::Admitted;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -175,53 +176,63 @@ async fn dispatch(
         "/v1/append-sessions" if parts.method == Method::POST => append_sessions::open(&by()?, parts).await,
         "/v1/transactions" | "/v1/append-sessions" => Err(HttpError::method("POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
-        "/v1/streams" => Err(HttpError::method("GET, HEAD")),
-        _ if let Some(name) = path.strip_prefix("/v1/streams/") => {
-            if reads {
-                streams::info(&by()?, parts, name).await
-            } else {
-                Err(HttpError::method("GET, HEAD"))
-            }
-        }
         "/v1/topics" if reads => topics::list(&by()?, parts).await,
         "/v1/groups" if reads => topics::groups(&by()?, parts).await,
-        "/v1/topics" | "/v1/groups" => Err(HttpError::method("GET, HEAD")),
-        _ if let Some(name) = path.strip_prefix("/v1/groups/") => {
-            if reads {
-                topics::group(&by()?, parts, name).await
-            } else {
-                Err(HttpError::method("GET, HEAD"))
-            }
-        }
         "/v1/cursors" if reads => work::list(&by()?, parts).await,
-        "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
-        _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
-        _ if let Some(rest) = path.strip_prefix("/v1/work/") => {
-            let by = by()?;
-            // Wait for memory before leasing records, so that the leased records can be sent.
-            let is_take = !rest.contains('/');
-            if is_take {
-                Arc::clone(&port.responses).wait_for_room(Arc::clone(&by.caller.name)).await;
-            }
-            work::answer(port, &by, parts, body, rest).await
-        }
+        "/v1/streams" | "/v1/topics" | "/v1/groups" | "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
         "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
-        _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
-        _ if let Some(name) = path.strip_prefix(streams::PATH) => {
-            streams::answer(port, &by()?, parts, body, name).await
-        }
-        _ if let Some(place) = LockPath::of(path) => {
-            let by = by()?;
-            let may_wait = !reads && matches!(place, LockPath::Lock(..));
-            let _waiter = if may_wait { port.callers.admit_lock_waiter(&by.node, &by.caller.name)? } else { None };
-            locks::answer(port, &by, parts, body, place).await
-        }
         "/" | "/v1/status" | "/v1/openapi.json" if !reads => Err(HttpError::method("GET, HEAD")),
         "/" => Ok(status::page()),
         "/v1/openapi.json" => Ok(openapi::answer()),
         "/v1/status" => Ok(status::answer(port, &by()?).await),
-        _ => Err(HttpError::not_found(path)),
+        _ => dispatch_named(port, by, parts, body).await,
     }
+}
+
+/// Passes a request whose path ends with a name to its handler. `by` admits the caller to the node.
+async fn dispatch_named(
+    port: &Arc<HttpPort>,
+    by: impl FnOnce() -> Result<Admitted, HttpError>,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+) -> Result<Response<Body>, HttpError> {
+    let path = parts.uri.path();
+    let reads = matches!(parts.method, Method::GET | Method::HEAD);
+
+    if let Some(name) = path.strip_prefix("/v1/streams/") {
+        return if reads { streams::info(&by()?, parts, name).await } else { Err(HttpError::method("GET, HEAD")) };
+    }
+    if let Some(name) = path.strip_prefix("/v1/groups/") {
+        return if reads { topics::group(&by()?, parts, name).await } else { Err(HttpError::method("GET, HEAD")) };
+    }
+    if let Some(name) = path.strip_prefix("/v1/cursors/") {
+        return work::cursor(port, &by()?, parts, body, name).await;
+    }
+    if let Some(key) = path.strip_prefix(keys::PATH) {
+        return keys::answer(port, &by()?, parts, body, key).await;
+    }
+    if let Some(name) = path.strip_prefix(streams::PATH) {
+        return streams::answer(port, &by()?, parts, body, name).await;
+    }
+
+    if let Some(rest) = path.strip_prefix("/v1/work/") {
+        let by = by()?;
+        // Wait for memory before leasing records, so that the leased records can be sent.
+        let is_take = !rest.contains('/');
+        if is_take {
+            Arc::clone(&port.responses).wait_for_room(Arc::clone(&by.caller.name)).await;
+        }
+        return work::answer(port, &by, parts, body, rest).await;
+    }
+
+    if let Some(place) = LockPath::of(path) {
+        let by = by()?;
+        let may_wait = !reads && matches!(place, LockPath::Lock(..));
+        let _waiter = if may_wait { port.callers.admit_lock_waiter(&by.node, &by.caller.name)? } else { None };
+        return locks::answer(port, &by, parts, body, place).await;
+    }
+
+    Err(HttpError::not_found(path))
 }
 
 /// Response headers that pages of listed origins (`http.origins`) may read.

@@ -148,14 +148,14 @@ impl ReadParameters {
         if query.take(events::LAST_ID).is_some() {
             return Err(HttpError::usage("the parameter lastEventId needs live=sse, and may occur once"));
         }
-        let (start, position) = match offset.as_deref() {
-            None if live != Live::No => {
+        let (start, position) = match (offset.as_deref(), &last) {
+            (None, _) if live != Live::No => {
                 return Err(HttpError::usage("a live read needs an offset: -1, now, or one from an earlier response"));
             }
-            _ if let Some(last) = &last => at(last)?,
-            None | Some("-1") => (StreamStart::Beginning, None),
-            Some("now") => (StreamStart::End, None),
-            Some(text) => at(text)?,
+            (_, Some(last)) => at(last)?,
+            (None | Some("-1"), None) => (StreamStart::Beginning, None),
+            (Some("now"), None) => (StreamStart::End, None),
+            (Some(text), None) => at(text)?,
         };
 
         // Unknown parameters and malformed cursors are ignored, because they only serve to make

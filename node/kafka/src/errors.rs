@@ -114,10 +114,17 @@ impl Error {
     /// Maps a failed append to a Kafka error. `replica/src/features/topics/producers.rs` lists the
     /// reasons for which a batch is refused.
     pub(crate) fn of_append(failure: Failure) -> Error {
+        if failure.outcome == Outcome::Unknown {
+            return Code::RequestTimedOut.because(failure.message);
+        }
+        if failure.code != ErrorCode::Fenced
+            && let Some(code) = Code::of_refusal(&failure)
+        {
+            return code.because(failure.message);
+        }
+
         let code = match failure.code {
-            _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
             ErrorCode::Fenced => Code::InvalidProducerEpoch,
-            _ if let Some(code) = Code::of_refusal(&failure) => code,
             ErrorCode::Conflict if failure.number("limit").is_some() => Code::OutOfOrderSequenceNumber,
             ErrorCode::Conflict if failure.number("next_offset").is_some() => Code::DuplicateSequenceNumber,
             ErrorCode::Conflict | ErrorCode::Closed => Code::PolicyViolation,
