@@ -242,6 +242,12 @@ class Model:
         for stream in self.streams():
             stream.trim(stream.count_before(serial))
 
+    def bytes_under_log_retention(self) -> int:
+        """Upper bound of the size of the live records that follow the log's retention."""
+        following = [stream for stream in self.streams() if stream.topic.retention == Retention()]
+        records = {record for stream in following for record in stream.records[stream.first :]}
+        return sum(record.stored_bytes for record in records | set(self.plain.values()))
+
     def allow_removals(self, now: float, is_log_large: bool) -> None:
         """Raises `removable` to what retention may trim at present. Must run before and after each change."""
         if is_log_large:

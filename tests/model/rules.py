@@ -14,6 +14,7 @@ class Rule(enum.Enum):
     SAME = "every port and node shows what was acknowledged, and nothing that was refused or removed"
     ACCEPTED = "a valid request is accepted"
     REFUSED = "an invalid request is refused"
+    LIMIT = "a refusal at a limit names that limit, and has changed nothing"
     RIGHTS = "a caller stays within its rights"
     SHARE = "a restricted caller stays within its share of the disk"
     ONCE = "an idempotent producer can continue, and each of its batches is stored once"

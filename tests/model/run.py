@@ -22,9 +22,11 @@ from pathlib import Path
 from typing import NoReturn
 
 import features
+import full_tables
+import log_retention
 import replays
 import s3
-from cluster import NODES, Cluster
+from cluster import NODES, RETENTION_BYTES, Cluster
 from rules import Violation
 from world import EVENTS, Action, World
 
@@ -32,7 +34,9 @@ from world import EVENTS, Action, World
 ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
-PARTS = ("replays", "features")
+# The parts that have a roomy cluster and episodes of their own.
+EPISODES = {"replays": replays.play, "tables": full_tables.play, "retention": log_retention.play}
+PARTS = (*EPISODES, "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
 
@@ -41,7 +45,7 @@ class Plan:
     """The run of one cluster."""
 
     seed: int
-    # "replays" for the episodes of replays.py, or "features" for all else.
+    # A key of `EPISODES`, or "features" for all else.
     part: str
     has_bucket: bool
     deadline: float
@@ -56,7 +60,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
-    parser.add_argument("--part", choices=PARTS, help="default: features, and from ten minutes on both")
+    parser.add_argument("--part", choices=PARTS, help="default: features, and from ten minutes on all")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -126,13 +130,12 @@ def report(world: World, error: Exception, program: Path, part: str) -> str:
 def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
     """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
     home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{plan.seed}-")), None
-    cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy=plan.part == "replays")
+    cluster = Cluster(program.resolve(), home, plan.seed, plan.has_bucket, is_roomy=plan.part in EPISODES)
+    if plan.part == "retention":
+        cluster.retention_bytes = RETENTION_BYTES
     world = World(plan.seed, cluster, counts)
     try:
-        if plan.part == "replays":
-            replays.play(world, plan.deadline)
-        else:
-            play(world, plan.deadline)
+        EPISODES.get(plan.part, play)(world, plan.deadline)
     except Exception as error:
         violated = report(world, error, program, plan.part)
         cluster.save_data()
@@ -151,7 +154,7 @@ def run(options: argparse.Namespace) -> int:
         print("SKIPPED: the model test's bucket needs MinIO")
         options.bucket = False
 
-    # On a busy host, one episode of replays would take all the time of a short run.
+    # On a busy host, one of the episodes would take all the time of a short run.
     usual_parts = PARTS if options.seconds >= 600 else ("features",)
     parts = (options.part,) if options.part else usual_parts
 
@@ -161,15 +164,13 @@ def run(options: argparse.Namespace) -> int:
     for seed in itertools.islice(itertools.count(options.seed), options.seeds):
         print(f"seed {seed}")
         has_bucket = (seed - options.seed) % 3 == 0 if options.bucket is None else options.bucket
-        plans = [
-            Plan(seed, "replays", bool(options.bucket), min(deadline, time.monotonic() + options.seconds / 60)),
-            Plan(seed, "features", has_bucket, deadline),
-        ]
-        for plan in plans:
-            if plan.part in parts:
-                counts["clusters"] += 1
-                if rule := run_seed(options.program, plan, counts):
-                    failures[rule].append(seed)
+        for part in parts:
+            plan = Plan(seed, part, has_bucket, deadline)
+            if part in EPISODES:
+                plan = Plan(seed, part, bool(options.bucket), min(deadline, time.monotonic() + options.seconds / 60))
+            counts["clusters"] += 1
+            if rule := run_seed(options.program, plan, counts):
+                failures[rule].append(seed)
 
         if time.monotonic() > deadline or (failures and not options.keep_going):
             break

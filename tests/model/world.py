@@ -79,6 +79,8 @@ class World:
     # Whether the disks may be full, so that ordinary writes may be refused.
     is_tight: bool = False
     is_log_large: bool = False
+    # The size of the large commands written so far, which the log's retention counts like records.
+    command_bytes: int = 0
     # The node to kill during the next write.
     victim: str | None = None
     restores: int = 0
@@ -168,10 +170,14 @@ class World:
         return sorted(node["bytes"] + node["archive_bytes"] for node in nodes)
 
     def measure_log(self) -> None:
-        """Notes whether the log's retention may trim. The margin is for growth between two measurements."""
+        """Notes whether the log's retention may trim.
+
+        The margins are for growth between two measurements, and for headers, small commands and dead letters.
+        """
         if limit := self.cluster.retention_bytes:
             self.allow_removals()
-            self.is_log_large = self.log_bytes()[-1] > limit * 3 // 4
+            counted_bytes = self.model.bytes_under_log_retention() + self.command_bytes
+            self.is_log_large = counted_bytes > limit // 2 and self.log_bytes()[-1] > limit * 3 // 4
 
     def allow_removals(self) -> None:
         self.model.allow_removals(time.time(), self.is_log_large)

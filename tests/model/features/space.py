@@ -110,6 +110,7 @@ def outlast_keys(world: World) -> None:
     value = world.random.randbytes(200_000)
     for _ in range(0, WRITTEN_BYTES_MAX, len(value)):
         await_room(world, lambda: world.http(ADMIN, "PUT /v1/keys/bulk", value).is_done)
+        world.command_bytes += len(value)
         world.measure_log()
 
     def delete() -> bool:
