@@ -213,7 +213,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
 /// Converts a stream's refusal of an append to an error for the client.
 ///
 /// An append response has only two numeric fields, so they are reused: `fence` carries a producer's
-/// epoch, and `limit` a sequence number.
+/// epoch, and `limit` a sequence number. [`Failure::reason`] decodes them.
 fn stream_refused(why: StreamRefusal) -> Failure {
     let conflict = |message: String| Failure::refused(ErrorCode::Conflict, message);
     match why {

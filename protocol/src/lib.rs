@@ -28,6 +28,7 @@ pub mod locks;
 mod members;
 pub mod operation;
 pub mod partitioner;
+pub mod reason;
 pub mod receipts;
 pub mod record_fields;
 pub mod record_meta;

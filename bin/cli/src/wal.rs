@@ -276,7 +276,7 @@ fn vote(vote: Option<u64>) -> String {
 /// during a read, so damage counts only if two reads find it.
 fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
     let mut before: Vec<Damage> = Vec::new();
-    let mut gone = String::new();
+    let mut gone = None;
     let mut scans = 1;
     let mut trims = 0;
     loop {
@@ -289,8 +289,8 @@ fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
             Err(error @ (OpenError::Missing | OpenError::Empty | OpenError::NotALog { .. })) => return Err(error),
             // A running node is trimming its log, and deleted a segment during the scan. Retries as
             // long as a different segment is missing each time.
-            Err(error) if is_gone(&error) && trims < MAX_SCANS_DURING_TRIM && error.to_string() != gone => {
-                gone = error.to_string();
+            Err(error) if is_gone(&error) && trims < MAX_SCANS_DURING_TRIM && error.location() != gone => {
+                gone = error.location();
                 trims += 1;
             }
             Err(error) if scans == MAX_SCANS => return Err(error),

@@ -10,6 +10,7 @@ use graven_node::handle::{Admitted, Again, client_error};
 use graven_node::render::input::InputFormat;
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::partitioner::partition_for_key;
+use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::limited_bytes;
@@ -291,7 +292,7 @@ pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> R
 /// Converts a failed write to an HTTP error. If the table of idempotency keys is full, the error
 /// tells the caller when to retry.
 pub(crate) fn not_stored(failure: Failure) -> HttpError {
-    let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
+    let is_full = failure.reason(Numbering::None) == Reason::KeysFull;
     if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
 }
 

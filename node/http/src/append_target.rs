@@ -146,6 +146,9 @@ impl Target {
             return Err(missing_partition(&self.name, number, 0).into());
         }
         request.undivided_records(body, false)?;
+        if request.expected_offset.is_some_and(|expected| expected > 0) {
+            return Err(client_error(Rejection::Conflict { next_offset: 0 }).into());
+        }
 
         let name = self.name.clone();
         let attributes = StreamAttributes::default();

@@ -15,6 +15,7 @@ use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
+use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::stream_retention::{
     CreateStream, DescribeStream, Keep, SetStream, StreamChanges, StreamRetention,
 };
@@ -456,7 +457,7 @@ impl StreamRequest<'_> {
         let key = idempotency_key(self.parts)?;
         let is_closed = info.is_closed && (key.is_none() || received.bytes.is_empty());
         if is_closed && producer.is_none() && !is_close_only {
-            return Err(self.refused(closed(), None).await);
+            return Err(self.refused_as_closed(closed()).await);
         }
         if is_closed || is_close_only {
             // Sends only a close request, because there is nothing to append or the stream is
@@ -467,7 +468,7 @@ impl StreamRequest<'_> {
                     changed(&answer)?;
                     self.appended(self.end_of(&self.existing().await?), producer.as_ref(), true, false)
                 }
-                Err(failure) => self.repeated(failure, producer.as_ref()).await,
+                Err(failure) => self.answer_refusal(info.id, failure, producer.as_ref()).await,
             };
         }
 
@@ -505,7 +506,7 @@ impl StreamRequest<'_> {
             }
             Ok(ack) => self.appended(after(&ack), head.producer.as_ref(), closes, true),
             Err(error) => match error.into_failure() {
-                Ok(failure) => self.repeated(failure, head.producer.as_ref()).await,
+                Ok(failure) => self.answer_refusal(info.id, failure, head.producer.as_ref()).await,
                 Err(error) => Err(error),
             },
         }
@@ -601,45 +602,46 @@ impl StreamRequest<'_> {
         Ok(response)
     }
 
-    /// Handles an append that the leader refused. If the refusal shows that the producer's append
-    /// is a duplicate, the response is a success.
-    async fn repeated(&self, failure: Failure, producer: Option<&Producer>) -> Result<Response<Body>, HttpError> {
-        let last = failure.number("limit").filter(|_| failure.code == ErrorCode::Conflict);
-        match (producer, last) {
-            (Some(producer), Some(last)) if last >= producer.sequence => {
+    /// Answers a failed write to the stream `id`. A producer's duplicate is a success, and other
+    /// refusals get the headers that let a producer resynchronise.
+    async fn answer_refusal(
+        &self,
+        id: u64,
+        mut failure: Failure,
+        producer: Option<&Producer>,
+    ) -> Result<Response<Body>, HttpError> {
+        let mut reason = failure.reason(Numbering::of(producer));
+        if let (Reason::SequenceOrFull, Some(sent)) = (reason, producer) {
+            reason = Reason::from_stored(sent, self.by.last_append_of(&self.name, id, &sent.id).await?.as_ref());
+            failure.details.remove("limit");
+        }
+
+        match (reason, producer) {
+            (Reason::Duplicate { last_sequence }, Some(sent)) => {
                 let info = self.existing().await?;
-                self.appended(
-                    self.end_of(&info),
-                    Some(&Producer { sequence: last, ..producer.clone() }),
-                    info.is_closed,
-                    false,
-                )
+                let last = Producer { sequence: last_sequence, ..sent.clone() };
+                self.appended(self.end_of(&info), Some(&last), info.is_closed, false)
             }
-            _ => Err(self.refused(failure, producer).await),
+            (Reason::Gap { expected }, Some(sent)) => {
+                let headers = [(EXPECTED_SEQ, expected.into()), (RECEIVED_SEQ, sent.sequence.into())];
+                Err(HttpError::from(failure).with_headers(headers))
+            }
+            (Reason::Fenced { current }, Some(_)) => {
+                let epoch = current.map(|epoch| (PRODUCER_EPOCH, epoch.into()));
+                Err(HttpError::from(failure).status(StatusCode::FORBIDDEN).with_headers(epoch))
+            }
+            (Reason::Closed, _) => Err(self.refused_as_closed(failure).await),
+            (Reason::Duplicate { .. } | Reason::Gap { .. } | Reason::Fenced { .. }, None)
+            | (
+                Reason::SequenceOrFull | Reason::StoredBatch | Reason::TableFull | Reason::KeysFull | Reason::Other,
+                _,
+            ) => Err(failure.into()),
         }
     }
 
-    /// The error for a refused append, with the headers that let a producer resynchronise.
-    async fn refused(&self, failure: Failure, producer: Option<&Producer>) -> HttpError {
-        let code = failure.code;
-        let fence = failure.number("fence");
-        let expected = failure.number("limit");
-        let error = HttpError::from(failure);
-        match (code, producer) {
-            (ErrorCode::Closed, _) => {
-                let next = self.existing().await.map(|info| (NEXT_OFFSET, self.end_of(&info).header()));
-                error.with_headers([(CLOSED, HeaderValue::from_static("true"))]).with_headers(next.ok())
-            }
-            (ErrorCode::Fenced, Some(_)) => {
-                let epoch = fence.map(|epoch| (PRODUCER_EPOCH, epoch.into()));
-                error.status(StatusCode::FORBIDDEN).with_headers(epoch)
-            }
-            (ErrorCode::Conflict, Some(producer)) => {
-                let numbers = expected.map(|expected| [(EXPECTED_SEQ, expected), (RECEIVED_SEQ, producer.sequence)]);
-                error.with_headers(numbers.into_iter().flatten().map(|(name, number)| (name, number.into())))
-            }
-            _ => error,
-        }
+    async fn refused_as_closed(&self, failure: Failure) -> HttpError {
+        let next = self.existing().await.map(|info| (NEXT_OFFSET, self.end_of(&info).header()));
+        HttpError::from(failure).with_headers([(CLOSED, HeaderValue::from_static("true"))]).with_headers(next.ok())
     }
 }
 

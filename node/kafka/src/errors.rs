@@ -4,6 +4,7 @@
 //! up.
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
+use graven_protocol::reason::{Numbering, Reason};
 use graven_replica::staged::Refusal;
 
 use super::wire::Writer;
@@ -123,15 +124,18 @@ impl Error {
             return code.because(failure.message);
         }
 
-        let code = match failure.code {
-            ErrorCode::Fenced => Code::InvalidProducerEpoch,
-            ErrorCode::Conflict if failure.number("limit").is_some() => Code::OutOfOrderSequenceNumber,
-            ErrorCode::Conflict if failure.number("next_offset").is_some() => Code::DuplicateSequenceNumber,
-            ErrorCode::Conflict | ErrorCode::Closed => Code::PolicyViolation,
-            ErrorCode::SessionExpired => Code::UnknownProducerId,
-            ErrorCode::TooLarge => Code::MessageTooLarge,
-            ErrorCode::Usage => Code::InvalidRecord,
-            _ => return Error::of_read(failure),
+        let code = match failure.reason(Numbering::Kafka) {
+            Reason::Fenced { .. } => Code::InvalidProducerEpoch,
+            Reason::Gap { .. } => Code::OutOfOrderSequenceNumber,
+            Reason::StoredBatch | Reason::Duplicate { .. } => Code::DuplicateSequenceNumber,
+            Reason::SequenceOrFull | Reason::TableFull | Reason::KeysFull | Reason::Closed => Code::PolicyViolation,
+            Reason::Other => match failure.code {
+                ErrorCode::Conflict => Code::PolicyViolation,
+                ErrorCode::SessionExpired => Code::UnknownProducerId,
+                ErrorCode::TooLarge => Code::MessageTooLarge,
+                ErrorCode::Usage => Code::InvalidRecord,
+                _ => return Error::of_read(failure),
+            },
         };
         code.because(failure.message)
     }

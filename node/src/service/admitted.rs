@@ -14,16 +14,17 @@ use graven_net::server::{
 use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::stream_sets::StreamSet;
-use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_protocol::streams::{Producer, StreamInfo, StreamStart};
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
+use graven_replica::Replica;
 
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
 use super::streams::feed::StreamFeed;
 use super::streams::set_feed::SetFeed;
 use super::{forward, keys, operations, requests, streams, work};
-use crate::ask::{check_level, read_index, until_led};
+use crate::ask::{check_level, look, read_index, until_led};
 use crate::handle::NodeHandle;
 
 /// An authenticated caller's access to the node. The caller has the rights and the limits of a
@@ -158,6 +159,28 @@ impl Admitted {
     pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
         self.caller.check_stream(name, Access::Read)?;
         streams::seen(&self.node.context.log, name.to_owned()).await
+    }
+
+    /// The last stored append of `producer` to the stream with this `name` and `id`, by a
+    /// linearizable read.
+    pub fn last_append_of<'a>(
+        &'a self,
+        name: &'a str,
+        id: u64,
+        producer: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Producer>, Failure>> {
+        Box::pin(async move {
+            if self.stream(name).await?.is_none_or(|info| info.id != id) {
+                return Ok(None);
+            }
+
+            let producer = producer.to_owned();
+            let last = move |replica: &Replica| {
+                let (epoch, sequence) = replica.streams().get(id)?.producer(&producer)?;
+                Some(Producer { id: producer, epoch, sequence })
+            };
+            look(&self.node.context.log, last).await
+        })
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use graven_net::peer::PeerStreams;
 use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
+use graven_protocol::reason::{Numbering, Reason};
 use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
@@ -70,9 +71,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
     // Classifies each attempt for `until_led`: `Err(_)` is retried, while `Ok(Err(_))` is a final
     // failure.
     let classified = async || match attempt().await {
-        // Only `Unavailable` errors are retried. An `Unavailable` error with the detail `limit` is
-        // not retried, because it means that a replicated table is full.
-        Err(failure) if failure.code != ErrorCode::Unavailable || failure.number("limit").is_some() => Ok(Err(failure)),
+        Err(failure) if failure.code != ErrorCode::Unavailable || lacks_keys(&failure) => Ok(Err(failure)),
         Err(failure) if again == Again::Never => Ok(Err(failure)),
         Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
         Err(failure) if again == Again::Always => {
@@ -93,8 +92,13 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
 /// Whether this error comes from the leader's check of the replicated state. That check would have
 /// detected a successful earlier attempt, so the request certainly had no effect.
 fn was_checked(failure: &Failure) -> bool {
-    let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
-    is_full || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+    lacks_keys(failure)
+        || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+}
+
+/// Whether the table of idempotency keys is full. That lasts longer than a node retries.
+fn lacks_keys(failure: &Failure) -> bool {
+    failure.reason(Numbering::None) == Reason::KeysFull
 }
 
 #[cfg(test)]

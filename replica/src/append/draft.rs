@@ -6,6 +6,7 @@
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
 };
+use graven_protocol::ErrorCode;
 use graven_protocol::locks::LOCK_BIT;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 
@@ -156,6 +157,7 @@ impl Draft {
 
         match tables.sessions.validate_at(header, target.offset, timestamp_ms) {
             Verdict::Accept => Ok(None),
+            Verdict::Duplicate(placed) if placed.is_of_transaction() => Err(used_by_transaction(placed.sequence)),
             Verdict::Duplicate(placed) => Ok(Some(placed)),
             Verdict::Expired => Err(Rejection::SessionExpired),
             Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
@@ -269,6 +271,15 @@ struct Target<'a> {
     is_misnamed: bool,
     /// Whether the stream holds scheduled records. Clients cannot append to such a stream.
     is_hidden: bool,
+}
+
+/// The refusal of an append whose sequence number belongs to a transaction of the same session.
+fn used_by_transaction(sequence: u64) -> Rejection {
+    let message = format!(
+        "the session has used the sequence number {sequence} for a transaction or an append to a topic, so these \
+         records were not stored; use the next number"
+    );
+    Rejection::refused(ErrorCode::Conflict, message)
 }
 
 /// Checks the disk space for an append that would make its entry `frame_len` bytes long.

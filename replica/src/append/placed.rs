@@ -12,7 +12,18 @@ pub struct Placed {
     /// Offset of the first record.
     pub first: u64,
     pub count: u32,
+    /// The entry's term; 0 in a session's result of a transaction.
     pub term: u64,
     /// The leader's timestamp of the entry, in milliseconds since the epoch.
     pub timestamp_ms: u64,
+}
+
+impl Placed {
+    /// The `term` that marks the result of a transaction. No entry has this term.
+    pub(crate) const TRANSACTION_TERM: u64 = 0;
+
+    /// Whether this is the result of a transaction, whose `first` and `count` are not offsets.
+    pub(crate) fn is_of_transaction(&self) -> bool {
+        self.term == Placed::TRANSACTION_TERM
+    }
 }

@@ -111,18 +111,12 @@ fn not_stored(error: RequestError, out: &str) -> NotStored {
 
     // Remove the line number within the transaction from the error message. The user did not write
     // the transaction, so the number would mean nothing to them.
-    let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
-    let message =
-        format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, reason)| reason));
+    let mut failure = failure.clone().without_line();
+    failure.message = format!("the output for {out:?} is refused: {}", failure.message);
 
     match failure.outcome {
-        Outcome::Refused if is_invalid => NotStored::Invalid(message),
-        Outcome::Refused => {
-            let mut failure = error.into_failure();
-            failure.message = message;
-            failure.details.remove("line");
-            NotStored::Other(failure.into())
-        }
+        Outcome::Refused if is_invalid => NotStored::Invalid(failure.message),
+        Outcome::Refused => NotStored::Other(failure.into()),
         Outcome::Unknown => NotStored::Other(error),
     }
 }

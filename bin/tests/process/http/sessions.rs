@@ -40,6 +40,14 @@ fn a_write_in_a_session_is_stored_once_through_any_node_and_takes_no_key() {
         assert!(answers[0] == answers[1] && answers[1] == answers[2], "{answers:?}");
     }
 
+    // The append to the topic and the transaction have no offsets that could answer these appends.
+    for sequence in [3, 4] {
+        let path = format!("/v1/log?stream=s&session={session}&sequence={sequence}");
+        assert_eq!(post(&dev, 2, &path, "never").expect(409).code(), "conflict");
+    }
+    post(&dev, 2, "/v1/log?stream=absent&expect=5", "never").expect(409);
+    curl(&[&dev.url(2, "/v1/streams/absent")]).expect(404);
+
     assert_eq!(dev.run(&["read", "--stream", "s"]).expect(0).text(), "b\nd\n");
     assert_eq!(dev.run(&["read", "--topic", "t"]).expect(0).text(), "c\nc\n");
     assert_eq!(curl(&[&dev.url(1, "/v1/streams/later")]).expect(200).json()["scheduled"], 1);

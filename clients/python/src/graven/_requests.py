@@ -156,7 +156,7 @@ class Attempts:
             return Error("usage", message)
 
         is_unsent = isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout)
-        if is_unsent and "CERTIFICATE_VERIFY_FAILED" in message:
+        if is_unsent and _is_untrusted(cause):
             self._untrusted.add(self._node)
             if len(self._untrusted) == len(self._nodes.urls):
                 return Error("unauthenticated", f"{message}; check `ca` and the node's address")
@@ -215,6 +215,13 @@ def duration_text(duration: Duration | None) -> str | None:
 def position(start: Start | None) -> int | str | None:
     # A datetime without a time zone is local time.
     return f"@{start.astimezone(UTC).isoformat()}" if isinstance(start, datetime) else start
+
+
+def _is_untrusted(cause: BaseException | None) -> bool:
+    """Whether a failed verification of the node's certificate has led to this exception."""
+    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
+        cause = cause.__cause__ or cause.__context__
+    return cause is not None
 
 
 def _checked_url(text: str) -> str:

@@ -14,6 +14,7 @@ use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYT
 use graven_net::server::{Caller, ErrorCode, Failure, ForwardedClients};
 use graven_net::task;
 use graven_net::tls::Role;
+use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
@@ -254,12 +255,22 @@ async fn append_once(
     let (_, cursor) = key;
     for spare in 0..PRODUCER_IDS {
         let id = if spare == 0 { format!("cursor {cursor}") } else { format!("cursor {cursor} {spare}") };
-        let epoch = match append(clients, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
-            Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
+        let producer = Producer { id, epoch: number, sequence: 0 };
+        let numbering = Numbering::of(Some(&producer));
+        let Err(failure) = append(clients, node, target, producer, letter).await else { return Ok(()) };
+        let epoch = match failure.reason(numbering) {
+            Reason::Fenced { current } => current,
             // The last append of the dead-letter producer was this dead letter, so the letter is
             // already stored.
-            Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
-            appended => return appended,
+            Reason::Duplicate { last_sequence: 0 } => return Ok(()),
+            Reason::Duplicate { .. }
+            | Reason::Gap { .. }
+            | Reason::SequenceOrFull
+            | Reason::StoredBatch
+            | Reason::TableFull
+            | Reason::KeysFull
+            | Reason::Closed
+            | Reason::Other => return Err(failure),
         };
 
         // Dead letters are stored in order. This letter is therefore stored if the producer's epoch

@@ -13,8 +13,8 @@ use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
 
 use super::table::{
-    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, Topic,
-    encode_commands, streams_full,
+    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, TableLimit, Topic,
+    encode_commands,
 };
 use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
@@ -508,8 +508,11 @@ impl Validator<'_> {
     fn grow(&mut self, by: &Submitter, count: usize, bytes: usize) -> Result<(), Rejection> {
         let summary = &self.streams.summary;
         let all = self.streams.latest_len() + self.count + count;
-        if all > STREAMS_MAX || !self.streams.has_room(self.growth + bytes) {
-            return Err(streams_full());
+        if all > STREAMS_MAX {
+            return Err(TableLimit::Streams.into());
+        }
+        if !self.streams.has_room(self.growth + bytes) {
+            return Err(TableLimit::Bytes.into());
         }
 
         if count > 0 {
@@ -604,7 +607,7 @@ impl Validator<'_> {
             return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
         }
         if parent.sources().len() >= SOURCES_MAX {
-            return Err(streams_full());
+            return Err(TableLimit::Forks.into());
         }
         Ok(())
     }

@@ -20,9 +20,9 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, Kind};
+use graven_protocol::ErrorCode;
 use graven_protocol::streams::{Producer, STREAM_BIT, STREAMS_LEVEL, is_of_stream};
 use graven_protocol::topics::partition_name;
-use graven_protocol::{ErrorCode, Failure};
 
 pub(crate) use self::append::{StreamAppend, each_append};
 use super::entry::commands_of;
@@ -57,13 +57,31 @@ pub fn stream_of(fence: Option<u64>) -> Option<u64> {
     marked.map(|fence| fence & !STREAM_BIT)
 }
 
-/// The error for a change that would exceed the limits of the stream table.
-pub(crate) fn streams_full() -> Rejection {
-    let message = format!(
-        "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that nobody \
-         needs: `graven stream list`"
-    );
-    Failure::refused(ErrorCode::Conflict, message).with("limit", STREAMS_MAX as u64).into()
+/// A limit of the stream table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TableLimit {
+    Streams,
+    Bytes,
+    Forks,
+}
+
+impl From<TableLimit> for Rejection {
+    fn from(limit: TableLimit) -> Rejection {
+        const DROP: &str = "drop streams that nobody needs: `graven stream list`";
+        let message = match limit {
+            TableLimit::Streams => format!("the limit of {STREAMS_MAX} streams is reached; {DROP}"),
+            TableLimit::Bytes => format!(
+                "the limit of {} MiB for the names, settings and producers of all streams is reached; {DROP}",
+                STREAMS_BYTES_MAX >> 20
+            ),
+            TableLimit::Forks => {
+                format!("the limit of {SOURCES_MAX} forks of forks is reached; fork an earlier stream of the chain")
+            }
+        };
+
+        // No detail `limit`: nodes would take it for a producer's sequence number.
+        Rejection::refused(ErrorCode::Conflict, message)
+    }
 }
 
 /// Streams by id and by name, as of one log entry.

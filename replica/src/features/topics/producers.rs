@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
+use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
@@ -283,8 +284,9 @@ impl ProducerValidator<'_> {
             validate_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.stream));
 
         let may_skip = |row| self.table.predates_restore(row) && !self.changed.contains_key(&batch.key);
+        let is_gap = |failure: &Failure| matches!(failure.reason(Numbering::Kafka), Reason::Gap { .. });
         match verdict {
-            Err(gap) if gap.number("limit").is_some() && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
+            Err(failure) if is_gap(&failure) && known.is_some_and(may_skip) && batch.span.sequence > 0 => {
                 validate_sequence(None, batch, true)
             }
             verdict => verdict,

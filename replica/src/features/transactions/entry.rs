@@ -9,6 +9,7 @@ use graven_frame::{Frame, FrameError, GroupHeader, Header};
 use graven_protocol::streams::StreamHeadRef;
 
 use super::Effects;
+use crate::append::idempotency_keys::has_key;
 use crate::append::placed::Placed;
 use crate::codec::Fields;
 
@@ -73,7 +74,9 @@ impl Stamp {
     /// The append result that the session table stores for this transaction. The result's field for
     /// the number of records holds the number of steps instead.
     pub(crate) fn placed(self, entry: &Header) -> Placed {
-        let Header { index, term, timestamp_ms, base_offset, .. } = *entry;
+        let Header { index, timestamp_ms, base_offset, .. } = *entry;
+        // Appends and transactions share the numbers of a session, but no idempotency keys.
+        let term = if has_key(&self.attempt.as_group()) { entry.term } else { Placed::TRANSACTION_TERM };
         Placed { sequence: self.attempt.sequence, index, first: base_offset, count: self.steps, term, timestamp_ms }
     }
 }

@@ -8,7 +8,7 @@ use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RE
 use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
 use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
 
-use super::{Change, STREAM_BYTES, Streams, stream_of, streams_full};
+use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
 use crate::effect::Rejection;
 use crate::locks::table::Locks;
 use crate::scheduled::leader::check_close;
@@ -111,7 +111,7 @@ impl Streams {
 
         let growth = stream.growth(&head);
         if growth > 0 && !self.has_room(growth) {
-            return Err(streams_full());
+            return Err(TableLimit::Bytes.into());
         }
         if growth > 0 && stream.owner.is_some() {
             let used = self.summary.bytes;

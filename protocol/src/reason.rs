@@ -1,0 +1,173 @@
+//! [`Reason`]: why a write was refused, decoded from a [`Failure`].
+//!
+//! The answer to an append has room for only three details, so their meaning depends on the code
+//! and on how the request was numbered. This module is the only place that interprets them.
+//!
+//! | code | detail | [`Numbering`] | reason |
+//! |---|---|---|---|
+//! | `conflict` | `limit` is 100,000 | `Producer` | `SequenceOrFull` |
+//! | `conflict` | `limit` is at least the sent number | `Producer` | `Duplicate` |
+//! | `conflict` | `limit` is lower | `Producer` | `Gap` |
+//! | `conflict` | `limit` | `Kafka` | `Gap` |
+//! | `conflict` | `limit` | `None` | `TableFull` |
+//! | `conflict` | `next_offset` | `Kafka` | `StoredBatch` |
+//! | `unavailable` | `limit` | any | `KeysFull` |
+//! | `fenced` | `fence`, or none | any | `Fenced` |
+//! | `closed` | | any | `Closed` |
+
+use crate::streams::Producer;
+use crate::{ErrorCode, Failure, Outcome};
+
+/// Why a write was refused, as far as a port has to act on it.
+///
+/// Ports match this enum exhaustively, so that each of them must decide about a new reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// An earlier attempt of the producer's append is stored.
+    Duplicate {
+        /// The sequence number of the producer's last stored append.
+        last_sequence: u64,
+    },
+    /// An earlier append of the producer is missing.
+    Gap {
+        /// The sequence number that the producer must use next.
+        expected: u64,
+    },
+    /// A duplicate, a gap, or a full table of streams at a leader of release 0.1.4 or earlier.
+    /// [`Reason::from_stored`] tells which.
+    SequenceOrFull,
+    /// A Kafka producer's batch is stored, but too long ago for the leader to know its offset.
+    StoredBatch,
+    /// A replicated table is full. The refusals of some tables have no detail, and are `Other`.
+    TableFull,
+    /// The table of idempotency keys, or the caller's share of it, is full until some keys expire.
+    KeysFull,
+    /// A newer writer has taken over.
+    Fenced {
+        /// The producer's epoch, or the lowest accepted fencing token. `None` for a lost lock.
+        current: Option<u64>,
+    },
+    /// The stream is closed.
+    Closed,
+    /// The failure has no details to act on, or its outcome is unknown.
+    Other,
+}
+
+/// The producer sequence numbers that a request had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Numbering {
+    /// The request named no producer.
+    None,
+    /// The request came from a producer of Durable Streams.
+    Producer {
+        /// The request's sequence number.
+        sequence: u64,
+    },
+    /// The request was a batch of Kafka's protocol.
+    Kafka,
+}
+
+impl Numbering {
+    /// The numbering of a request of Durable Streams.
+    #[must_use]
+    pub fn of(producer: Option<&Producer>) -> Numbering {
+        producer.map_or(Numbering::None, |producer| Numbering::Producer { sequence: producer.sequence })
+    }
+}
+
+impl Failure {
+    /// Decodes why a request with `numbering` was refused.
+    #[must_use]
+    pub fn reason(&self, numbering: Numbering) -> Reason {
+        match self.code {
+            _ if self.outcome == Outcome::Unknown => Reason::Other,
+            ErrorCode::Conflict => self.conflict_reason(numbering),
+            ErrorCode::Unavailable if self.number("limit").is_some() => Reason::KeysFull,
+            ErrorCode::Fenced => Reason::Fenced { current: self.number("fence") },
+            ErrorCode::Closed => Reason::Closed,
+            _ => Reason::Other,
+        }
+    }
+
+    fn conflict_reason(&self, numbering: Numbering) -> Reason {
+        match (numbering, self.number("limit")) {
+            (Numbering::Producer { .. }, Some(OLD_STREAMS_LIMIT)) => Reason::SequenceOrFull,
+            (Numbering::Producer { sequence }, Some(last_sequence)) if last_sequence >= sequence => {
+                Reason::Duplicate { last_sequence }
+            }
+            // A Kafka batch needs no room in the table of streams, so its number is unambiguous.
+            (Numbering::Producer { .. } | Numbering::Kafka, Some(expected)) => Reason::Gap { expected },
+            (Numbering::Kafka, None) if self.number("next_offset").is_some() => Reason::StoredBatch,
+            (Numbering::None, Some(_)) => Reason::TableFull,
+            (_, None) => Reason::Other,
+        }
+    }
+}
+
+impl Reason {
+    /// Resolves [`Reason::SequenceOrFull`] for the append `sent`. `stored` is the same producer's
+    /// last stored append, from a linearizable read after the refusal.
+    #[must_use]
+    pub fn from_stored(sent: &Producer, stored: Option<&Producer>) -> Reason {
+        match stored.filter(|stored| stored.epoch == sent.epoch).map(|stored| stored.sequence) {
+            Some(last_sequence) if last_sequence >= sent.sequence => Reason::Duplicate { last_sequence },
+            Some(last_sequence) if last_sequence + 1 < sent.sequence => Reason::Gap { expected: last_sequence + 1 },
+            _ => Reason::TableFull,
+        }
+    }
+}
+
+/// The detail `limit` with which leaders up to release 0.1.4 report a full table of streams.
+const OLD_STREAMS_LIMIT: u64 = 100_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conflict(detail: &str, number: u64) -> Failure {
+        Failure::refused(ErrorCode::Conflict, "").with(detail, number)
+    }
+
+    fn producer(epoch: u64, sequence: u64) -> Producer {
+        Producer { id: "checkout".to_owned(), epoch, sequence }
+    }
+
+    #[test]
+    fn the_detail_limit_is_decoded_by_the_numbering_of_the_request() {
+        let sent = |sequence| Numbering::Producer { sequence };
+        for (numbering, reason) in [
+            (sent(6), Reason::Duplicate { last_sequence: 7 }),
+            (sent(7), Reason::Duplicate { last_sequence: 7 }),
+            (sent(8), Reason::Gap { expected: 7 }),
+            (Numbering::Kafka, Reason::Gap { expected: 7 }),
+            (Numbering::None, Reason::TableFull),
+        ] {
+            assert_eq!(conflict("limit", 7).reason(numbering), reason, "{numbering:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_refused_kafka_batch_is_stored_by_the_detail_next_offset() {
+        let failure = conflict("next_offset", 7);
+        assert_eq!(failure.reason(Numbering::Kafka), Reason::StoredBatch);
+        assert_eq!(failure.reason(Numbering::None), Reason::Other);
+        assert_eq!(Failure { outcome: Outcome::Unknown, ..failure }.reason(Numbering::Kafka), Reason::Other);
+    }
+
+    #[test]
+    fn a_full_table_at_an_old_leader_is_a_duplicate_only_if_the_append_is_stored() {
+        for sequence in [0, 100_000, 100_001] {
+            assert_eq!(conflict("limit", 100_000).reason(Numbering::Producer { sequence }), Reason::SequenceOrFull);
+        }
+
+        for (sent, stored, reason) in [
+            (producer(1, 0), None, Reason::TableFull),
+            (producer(1, 5), Some(producer(1, 4)), Reason::TableFull),
+            (producer(2, 0), Some(producer(1, 100_000)), Reason::TableFull),
+            (producer(1, 5), Some(producer(1, 100_000)), Reason::Duplicate { last_sequence: 100_000 }),
+            (producer(1, 100_001), Some(producer(1, 99_999)), Reason::Gap { expected: 100_000 }),
+        ] {
+            assert_eq!(Reason::from_stored(&sent, stored.as_ref()), reason, "{sent:?} after {stored:?}");
+        }
+    }
+}
