@@ -6,7 +6,7 @@ use graven_frame::{Frame, Group};
 use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
 use graven_replica::append::sessions::Placed;
-use graven_replica::archive::ArchiveReport;
+use graven_replica::archive::{ArchiveReport, Excess};
 use graven_replica::replicate::divergence::Said;
 use graven_replica::{Rejection, Replica, StatesKept};
 use graven_snapshot::Checkpoint;
@@ -34,6 +34,8 @@ pub(crate) enum Input {
     SnapshotLost(u64),
     /// The result of a round of the archive thread.
     ArchiveKept(Box<ArchiveReport>),
+    /// The result of the archive thread's survey for retention by size.
+    SizeSurveyed(Excess),
     /// A call of the bucket thread.
     Bucket(Box<Call>),
     /// Reports the offsets of the state machine snapshots that this node has on disk.

@@ -7,6 +7,7 @@ use graven_raft::{Message, NodeId, Tick};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Identity, Options, PrepareState, Wal};
 
+use crate::archive::{RecordReader, SizeSurveyor};
 use crate::config::{ReplicaConfig, Retention};
 use crate::disk::jobs::{self, DiskReport};
 use crate::disk::restore;
@@ -160,6 +161,15 @@ impl TestNode {
         self.replica.flush(self.now);
         self.settle();
         matches!(self.answers.pop(), Some(Ok(Answer::Appended(_))))
+    }
+
+    /// Runs the survey that retention by size is waiting for, if any.
+    pub(crate) fn survey_size(&mut self, records: &RecordReader) {
+        if let Some(survey) = self.replica.size_survey() {
+            let excess = SizeSurveyor::default().run(&survey, records).expect("no segment is deleted meanwhile");
+            self.replica.size_surveyed(self.now, excess);
+            self.settle();
+        }
     }
 
     /// For each stored checkpoint, the offset of the first record after it.

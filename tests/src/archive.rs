@@ -11,7 +11,7 @@ use graven_replica::archive::file::{is_intact, read_range};
 use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
 use graven_replica::archive::{
-    ArchiveReport, ArchiveTask, Archiver, Demand, Peers, Placement, RecordReadError, RecordReader, Timing,
+    ArchiveReport, ArchiveTask, Archiver, Demand, Peers, Placement, RecordReadError, RecordReader, SizeSurveyor, Timing,
 };
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::Members;
@@ -128,6 +128,17 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Runs the survey that retention by size needs once there are scheduled records.
+    pub(crate) fn on_size_survey(&mut self, node: u64, life: u64) -> Checked {
+        let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
+        let survey = process.replica.size_survey();
+        let excess = survey.and_then(|survey| SizeSurveyor::default().run(&survey, &process.records));
+
+        self.after(0, 100_000, Event::SizeSurvey { node, life });
+        let Some(excess) = excess else { return Ok(()) };
+        self.input_of(node, life, |replica, now| replica.size_surveyed(now, excess))
     }
 
     /// The listed files that are intact on `node`, and spoiled in the bucket.

@@ -94,6 +94,7 @@ pub(crate) enum Event {
     SnapshotFetched { node: u64, life: u64, id: u64 },
     Scrub { node: u64, life: u64 },
     Archive { node: u64, life: u64 },
+    SizeSurvey { node: u64, life: u64 },
     Bucket { node: u64, life: u64 },
     Start { node: u64 },
     Request { node: u64, request: u64 },
@@ -124,6 +125,7 @@ impl Event {
             | Event::SnapshotFetched { node, .. }
             | Event::Scrub { node, .. }
             | Event::Archive { node, .. }
+            | Event::SizeSurvey { node, .. }
             | Event::Bucket { node, .. }
             | Event::Request { node, .. } => Some(*node),
             Event::Start { .. }
@@ -351,6 +353,7 @@ impl Cluster {
             Event::SnapshotFetched { node, life, id } => self.on_snapshot_fetched(node, life, id),
             Event::Scrub { node, life } => self.on_scrub(node, life),
             Event::Archive { node, life } => self.on_archive(node, life),
+            Event::SizeSurvey { node, life } => self.on_size_survey(node, life),
             Event::Bucket { node, life } => self.on_bucket(node, life),
             Event::Start { node } => self.on_start(node),
             Event::Request { node, request } => self.on_request(node, request),
@@ -706,6 +709,9 @@ impl Cluster {
         }
         if self.profile.archive {
             self.after(0, 8_000, Event::Archive { node, life });
+        }
+        if self.profile.retention && self.profile.schedule_us > 0 {
+            self.after(0, 8_000, Event::SizeSurvey { node, life });
         }
         if let Some(bucket) = self.bucket.clone() {
             self.use_bucket(node, bucket);

@@ -12,7 +12,7 @@ use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
 use graven_replica::archive::reach::earliest_ms;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{Archiver, Demand, Peers, Placement, Round, Timing};
+use graven_replica::archive::{Archiver, Demand, Peers, Placement, Round, SizeSurveyor, Timing};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -54,6 +54,10 @@ const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
 /// reserve is small in that case, and a disk that needs such small segments can fill up between two
 /// rounds of archive maintenance.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+/// After a survey for retention by size, the next one waits for this multiple of its duration, but
+/// at most for [`SIZE_SURVEY_REST_MAX`]. The log outgrows `retention.bytes` meanwhile.
+const SIZE_SURVEY_REST: u32 = 10;
+const SIZE_SURVEY_REST_MAX: Duration = Duration::from_secs(5);
 /// Minimum interval between two warnings about a problem with the archive.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 /// An archive problem is logged only after it has lasted this long, because a node that is catching
@@ -110,6 +114,8 @@ struct ArchiveThread<'a> {
     /// The smallest size of the log since the start.
     min_log_bytes: u64,
     surveys: SurveySchedule,
+    size_surveyor: SizeSurveyor,
+    next_size_survey: Instant,
     /// The index of the next archive file to verify.
     scrub_index: usize,
     next_scrub: Instant,
@@ -161,6 +167,8 @@ impl<'a> ArchiveThread<'a> {
             settling_since: now,
             min_log_bytes: u64::MAX,
             surveys: SurveySchedule::new(now),
+            size_surveyor: SizeSurveyor::default(),
+            next_size_survey: now,
             scrub_index: 0,
             next_scrub: now,
             next_warning: None,
@@ -186,6 +194,8 @@ impl<'a> ArchiveThread<'a> {
     /// Runs one round of archive maintenance. Returns the pause before the next round; `None` if
     /// the node stops.
     fn round(&mut self) -> Option<Duration> {
+        self.maybe_survey_size()?;
+
         let context = self.nodes.context;
         let began = Instant::now();
         if began >= self.settling_since + SETTLING {
@@ -255,6 +265,24 @@ impl<'a> ArchiveThread<'a> {
         } else {
             IDLE
         })
+    }
+
+    /// Runs the survey that retention by size is waiting for, if any. `None` if the node stops.
+    fn maybe_survey_size(&mut self) -> Option<()> {
+        let context = self.nodes.context;
+        if context.local.config.retention.bytes.is_none() || Instant::now() < self.next_size_survey {
+            return Some(());
+        }
+        let Some(survey) = self.nodes.wait(look(&context.log, Replica::size_survey))?.ok()? else { return Some(()) };
+
+        let began = Instant::now();
+        let excess = self.size_surveyor.run(&survey, &context.storage.records);
+        self.next_size_survey = Instant::now() + (began.elapsed() * SIZE_SURVEY_REST).min(SIZE_SURVEY_REST_MAX);
+
+        if let Some(excess) = excess {
+            self.nodes.wait(context.log.inputs.send(Input::SizeSurveyed(excess)))?.ok()?;
+        }
+        Some(())
     }
 
     fn update_reach(&mut self, list: &FileList) {

@@ -236,6 +236,7 @@ impl Protocol {
                 Input::Look(look) => look(&self.replica),
                 Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
                 Input::SnapshotLost(id) => self.replica.snapshot_lost(now, id),
+                Input::SizeSurveyed(excess) => self.replica.size_surveyed(now, excess),
                 Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
                 Input::Bucket(call) => call(&mut self.replica, now),
                 Input::StatesKept(kept) => self.replica.states_kept(now, kept),

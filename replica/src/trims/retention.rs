@@ -6,7 +6,9 @@
 //! `PLACES_MAX`; a restart loads them from the segments' indexes.
 //!
 //! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
-//! bytes in the log and the archive. This does not depend on clocks.
+//! bytes in the log and the archive. This does not depend on clocks. Dead records and streams with
+//! their own retention do not count. If there may be any, a trim goes only as far as a
+//! [`SizeSurvey`] has confirmed.
 //!
 //! **By age.** A clock that is years off must not delete anything. So decisions use the cluster
 //! time: the highest time that the clocks of a majority of the voters have reached.
@@ -34,11 +36,13 @@ use graven_wal::{FreeSpace, Waypoint};
 
 use super::expiry::encode_expiry;
 use super::table::encode_trim;
-use crate::archive::table::{ArchiveFile, FileClass, FileList};
+use crate::archive::table::{ARCHIVE_LEVEL, ArchiveFile, FileClass, FileList};
+use crate::archive::{Excess, SizeSurvey};
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
 use crate::log_view::{LogView, Mark};
+use crate::replica::Replica;
 use crate::replicate::follower_report::FollowerReports;
 use crate::snapshots::files::{NAMES_LEVEL, needed_by_snapshot};
 use crate::tables::Tables;
@@ -83,8 +87,10 @@ pub(crate) struct RetentionMarks {
     /// No trims by age before this time.
     paused_until: Option<Tick>,
     /// The offset up to which the size and age limits would have trimmed the log at the last check,
-    /// had no snapshot or stream needed the records.
+    /// had no snapshot or stream needed the records, and had all bytes counted.
     wanted: u64,
+    /// The result of the last survey.
+    excess: Option<Excess>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +120,7 @@ impl RetentionMarks {
             looked: None,
             paused_until: None,
             wanted: 0,
+            excess: None,
         };
 
         for place in places {
@@ -199,8 +206,9 @@ impl RetentionMarks {
         place.map(|place| place.next_offset)
     }
 
-    /// The highest offset up to which the log can be trimmed while keeping the configured size. For
-    /// the archived part, the size of the archive files counts, not that of the original log.
+    /// The highest offset up to which the log can be trimmed while keeping the configured size, if
+    /// all bytes count. The archived part has the size of the archive files, not that of the
+    /// original log.
     ///
     /// The entries up to the index `released` are deleted, and do not count. The archive's front
     /// does not show this for entries without records, such as changes of keys, because they share
@@ -283,9 +291,14 @@ impl RetentionMarks {
         let time_ms = trim_time(ctx, reports, now);
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
-        let wanted = self.too_much(archive, released).max(aged.map(|trim| trim.before)).unwrap_or(0).max(first);
-        self.wanted = self.wanted.max(wanted);
+        let by_age = aged.map_or(first, |trim| trim.before.max(first));
+        let mut by_size = self.too_much(archive, released).unwrap_or(0);
+        self.wanted = self.wanted.max(by_age).max(by_size);
+        if needs_survey(ctx, tables) {
+            by_size = by_size.min(self.surveyed(ctx).map_or(0, |excess| excess.before));
+        }
 
+        let wanted = by_size.max(by_age);
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
         let trim_before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
         let body = if trim_before > trimmed {
@@ -306,6 +319,12 @@ impl RetentionMarks {
         Some(ControlEntry::new(Kind::Trim, body))
     }
 
+    /// The last survey's result, unless it is from an earlier term. A survey depends on uncommitted
+    /// entries, which another leader may have replaced.
+    fn surveyed(&self, ctx: &Context) -> Option<Excess> {
+        self.excess.filter(|excess| excess.term == ctx.core.term())
+    }
+
     /// The approximate size of the log from `offset` on, if retention wants to trim the record at
     /// `offset`; otherwise 0.
     pub(crate) fn held_back_from(&self, offset: u64) -> u64 {
@@ -324,6 +343,54 @@ impl RetentionMarks {
     pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
         self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(LOOK_EVERY_US)))
     }
+}
+
+impl Replica {
+    /// The survey that retention by size is waiting for, if any. Building one takes time linear in
+    /// the number of streams.
+    #[must_use]
+    pub fn size_survey(&self) -> Option<SizeSurvey> {
+        let Replica { ctx, tables, .. } = self;
+        let marks = self.retention.as_ref().filter(|marks| marks.decides(ctx) && needs_survey(ctx, tables))?;
+        let index = ctx.log.readable().index;
+        if marks.surveyed(ctx).is_some_and(|excess| excess.index == index) {
+            return None;
+        }
+
+        let first_offset = tables.trims.visible().first_offset.max(tables.expiry.visible().before);
+        let by_size = marks.too_much(tables.archive.visible().list(), self.checkpoints.released)?;
+        let by_size = needed_by_snapshot(tables).map_or(by_size, |(_, offset)| by_size.min(offset));
+        let before_max = tables.streams.first_kept_for_admin(by_size);
+        if before_max <= first_offset {
+            return None;
+        }
+
+        Some(SizeSurvey {
+            term: ctx.core.term(),
+            index,
+            keep_bytes: marks.retention.bytes?,
+            first_offset,
+            before_max,
+            streams: tables.streams.under_log_retention().cloned().collect(),
+            last_id: tables.streams.last_id(),
+        })
+    }
+
+    /// Handles the result of [`SizeSurveyor::run`](crate::archive::SizeSurveyor::run).
+    pub fn size_surveyed(&mut self, now: Now, excess: Excess) {
+        if let Some(marks) = &mut self.retention {
+            marks.excess = Some(excess);
+            marks.has_news = true;
+        }
+        self.settle(now);
+    }
+}
+
+/// Whether some of the log's bytes may not count for retention by size. Without an archive, all
+/// bytes count, because only trims free them.
+fn needs_survey(ctx: &Context, tables: &Tables) -> bool {
+    let may_have_staged_records = !tables.transactional_ids.latest().is_empty();
+    ctx.feature_level() >= ARCHIVE_LEVEL && (tables.streams.may_have_uncounted_records() || may_have_staged_records)
 }
 
 /// Estimates the wall clock of `node` now, from its last report. `None` if that report is older

@@ -36,11 +36,21 @@ impl LiveRecords {
     /// Computes the live records. `last_id` is the highest stream id assigned so far, and
     /// `first_offset` is the log's first offset.
     pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: u64) -> LiveRecords {
+        // Start at each stream's `Mark`, which may lag behind its first offset: after a client's
+        // trim, the leader still reads the trimmed records to count their bytes.
+        LiveRecords { first_offset, ..LiveRecords::starting_at(streams, last_id, |stream| stream.mark().offset) }
+    }
+
+    /// The records outside of streams and the records that `streams` return, if the log is not
+    /// trimmed.
+    pub(super) fn returned_by(streams: &[Arc<Stream>], last_id: u64) -> LiveRecords {
+        LiveRecords::starting_at(streams, last_id, Stream::first_offset)
+    }
+
+    fn starting_at(streams: &[Arc<Stream>], last_id: u64, first_of: fn(&Stream) -> u64) -> LiveRecords {
         let mut ranges: HashMap<u64, Vec<Range<u64>>> = HashMap::new();
         for stream in streams.iter().filter(|stream| !stream.info.is_dropped) {
-            // Start at the stream's `Mark`, which may lag behind its first offset: after a client's
-            // trim, the leader still reads the trimmed records to count their bytes.
-            let first = stream.mark().offset;
+            let first = first_of(stream);
             ranges.entry(stream.info.id).or_default().push(first..u64::MAX);
             for source in stream.sources() {
                 let (offset, bytes) = source.end;
@@ -55,7 +65,7 @@ impl LiveRecords {
         }
 
         let hidden = streams.iter().filter(|stream| stream.is_hidden()).map(|stream| stream.info.id).collect();
-        LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
+        LiveRecords { first_offset: 0, last_id, ranges, links, keeps_from: u64::MAX, expired_before: 0, hidden }
     }
 
     /// Makes the records outside of streams dead before the log offset `expired_before`.

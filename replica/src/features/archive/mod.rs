@@ -50,6 +50,7 @@ pub mod plan;
 pub mod reach;
 pub mod reader;
 pub mod remote;
+mod size_survey;
 mod steps;
 pub mod table;
 #[cfg(test)]
@@ -58,6 +59,7 @@ mod tests;
 pub use archiver::{Archiver, Peers, Placement, Round};
 pub use holders::{ArchiveReport, ArchiveTask};
 pub use reader::{RecordReadError, RecordReader};
+pub use size_survey::{Excess, SizeSurvey, SizeSurveyor};
 pub use steps::{Demand, Timing};
 
 // Re-exports that keep older import paths working.

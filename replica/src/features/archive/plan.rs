@@ -59,7 +59,7 @@ pub(super) struct Built {
 
 /// Stratified sampling: splits `0..bytes` into `count` equal parts and picks one position in each.
 /// The positions are jittered, so that they do not line up with a periodic pattern of appends.
-fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
+pub(super) fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
     let part = (bytes / count).max(1);
     (0..count).map(move |nth| nth * part + ((nth + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) % part)
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod golden;
 mod remote;
+mod retention;
 
 use std::ops::Range;
 

@@ -214,6 +214,7 @@ fn a_distant_record_does_not_hold_back_the_retention_of_the_log() {
     assert_eq!(office.node.replica.view().first_offset, 0);
     office.run(0);
     office.run(2_000);
+    office.node.survey_size(&office.reader());
     assert!(office.node.replica.view().first_offset > 10 && office.hidden().first_offset() == 1, "one copy");
     office.run(DAY_MS);
     assert_eq!(office.records("jobs"), ["distant"]);

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::{Producer, STREAM_BIT, STREAMS_LEVEL, is_of_stream};
 use graven_protocol::topics::partition_name;
 
@@ -55,6 +56,11 @@ pub(crate) const STREAM_BYTES: Capacity =
 pub fn stream_of(fence: Option<u64>) -> Option<u64> {
     let marked = fence.filter(|fence| is_of_stream(*fence));
     marked.map(|fence| fence & !STREAM_BIT)
+}
+
+/// Whether the log's retention decides how long the records of `stream` stay.
+fn follows_log_retention(stream: &Stream) -> bool {
+    stream.retention() == StreamRetention::default() && !stream.info.is_dropped && !stream.is_hidden()
 }
 
 /// A limit of the stream table.
@@ -142,6 +148,8 @@ pub(crate) struct Summary {
     /// [`Stream::replay_end_ms`] and id of each stream that keeps records for a while after they
     /// are read.
     replays: BTreeSet<(u64, u64)>,
+    /// Number of streams that are trimmed, or do not follow the log's retention.
+    uncounted: usize,
     pub(crate) schedules: hidden::Schedules,
 }
 
@@ -160,6 +168,10 @@ impl Summary {
             self.bytes_by_owner.remove(owner, cost);
             self.count_by_owner.remove(owner, 1);
         }
+
+        let is_uncounted = |row: &Stream| !follows_log_retention(row) || row.first_offset() > 0;
+        self.uncounted += usize::from(after.is_some_and(is_uncounted));
+        self.uncounted -= usize::from(before.is_some_and(is_uncounted));
 
         let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
             let old = before.and_then(key);
@@ -305,6 +317,16 @@ impl Streams {
     pub fn has_dead_records(&self) -> bool {
         let Rows { by_id, last_id, .. } = &self.visible;
         *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
+    }
+
+    /// Whether a stream may have left records in the log that do not count for `retention.bytes`.
+    pub(crate) fn may_have_uncounted_records(&self) -> bool {
+        self.summary.uncounted > 0 || self.latest.last_id > self.latest.by_id.len() as u64
+    }
+
+    /// The streams that follow the log's retention, including uncommitted changes, in no order.
+    pub(crate) fn under_log_retention(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.latest.by_id.values().filter(|row| follows_log_retention(row))
     }
 
     /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
