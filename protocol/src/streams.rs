@@ -9,6 +9,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::group_header::Fence;
+
 /// The lowest feature level at which nodes support streams.
 pub const STREAMS_LEVEL: u32 = 6;
 /// Flag in an append's `fence` field. If it is set, the append belongs to a named stream, and the
@@ -17,7 +19,7 @@ pub const STREAM_BIT: u64 = 1 << 62;
 /// Whether an append's `fence` field holds a stream id, as opposed to a fencing token.
 #[must_use]
 pub fn is_of_stream(fence: u64) -> bool {
-    fence >> 62 == 1
+    matches!(Fence::decode(Some(fence)), Fence::Stream(_))
 }
 
 /// Maximum length of a stream's name, in bytes.

@@ -6,8 +6,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
+use graven_protocol::group_header::Fence;
 use graven_protocol::keys::KeyWrite;
-use graven_protocol::locks::{LOCK_BIT, LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use graven_protocol::{ErrorCode, Failure, Request, Response};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -154,11 +155,11 @@ impl Client {
     /// `unavailable` or `timeout` when the cluster does not support locks, or has no leader.
     pub async fn under_lock(&self, fence: u64) -> Result<AppendOptions, RequestError> {
         // Queries an arbitrary lock, only to check that the cluster supports locks. An older node
-        // would mistake `fence | LOCK_BIT` for a huge plain fencing token, and refuse all later
+        // would mistake a lock's token for a huge plain fencing token, and refuse all later
         // appends.
         let any = LockName { kind: LockKind::Lock, name: "-".to_owned() };
         self.inner.holder(&any, None).await?;
-        Ok(AppendOptions { expect: None, fence: Some(fence | LOCK_BIT) })
+        Ok(AppendOptions { expect: None, fence: Fence::Lock(fence).encode() })
     }
 }
 
@@ -167,7 +168,7 @@ impl AppendOptions {
     /// the cluster decides, even if the client still believes that it holds the lock.
     #[must_use]
     pub fn held(held: &Held) -> AppendOptions {
-        AppendOptions { expect: None, fence: Some(held.fence | LOCK_BIT) }
+        AppendOptions { expect: None, fence: Fence::Lock(held.fence).encode() }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use graven_protocol::append::Ack;
 use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
-use graven_protocol::locks::LOCK_BIT;
+use graven_protocol::group_header::Fence;
 use graven_protocol::stream_retention::{
     CreateStream, DescribeLocalStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention,
     TrimStream,
@@ -54,7 +54,7 @@ impl StreamMark {
     /// Validates an append to a named stream. The append may have a fencing token only if that is a
     /// lock's token, and its first record must have room for the stream header.
     pub(super) fn check(&self, batch: &Batch, options: AppendOptions) -> Result<(), Failure> {
-        if options.fence.is_some_and(|fence| fence & LOCK_BIT == 0) {
+        if matches!(Fence::decode(options.fence), Fence::Token(_) | Fence::Stream(_)) {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";
             return Err(Failure::refused(ErrorCode::Usage, message));
         }
@@ -72,7 +72,7 @@ impl StreamMark {
 
     /// Encodes the stream header. If `fence` is a lock's fencing token, the header includes it.
     pub(super) fn head(&self, fence: Option<u64>) -> Vec<u8> {
-        let lock = fence.filter(|fence| fence & LOCK_BIT != 0).map_or(0, |fence| fence & !LOCK_BIT);
+        let lock = if let Fence::Lock(token) = Fence::decode(fence) { token } else { 0 };
         StreamHead { name: self.name.to_string(), lock, ..StreamHead::default() }.encode()
     }
 }

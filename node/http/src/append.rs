@@ -9,13 +9,14 @@ use graven_net::text_file;
 use graven_node::handle::{Admitted, Again, client_error};
 use graven_node::render::input::InputFormat;
 use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::group_header::Dedup;
 use graven_protocol::partitioner::partition_for_key;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::limited_bytes;
 use graven_replica::Rejection;
-use graven_replica::append::idempotency_keys::{KEY_BIT, has_key};
+use graven_replica::append::idempotency_keys::KEY_BIT;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_LENGTH;
@@ -281,8 +282,9 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
 /// Appends a group of records atomically. `is_numbered` says that the request has producer sequence
 /// headers: the leader then detects duplicates, so a retry is safe.
 pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
-    let again = if has_key(group.header()) || is_numbered { Again::Always } else { Again::IfRefused };
-    let has_session = group.header().session.is_some() && !has_key(group.header());
+    let dedup = Dedup::of(group.header());
+    let again = if matches!(dedup, Dedup::Key { .. }) || is_numbered { Again::Always } else { Again::IfRefused };
+    let has_session = matches!(dedup, Dedup::Session { .. });
     match by.append(group, again).await {
         Err(failure) if has_session && failure.code == ErrorCode::SessionExpired => Err(expired().into()),
         answered => answered.map_err(not_stored),

@@ -6,9 +6,10 @@ use graven_frame::{Group, GroupHeaderSpec};
 use graven_net::server::{Ack, Failure, Outcome, Request, Response as Answer};
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, check_json, client_error, is_json_type};
+use graven_protocol::group_header::Fence;
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
 use graven_protocol::scheduled::Placement;
-use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead};
+use graven_protocol::streams::{StreamAttributes, StreamHead};
 use graven_protocol::topics::{partition_name, split_partition};
 use graven_protocol::transactions::{Line, PackedRecords, Transact};
 use graven_replica::Rejection;
@@ -294,7 +295,7 @@ impl Target {
             let group = builder.finish(spec);
             let mut meta = StreamHead { name, lock, ..StreamHead::default() }.encode();
             meta.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
-            let group = group.with_first_meta(&meta, Some(stream_id | STREAM_BIT));
+            let group = group.with_first_meta(&meta, Fence::Stream(stream_id).encode());
 
             check_group_size(group.body().len())?;
             if request.wants_receipt {

@@ -15,12 +15,13 @@ use graven_net::tls::{Access, UnixTime};
 use graven_node::handle::{Admitted, NodeHandle, client_error};
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
+use graven_protocol::group_header::Fence;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::stream_retention::{
     CreateStream, DescribeStream, Keep, SetStream, StreamChanges, StreamRetention,
 };
 use graven_protocol::streams::{
-    Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
+    Producer, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_protocol::work::DescribeCursors;
 use graven_replica::Rejection;
@@ -546,7 +547,7 @@ impl StreamRequest<'_> {
     ) -> Result<Ack, HttpError> {
         let record_bytes = self.by.node.config().limits.max_record_bytes;
         let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
-        let records = records.with_first_meta(&head.encode(), Some(id | STREAM_BIT));
+        let records = records.with_first_meta(&head.encode(), Fence::Stream(id).encode());
         if records.body().len() > MAX_GROUP_BYTES {
             let message = format!(
                 "the messages take more than {MAX_GROUP_BYTES} bytes, including a few bytes for each; send fewer"

@@ -7,13 +7,14 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
+use graven_protocol::group_header::Fence;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::{
     RecordMeta, are_headers, limited_bytes, put_bytes, put_varint, take_bytes, take_varint,
 };
 pub(crate) use graven_protocol::record_time::Clock;
 use graven_protocol::record_time::NO_TIMESTAMP;
-use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
+use graven_protocol::streams::{Producer, StreamHead, StreamHeadRef, StreamInfo};
 
 use super::deflate::deflate;
 use super::errors::{Code, Error};
@@ -160,7 +161,7 @@ impl<'a> Batch<'a> {
             return Err(malformed());
         }
 
-        Ok(builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | stream.id), ..GroupHeaderSpec::default() }))
+        Ok(builder.finish(GroupHeaderSpec { fence: Fence::Stream(stream.id).encode(), ..GroupHeaderSpec::default() }))
     }
 }
 

@@ -9,8 +9,9 @@ use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::{Access, Role};
+use graven_protocol::group_header::Fence;
 use graven_protocol::record_meta::limited_bytes;
-use graven_protocol::streams::{STREAM_BIT, StreamHead, is_stream_name};
+use graven_protocol::streams::{StreamHead, is_stream_name};
 use graven_protocol::transactions::{
     Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
 };
@@ -228,7 +229,7 @@ impl StepBuilder {
         let mut appends = Vec::from_iter(appends);
         appends.sort_by_key(|(_, (number, _))| *number);
         for (name, (number, mut group)) in appends {
-            let fence = Some(self.streams[name].id | STREAM_BIT);
+            let fence = Fence::Stream(self.streams[name].id).encode();
             steps.push((number, Step::Append(group.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))));
         }
         Ok(steps)

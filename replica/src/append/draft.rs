@@ -7,7 +7,7 @@ use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc,
 };
 use graven_protocol::ErrorCode;
-use graven_protocol::locks::LOCK_BIT;
+use graven_protocol::group_header::Fence;
 use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 
 use super::idempotency_keys::has_key;
@@ -297,6 +297,8 @@ fn check_space(ctx: &Context, append: Option<&StreamAppend<'_>>, frame_len: usiz
 /// Whether the lock that the append depends on is still held. The append names that lock by its
 /// fencing token. Returns `true` if the append names no lock.
 fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
-    let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
-    fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))
+    match Fence::decode(group.fence) {
+        Fence::Lock(token) => locks.is_held(token),
+        Fence::None | Fence::Token(_) | Fence::Stream(_) => true,
+    }
 }

@@ -12,13 +12,12 @@
 use std::collections::{HashMap, VecDeque};
 
 use graven_frame::GroupHeader;
+use graven_protocol::group_header::Dedup;
+pub use graven_protocol::group_header::KEY_BIT;
 
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
 
-/// The bit of an append's session field that marks the value as an idempotency key instead of a
-/// session id.
-pub const KEY_BIT: u64 = 1 << 63;
 /// The lowest feature level at which all nodes support idempotency keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
 /// How long an idempotency key stays valid. This is longer than any client's timeout.
@@ -30,7 +29,7 @@ pub const KEYS_MAX: usize = 131_072;
 /// Whether an append carries an idempotency key in its session field.
 #[must_use]
 pub fn has_key(group: &GroupHeader) -> bool {
-    group.session.is_some_and(|session| session & KEY_BIT != 0)
+    matches!(Dedup::of(group), Dedup::Key { .. })
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

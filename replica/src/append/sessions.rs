@@ -23,10 +23,11 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use graven_frame::{FrameError, GroupHeader};
 use graven_protocol::SESSION_TAG_SHIFT;
+use graven_protocol::group_header::{Dedup, Fence};
 
 pub(crate) use self::eviction::Eviction;
 use self::eviction::IdleSessions;
-use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
+use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
@@ -48,11 +49,9 @@ pub const RESULTS_MAX: usize = 262_144;
 /// connection. These results take at most half of [`RESULTS_MAX`].
 const RESULTS_KEPT: usize = 16;
 
-/// The fencing token that the client chose for an append. Returns `None` if the append's `fence`
-/// field is empty, or if its top two bits say that the field holds a lock's token or a stream id
-/// instead.
+/// The fencing token that the client chose for an append, if any.
 fn plain_fence(group: &GroupHeader) -> Option<u64> {
-    group.fence.filter(|fence| fence >> 62 == 0)
+    if let Fence::Token(token) = Fence::decode(group.fence) { Some(token) } else { None }
 }
 
 /// The lowest feature level at which a client may explicitly set the minimum fencing token for
@@ -219,11 +218,8 @@ impl Sessions {
     /// record would get, and `now_ms` the timestamp of its entry.
     #[must_use]
     pub fn validate_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
-        if has_key(group)
-            && let Some(key) = group.session
-            && let Some(records) = group.sequence
-        {
-            match self.keys.validate(key, records, now_ms) {
+        if let Dedup::Key { key, digest } = Dedup::of(group) {
+            match self.keys.validate(key, digest, now_ms) {
                 KeyVerdict::New => {}
                 KeyVerdict::Duplicate(placed) => return Verdict::Duplicate(placed),
                 KeyVerdict::OtherRecords => return Verdict::KeyReused,
@@ -243,8 +239,7 @@ impl Sessions {
     /// Like [`Sessions::validate_at`], but ignores idempotency keys.
     #[must_use]
     pub fn validate(&self, group: &GroupHeader, next_offset: u64) -> Verdict {
-        if let Some(id) = group.session.filter(|_| !has_key(group)) {
-            let sequence = group.sequence.unwrap_or(0);
+        if let Dedup::Session { id, sequence } = Dedup::of(group) {
             let Some(session) = self.table.get(&id) else { return Verdict::Expired };
             if sequence <= session.last_sequence {
                 let found = session.results.iter().rev().find(|placed| placed.sequence == sequence);
@@ -324,10 +319,11 @@ impl Sessions {
             self.set_fence(index, fence);
         }
 
-        let Some(id) = group.session else { return };
-        if has_key(group) {
-            return self.keys.append(id, placed);
-        }
+        let id = match Dedup::of(group) {
+            Dedup::None => return,
+            Dedup::Key { key, .. } => return self.keys.append(key, placed),
+            Dedup::Session { id, .. } => id,
+        };
 
         let Some(session) = self.table.get_mut(&id) else { return };
         if session.results.len() == RESULTS_PER_SESSION

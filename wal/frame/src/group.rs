@@ -36,15 +36,16 @@ pub struct GroupHeader {
     pub len: u32,
     /// Number of records in the append call; at least one.
     pub count: u32,
-    /// The client session that deduplicates this append, identified by the log index of the entry
-    /// that opened the session.
+    /// The id of the client session that deduplicates this append, or an idempotency key.
+    /// `graven_protocol::group_header::Dedup` decodes it.
     pub session: Option<u64>,
-    /// The append's sequence number within its client session, starting at 1. Present if and only
-    /// if `session` is present.
+    /// The append's sequence number within its client session, starting at 1; with an idempotency
+    /// key, a hash of the records. Present if and only if `session` is present.
     pub sequence: Option<u64>,
     /// The append is refused unless its first record gets this offset.
     pub expected_offset: Option<u64>,
-    /// A fencing token, at least 1. The append is refused if an earlier append used a higher token.
+    /// A fencing token, a lock's token or a stream's id; at least 1.
+    /// `graven_protocol::group_header::Fence` decodes it.
     pub fence: Option<u64>,
 }
 

@@ -14,11 +14,12 @@ use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYT
 use graven_net::server::{Caller, ErrorCode, Failure, ForwardedClients};
 use graven_net::task;
 use graven_net::tls::Role;
+use graven_protocol::group_header::Fence;
 use graven_protocol::reason::{Numbering, Reason};
 use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
-use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
+use graven_protocol::streams::{Producer, StreamHead};
 use graven_protocol::work::{WorkRecord, dead_letter_stream};
 use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::work::queue::{Delivery, State};
@@ -306,7 +307,8 @@ async fn append(
     let mut group = GroupBuilder::new();
     let pushed = group.push(&[&head.encode(), letter.meta.as_bytes()].concat(), &letter.payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
-    let group = group.finish(GroupHeaderSpec { fence: Some(target.id | STREAM_BIT), ..GroupHeaderSpec::default() });
+    let group =
+        group.finish(GroupHeaderSpec { fence: Fence::Stream(target.id).encode(), ..GroupHeaderSpec::default() });
     clients.append(node, &group).await.map(drop).map_err(forward::failure)
 }
 

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::group_header::Fence;
 use graven_protocol::partitioner::partition_for_key;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::scheduled::Placement;
-use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamHeadRef};
+use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_protocol::transactions::PackedRecords;
 
 use super::Key;
@@ -138,5 +139,5 @@ fn head_of(stream: &Stream) -> Vec<u8> {
 }
 
 fn finish(mut builder: GroupBuilder, stream: &Stream) -> Group {
-    builder.finish(GroupHeaderSpec { fence: Some(stream.info.id | STREAM_BIT), ..GroupHeaderSpec::default() })
+    builder.finish(GroupHeaderSpec { fence: Fence::Stream(stream.info.id).encode(), ..GroupHeaderSpec::default() })
 }

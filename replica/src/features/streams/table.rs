@@ -21,8 +21,9 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::group_header::Fence;
 use graven_protocol::stream_retention::StreamRetention;
-use graven_protocol::streams::{Producer, STREAM_BIT, STREAMS_LEVEL, is_of_stream};
+use graven_protocol::streams::{Producer, STREAMS_LEVEL};
 use graven_protocol::topics::partition_name;
 
 pub(crate) use self::append::{StreamAppend, each_append};
@@ -54,8 +55,7 @@ pub(crate) const STREAM_BYTES: Capacity =
 /// token. `None` if the append is not to a stream.
 #[must_use]
 pub fn stream_of(fence: Option<u64>) -> Option<u64> {
-    let marked = fence.filter(|fence| is_of_stream(*fence));
-    marked.map(|fence| fence & !STREAM_BIT)
+    Fence::decode(fence).stream()
 }
 
 /// Whether the log's retention decides how long the records of `stream` stay.

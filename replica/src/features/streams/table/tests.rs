@@ -2,7 +2,7 @@
 
 use graven_frame::{Body, Chain, Group, GroupBuilder, GroupHeaderSpec, HeaderSpec};
 use graven_protocol::stream_retention::{Keep, StreamRetention};
-use graven_protocol::streams::{StreamAttributes, StreamHead, StreamSource};
+use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamSource};
 
 use super::*;
 use crate::shares::Owner;
