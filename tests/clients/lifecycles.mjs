@@ -213,6 +213,8 @@ const checks = {
     await assert.rejects(client.stream(name).append(large), { code: "too_large" });
     await assert.rejects(new Client(secureUrl, { ca, timeout }).stream(name).append(large), { code: "unauthenticated" });
 
+    await assert.rejects(async () => client.stream(name).append({ data: "a", Key: "k" }), /"Key" is none of/);
+    await assert.rejects(async () => client.stream(name).append("a", { delay: -1 }), { code: "usage", message: /delay/ });
     assert.throws(() => new Client(secureUrl, { ca: `${ca}.missing` }), { code: "usage" });
     const misled = new Client(url, { fetch: async () => new Response("<html>") });
     await assert.rejects(misled.stream(name).append("a"), { code: "internal", outcome: "unknown" });

@@ -5,7 +5,16 @@ import { feed, mayHideCut } from "./feeds.js";
 import { Held, type LockOptions } from "./locks.js";
 import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
 import { StoredRecord, toText } from "./records.js";
-import { checkLastLine, checkOptions, duration, type Fetch, Nodes, position, type Query, segment } from "./requests.js";
+import {
+  checkLastLine,
+  checkOptions,
+  delayText,
+  type Fetch,
+  Nodes,
+  position,
+  type Query,
+  segment,
+} from "./requests.js";
 import { fetchTrusting } from "./tls.js";
 import { type Committed, type Schedule, Transaction } from "./transactions.js";
 import { Task, type WorkOptions } from "./work.js";
@@ -244,7 +253,7 @@ export class Stream {
     checkOptions(options, ["key", "headers", "expect", "lock", "at", "delay", "idempotencyKey", "signal"]);
     const { expect, lock, at, delay } = options;
     const fence = lock === undefined ? undefined : String(lock.fence);
-    const terms = { expect, lock: fence, at: position(at), in: duration(delay) };
+    const terms = { expect, lock: fence, at: position(at), in: delayText(delay) };
     return this.#writer.append(this.target, terms, encodeRecords(records, options), options);
   }
 

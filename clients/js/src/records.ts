@@ -16,6 +16,12 @@ export interface NewRecord extends RecordFields {
 
 export type Records = Data | NewRecord | readonly (Data | NewRecord)[];
 
+/** The fields of a `NewRecord`, and those of a `StoredRecord`, which can be appended again. */
+const RECORD_FIELDS = new Set([
+  ...["data", "key", "headers"],
+  ...["offset", "id", "timestamp", "isNull", "rawKey", "rawHeaders", "partition", "stream", "logOffset"],
+]);
+
 type JsonBytes = string | { base64: string };
 
 /** @internal A line of a read or a take. */
@@ -120,6 +126,8 @@ export function encodeRecords(records: Records, shared: RecordFields) {
   const sharedHeaders = encodeHeaders(shared.headers ?? []);
   return list.map((item) => {
     const record: NewRecord = isData(item) ? { data: item } : item;
+    const unknown = Object.keys(record).find((name) => !RECORD_FIELDS.has(name));
+    if (unknown !== undefined) throw new TypeError(`"${unknown}" is none of a record's fields data, key, headers`);
     const key = record.key ?? shared.key ?? null;
     const headers = record.headers ? encodeHeaders(record.headers) : sharedHeaders;
     return {

@@ -300,6 +300,11 @@ export function duration(ms: number | undefined): string | undefined {
   return ms === undefined ? undefined : `${Math.ceil(ms)}ms`;
 }
 
+export function delayText(ms: number | undefined): string | undefined {
+  if (ms !== undefined && Math.ceil(ms) < 0) throw new GravenError("usage", `delay is ${ms} ms, it cannot be negative`);
+  return duration(ms);
+}
+
 export function position(start: number | string | Date | undefined): number | string | undefined {
   return start instanceof Date ? `@${start.toISOString()}` : start;
 }

@@ -1,6 +1,6 @@
 import type { Stream } from "./client.js";
 import { type Data, encode, encodeRecords, type RecordFields, type Records } from "./records.js";
-import { checkOptions, duration, type Line, position, type Query } from "./requests.js";
+import { checkOptions, delayText, type Line, position, type Query } from "./requests.js";
 
 /** The offsets of the first and the last appended record. */
 export interface Offsets {
@@ -36,7 +36,7 @@ export class Transaction {
     checkOptions(options, ["key", "headers", "at", "delay"]);
     const { partition = null, ...named }: Query = typeof stream === "string" ? { stream } : stream.target;
     const target = partition === null ? named : { stream: partitionName(named.topic, partition) };
-    const shared = { ...target, at: position(options.at), in: duration(options.delay) };
+    const shared = { ...target, at: position(options.at), in: delayText(options.delay) };
 
     for (const { key_base64: key, ...line } of encodeRecords(records, options)) {
       this.#add({ ...shared, record_key: key === undefined ? undefined : { base64: key }, ...line });

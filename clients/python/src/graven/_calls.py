@@ -9,7 +9,7 @@ from ._cursors import CursorReader
 from ._feeds import Feed
 from ._readers import Reader
 from ._records import Data, Headers, Record, Records, encode_records
-from ._requests import Duration, Request, Start, duration_text, parse_lines, position, segment
+from ._requests import Duration, Request, Start, delay_text, duration_text, parse_lines, position, segment
 from ._results import Ack, Committed, Entry, Error, Json, Listing
 from ._transactions import HasFence, Transaction
 from ._work import Worker
@@ -52,7 +52,7 @@ async def append(
         "expect": expect,
         "lock": None if lock is None else lock.fence,
         "at": position(at),
-        "in": duration_text(delay),
+        "in": delay_text(delay),
     }
     lines = encode_records(records, key, headers)
     return await self._core.writer().append(self._target, options, lines, idempotency_key)

@@ -212,6 +212,12 @@ def duration_text(duration: Duration | None) -> str | None:
     return None if duration is None else f"{math.ceil(seconds(duration) * 1000)}ms"
 
 
+def delay_text(delay: Duration | None) -> str | None:
+    if delay is not None and math.ceil(seconds(delay) * 1000) < 0:
+        raise Error("usage", f"delay is {seconds(delay)} s, it cannot be negative")
+    return duration_text(delay)
+
+
 def position(start: Start | None) -> int | str | None:
     # A datetime without a time zone is local time.
     return f"@{start.astimezone(UTC).isoformat()}" if isinstance(start, datetime) else start

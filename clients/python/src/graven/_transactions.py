@@ -4,7 +4,7 @@ from datetime import datetime
 from typing import Protocol, Self
 
 from ._records import Data, Headers, Records, encode, encode_records
-from ._requests import Duration, duration_text, position
+from ._requests import Duration, delay_text, position
 from ._results import Json
 
 
@@ -39,7 +39,7 @@ class Transaction:
         target: Json = {"stream": stream} if isinstance(stream, str) else stream._target
         if target.get("partition") is not None:
             target = {"stream": partition_name(target["topic"], target["partition"])}
-        shared = {**target, "at": position(at), "in": duration_text(delay)}
+        shared = {**target, "at": position(at), "in": delay_text(delay)}
 
         for line in encode_records(records, key, headers):
             record_key = {"base64": line.pop("key_base64")} if "key_base64" in line else None
