@@ -1,5 +1,6 @@
 //! The requests that the Kafka port understands, with their versions.
 
+use std::io;
 use std::ops::RangeInclusive;
 
 use super::errors::Code;
@@ -148,6 +149,24 @@ impl Request<'_> {
     }
 }
 
+/// The error for a request whose header [`Request::parse`] has refused. It names the request and
+/// its version, because the client gets no answer.
+pub(crate) fn unsupported(frame: &[u8]) -> io::Error {
+    let mut from = Reader::new(frame);
+    let (Ok(key), Ok(version)) = (from.i16(), from.i16()) else { return Malformed.into() };
+
+    let why = match VERSIONS.iter().find(|served| served.api as i16 == key) {
+        None => format!("the request with the API key {key} is not supported"),
+        Some(Served { versions, .. }) if versions.contains(&version) => return Malformed.into(),
+        Some(Served { api, versions, .. }) => format!(
+            "version {version} of {api:?} is not supported, only {} to {}; change the client's version",
+            versions.start(),
+            versions.end()
+        ),
+    };
+    io::Error::new(io::ErrorKind::Unsupported, why)
+}
+
 /// Answers `ApiVersions`. A client with a newer version gets an error in the encoding of version 0,
 /// and asks again.
 pub(crate) fn versions(to: &mut Writer) {
@@ -164,4 +183,17 @@ pub(crate) fn versions(to: &mut Writer) {
             .i16(Code::UnsupportedVersion as i16)
             .array(VERSIONS.iter().filter(|served| served.api == Api::Versions).collect::<Vec<_>>(), range),
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unsupported_request_is_named_with_its_version() {
+        let why =
+            |key: i16, version: i16| unsupported(&[key.to_be_bytes(), version.to_be_bytes()].concat()).to_string();
+        assert!(why(1, 3).starts_with("version 3 of Fetch is not supported, only 4 to 13"), "{}", why(1, 3));
+        assert_eq!(why(68, 0), "the request with the API key 68 is not supported");
+    }
 }

@@ -313,7 +313,7 @@ impl Connection<'_> {
         let Some(len) = len else { return self.respond(produced).await };
 
         let (frame, charge) = self.receive(len).await?;
-        let mut request = Request::parse(&frame)?;
+        let mut request = Request::parse(&frame).map_err(|_| apis::unsupported(&frame))?;
         if request.api == Api::Produce {
             produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
             return Ok(());
@@ -435,7 +435,7 @@ impl Connection<'_> {
 
 impl From<Malformed> for io::Error {
     fn from(_: Malformed) -> io::Error {
-        let why = "a request is malformed, out of place, or of an unsupported kind or version";
+        let why = "a request is malformed or out of place";
         io::Error::new(io::ErrorKind::Unsupported, why)
     }
 }

@@ -83,7 +83,7 @@ impl Login<'_> {
             return Ok(Some(Step { response: vec![0; 4], is_last: true }));
         }
 
-        let Request { api, mut from, mut to, .. } = Request::parse(frame)?;
+        let Request { api, mut from, mut to, .. } = Request::parse(frame).map_err(|_| apis::unsupported(frame))?;
         match api {
             Api::Versions => apis::versions(&mut to),
             Api::SaslHandshake => {
