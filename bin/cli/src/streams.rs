@@ -64,9 +64,9 @@ enum Action {
         #[command(flatten)]
         retention: Retention,
     },
-    /// Change the retention, the compaction or the time to live of a stream
+    /// Change the retention, compaction, time to live or partitions of a stream
     #[command(
-        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl", "compact", "no_compact"]).multiple(true).required(true),
+        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl", "compact", "no_compact", "partitions"]).multiple(true).required(true),
         after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
     )]
     Set {
@@ -83,6 +83,9 @@ enum Action {
         /// Stop that
         #[arg(long, conflicts_with = "compact")]
         no_compact: bool,
+        /// Add partitions until the topic has N; most keys then go to other partitions
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
+        partitions: Option<u32>,
     },
     /// Delete the oldest records of a stream, on all nodes
     #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
@@ -230,10 +233,13 @@ impl Action {
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
-            Action::Set { name, retention, ttl, compact, no_compact } => {
+            Action::Set { name, retention, ttl, compact, no_compact, partitions } => {
                 let keep_bytes = retention.keep_bytes.map(|KeepBytes(bytes)| bytes);
                 let ttl_seconds = ttl.map(|Ttl(seconds)| seconds);
                 let changes = StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds };
+                if let Some(partitions) = partitions {
+                    client.stream(name).set_partitions(*partitions).await?;
+                }
                 if *compact || *no_compact {
                     client.stream(name).set_compacted(*compact).await?;
                 }

@@ -12,7 +12,7 @@ use graven_protocol::stream_retention::{
     TrimStream,
 };
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
-use graven_protocol::topics::{CreateTopic, Settings};
+use graven_protocol::topics::{ChangeTopic, CreateTopic, Settings};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Request, Response};
 use tokio::sync::OnceCell;
@@ -221,6 +221,17 @@ impl NamedStream {
     /// topic; otherwise as [`NamedStream::set`], but the required feature level is 11.
     pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
         Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
+    }
+
+    /// Adds partitions to this topic until it has `partitions`. Most keys then belong to another
+    /// partition than before. Safe to repeat. Needs the role append.
+    ///
+    /// # Errors
+    /// `not_found`; `out_of_range` if the topic has more partitions already; otherwise as
+    /// [`NamedStream::create_partitioned`].
+    pub async fn set_partitions(&self, partitions: u32) -> Result<(), RequestError> {
+        let id = self.existing().await?.id;
+        Ok(self.inner.run(&ChangeTopic { id, partitions: Some(partitions), ..ChangeTopic::default() }).await?)
     }
 
     /// Changes the stream's retention or time to live. Records beyond a new limit are trimmed

@@ -97,8 +97,15 @@ def add_partition(world: World) -> None:
     if not topic or "/" in topic.name or len(topic.partitions) >= 3:
         return
     caller, count = world.pick_caller(lambda it: it.may_write(topic.name)), len(topic.partitions) + 1
+    port = world.pick_port(topic.name, without=Port.HTTP)
+
+    def send() -> Reply:
+        if port is Port.CLI:
+            return world.cli(caller, "stream", "set", topic.name, f"--partitions={count}")
+        return world.kafka(caller, "CreatePartitions", topics=[{"name": topic.name, "count": count}])
+
     if world.write(
-        lambda: world.kafka(caller, "CreatePartitions", topics=[{"name": topic.name, "count": count}]),
+        send,
         lambda: bool(describe(world, f"{topic.name}/{count - 1}")),
         Expect(caller.may_write(topic.name)),
     ):
