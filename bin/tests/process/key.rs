@@ -132,6 +132,10 @@ fn keys_survive_leaders_restarts_checkpoints_and_installs() {
     assert_eq!(get(&dev, "large").expect(0).text(), large + "\n");
     assert_eq!(json_of(&dev, &["get", "early"])["revision"], 2);
     assert_eq!(json_of(&dev, &["put", "early", "3", "--if", "2"])["revision"], 4, "the count goes on");
+    with_client(&dev, async |client| {
+        let mut watch = client.watch("", 1).await.expect("begun");
+        watch.next().await.expect("an answer").expect("the checkpoint has the changes");
+    });
 }
 
 /// Several clients increment one key, each from the value that it read, while leaders change. A

@@ -23,6 +23,7 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
+use crate::keys::table::KEY_HISTORY_LEVEL;
 use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
@@ -52,6 +53,9 @@ const TABLES_SPACING: u64 = 16;
 /// The log between two checkpoints takes at most 1/`CAPACITY_PARTS` of a node's capacity, unless a
 /// checkpoint is larger.
 const CAPACITY_PARTS: u64 = 32;
+/// The recent changes of keys take at most a segment's size divided by this number in a checkpoint,
+/// so that they cannot crowd a small disk. With segments of the default size, all of them fit.
+const KEY_HISTORY_PARTS: u64 = 8;
 /// Typical number of bytes that a checkpoint needs to describe one archive file.
 const ARCHIVE_FILE_BYTES: usize = 350;
 
@@ -70,12 +74,15 @@ pub(crate) struct State {
 pub struct StateError(&'static str);
 
 /// Encodes the replicated state for a checkpoint; `None` if the membership exceeds its size limit.
+/// `key_history_bytes` limits the recent changes of keys that are included.
 pub(crate) fn encode_state(
     members_index: u64,
     members: &Members,
     sessions: &Sessions,
     tables: &Tables,
+    key_history_bytes: usize,
 ) -> Option<Vec<u8>> {
+    let key_history_bytes = if members.feature_level >= KEY_HISTORY_LEVEL { key_history_bytes } else { 0 };
     let deltas = members.feature_level >= DELTAS_LEVEL;
     let members = members.encode().ok()?;
 
@@ -91,7 +98,7 @@ pub(crate) fn encode_state(
         sessions.encode(&mut out);
     }
 
-    let has_tables = tables.encode(sessions.keys(), &mut out);
+    let has_tables = tables.encode(sessions.keys(), key_history_bytes, &mut out);
     if deltas && !has_tables {
         // The number of sections.
         out.extend(0u32.to_le_bytes());
@@ -144,7 +151,7 @@ impl State {
 #[must_use]
 pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
     let State { members_index, members, sessions, tables } = State::decode(bytes).ok()?;
-    encode_state(members_index, &members, &sessions, &tables)
+    encode_state(members_index, &members, &sessions, &tables, usize::MAX)
 }
 
 /// The size of the tables that are usually the largest in a checkpoint.
@@ -334,7 +341,8 @@ impl Checkpoints {
         else {
             return;
         };
-        let state = encode_state(*members_index, members, &sessions.as_of(at.index), tables);
+        let key_history_bytes = usize::try_from(ctx.config.checkpoint_bytes / KEY_HISTORY_PARTS).unwrap_or(usize::MAX);
+        let state = encode_state(*members_index, members, &sessions.as_of(at.index), tables, key_history_bytes);
         let Some(state) = state else { return };
         self.note_size(state.len(), tables);
         let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
@@ -472,21 +480,21 @@ mod tests {
         sessions.open(9);
         let members = Members::default();
         let as_of = sessions.as_of(7);
-        let bytes = encode_state(1, &members, &as_of, &trimmed(3)).expect("small");
+        let bytes = encode_state(1, &members, &as_of, &trimmed(3), 0).expect("small");
         let back = State::decode(&bytes).expect("whole");
         assert_eq!((back.tables.trims.visible().first_offset, back.members_index), (3, 1));
         assert_eq!(back.sessions.validate(&group(5, 1, None), 0), Verdict::Duplicate(placed(1, 6)));
         assert_eq!(back.sessions.validate(&group(5, 2, None), 0), Verdict::Accept, "8 was not committed");
         assert_eq!(back.sessions.validate(&group(9, 1, None), 0), Verdict::Expired, "nor was 9");
         assert_eq!(back.sessions.validate(&group(7, 1, Some(3)), 0), Verdict::Fenced { fence: 4 });
-        let again = encode_state(1, &members, &back.sessions, &back.tables);
+        let again = encode_state(1, &members, &back.sessions, &back.tables, 0);
         assert_eq!(again, Some(bytes), "equal states, equal bytes");
     }
 
     #[test]
     fn cut_or_extended_states_are_refused() {
         let members = Members::default();
-        let mut bytes = encode_state(1, &members, &sessions(), &trimmed(3)).expect("small");
+        let mut bytes = encode_state(1, &members, &sessions(), &trimmed(3), 0).expect("small");
         for end in 0..bytes.len() {
             assert!(State::decode(&bytes[..end]).is_err(), "cut at {end}");
         }
@@ -531,7 +539,7 @@ mod tests {
             assert_eq!(encoded(&found), encoded(&sessions.as_of(9)), "version {level}");
             let orders = tables.snapshots.visible().get("orders").and_then(|named| named.current);
             assert_eq!(orders.map(|snapshot| snapshot.offset), (level > 1).then_some(50));
-            let again = encode_state(1, &members, &found, &tables).expect("small");
+            let again = encode_state(1, &members, &found, &tables, 0).expect("small");
             assert_eq!(again, golden, "version {level}");
             for end in 0..golden.len() {
                 assert!(State::decode(&golden[..end]).is_err(), "version {level}, cut at {end}");
@@ -582,7 +590,7 @@ mod tests {
     /// Size of a checkpoint, in thousandths of the default size of a log segment.
     fn share(sessions: &Sessions, tables: &Tables) -> u64 {
         let members = Members { feature_level: NEWEST_LEVEL, ..Members::default() };
-        let bytes = encode_state(1, &members, sessions, tables).expect("small").len();
+        let bytes = encode_state(1, &members, sessions, tables, 0).expect("small").len();
         bytes as u64 * 1000 / SEGMENT
     }
 

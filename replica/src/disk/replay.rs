@@ -226,7 +226,7 @@ impl ReplayedState {
     pub fn checkpoint(&self, cluster: u128) -> Option<Checkpoint> {
         let (index, members) = self.members.as_ref()?;
         let sessions = self.sessions.as_of(self.at.index);
-        let state = encode_state(*index, members, &sessions, &self.tables)?;
+        let state = encode_state(*index, members, &sessions, &self.tables, 0)?;
         Some(Checkpoint { cluster, base: self.at, state })
     }
 }

@@ -184,10 +184,12 @@ impl Tables {
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
     /// tagged sections. Returns `false` and writes nothing if all tables are empty and there are no
-    /// idempotency keys.
-    pub(crate) fn encode(&self, keys: &IdempotencyKeys, out: &mut Vec<u8>) -> bool {
+    /// idempotency keys. `key_history_bytes` limits the recent changes of keys that are included.
+    pub(crate) fn encode(&self, keys: &IdempotencyKeys, key_history_bytes: usize, out: &mut Vec<u8>) -> bool {
         let keys = keys.encode().map(|bytes| (KEYS_SECTION, bytes));
-        let mut sections: Vec<_> = self.all().into_iter().filter_map(LogTable::section).chain(keys).collect();
+        let history = self.keys.visible().encode_history(key_history_bytes).map(|bytes| (KEY_HISTORY_SECTION, bytes));
+        let mut sections: Vec<_> =
+            self.all().into_iter().filter_map(LogTable::section).chain(keys).chain(history).collect();
         sections.sort_by_key(|(tag, _)| *tag);
         if sections.is_empty() {
             return false;
@@ -222,6 +224,11 @@ impl Tables {
                 keys = IdempotencyKeys::decode(&mut section).filter(|_| section.rest().is_empty())?;
                 continue;
             }
+            if tag == KEY_HISTORY_SECTION {
+                let changes = tables.keys.visible().decode_history(bytes)?;
+                tables.keys.change(|keys| keys.set_history(&changes));
+                continue;
+            }
             let decode_into = |table: &mut dyn LogTable| {
                 let mut section = Fields::new(bytes);
                 table.read_section(tag, &mut section).is_some() && section.rest().is_empty()
@@ -237,6 +244,8 @@ impl Tables {
 /// Tag of the checkpoint section that holds the idempotency keys. The idempotency keys are not a
 /// [`Table`], because ordinary appends change them.
 const KEYS_SECTION: u32 = 3;
+/// Tag of the checkpoint section that holds the recent changes of the key-value table.
+const KEY_HISTORY_SECTION: u32 = 15;
 
 #[cfg(test)]
 mod tests {
@@ -248,7 +257,7 @@ mod tests {
     use crate::audit::table::AUDIT_BYTES_MAX;
     use crate::cursors::table::CURSORS_MAX;
     use crate::histories::HISTORIES_MAX;
-    use crate::keys::table::TOTAL_BYTES_MAX;
+    use crate::keys::table::{CHANGES_BYTES_MAX, TOTAL_BYTES_MAX};
     use crate::locks::table::LOCKS_BYTES_MAX;
     use crate::snapshots::table::NAMES_MAX;
     use crate::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
@@ -272,7 +281,7 @@ mod tests {
             CURSORS_MAX * 512,
             NAMES_MAX * 4096,
             TOKENS_MAX * (256 + SCOPE_QUERY_BYTES_MAX),
-            TOTAL_BYTES_MAX,
+            TOTAL_BYTES_MAX + CHANGES_BYTES_MAX,
             LOCKS_BYTES_MAX,
             STREAM_CURSORS_BYTES_MAX,
             PRODUCERS_BYTES_MAX,

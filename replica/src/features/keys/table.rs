@@ -36,6 +36,8 @@ use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support the key-value table.
 pub(crate) const KEYS_LEVEL: u32 = 5;
+/// The lowest feature level at which checkpoints contain the recent changes.
+pub(crate) const KEY_HISTORY_LEVEL: u32 = 14;
 const ENTRY_VERSION: u32 = 2;
 const HAS_OWNER: u8 = 128;
 /// Maximum length of a key, in bytes of UTF-8.
@@ -49,7 +51,7 @@ pub const TOTAL_BYTES_MAX: usize = 32 << 20;
 pub(crate) const KEY_COST_BYTES: usize = 64;
 /// Maximum number of recent changes kept for clients that watch keys; the oldest are dropped first.
 const CHANGES_MAX: usize = 16_384;
-const CHANGES_BYTES_MAX: usize = 8 << 20;
+pub(crate) const CHANGES_BYTES_MAX: usize = 8 << 20;
 
 /// Whether a key is valid: 1 to 512 bytes without control characters.
 #[must_use]
@@ -379,6 +381,39 @@ impl Table for Keys {
 }
 
 impl Keys {
+    /// Encodes the newest changes that have at most `max_bytes` together; `None` if there are none.
+    pub(crate) fn encode_history(&self, max_bytes: usize) -> Option<Vec<u8>> {
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        for (_, change) in self.changes.iter().rev() {
+            bytes += change.len_bytes();
+            if bytes > max_bytes {
+                break;
+            }
+            changes.push(change.clone());
+        }
+
+        changes.reverse();
+        (!changes.is_empty()).then(|| encode_changes(&changes))
+    }
+
+    /// Decodes the output of [`Keys::encode_history`] for this table; `None` if it is malformed.
+    pub(crate) fn decode_history(&self, bytes: &[u8]) -> Option<Vec<KeyChange>> {
+        let changes = decode_changes(bytes)?;
+        let is_bounded = changes.len() <= CHANGES_MAX
+            && changes.len() as u64 <= self.revision
+            && changes.iter().map(KeyChange::len_bytes).sum::<usize>() <= CHANGES_BYTES_MAX;
+        is_bounded.then_some(changes)
+    }
+
+    /// Replaces the history by `changes`, the last of which has the table's revision.
+    pub(crate) fn set_history(&mut self, changes: &[KeyChange]) {
+        self.forgotten = self.revision - changes.len() as u64;
+        let numbered = |(nth, change): (u64, &KeyChange)| (self.forgotten + nth, change.clone());
+        self.changes = (1..).zip(changes).map(numbered).collect();
+        self.changes_bytes = changes.iter().map(KeyChange::len_bytes).sum();
+    }
+
     /// Decodes the part of a checkpoint section that binds keys to leases.
     fn read_leased(&mut self, from: &mut Fields<'_>) -> Option<()> {
         for _ in 0..from.u32().filter(|count| *count > 0 || !from.rest().is_empty())? {
@@ -449,6 +484,18 @@ pub(super) mod tests {
             keys.apply(&Keys::command(&frame).expect("well formed"));
             assert_eq!(keys.encode().is_some(), has_section, "feature level {feature_level}");
         }
+    }
+
+    #[test]
+    fn the_newest_changes_that_fit_come_back_with_their_revisions() {
+        let before = keys(&[put("a", "1"), put("b", "2"), put("a", "3"), delete("b")]);
+        let mut after = Keys::decode(&mut Fields::new(&before.encode().expect("there is one"))).expect("whole");
+        let history = before.encode_history(3 * put("a", "1").len_bytes()).expect("three fit");
+        after.set_history(&after.decode_history(&history).expect("whole"));
+
+        assert_eq!(after.changes(0).err(), Some(1));
+        assert!(after.changes(1).expect("kept").eq(before.changes(1).expect("kept")));
+        assert_eq!(Keys::default().decode_history(&history), None, "more changes than revisions");
     }
 
     #[test]
