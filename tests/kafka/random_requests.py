@@ -184,7 +184,7 @@ class Groups(Offsets):
         if error == MEMBER_ID_REQUIRED:
             self.retry = replace(request, fields=request.fields | {"member": member.id})
         if error == 0:
-            # Generations are compared by their effect: graven counts from 1 again after a group was empty.
+            # Generations are compared by their effect: the two brokers need not count rebalances alike.
             member.generation = response.pop("generation")
             member.due = "SyncGroup"
             response["leads"] = response["leader"] == member.id

@@ -229,7 +229,8 @@ async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Te
 /// Writes the groups of all teams that share the group name `name` to the log. The write is made in
 /// the name of the caller that owns the group `changed`.
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
-    let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
+    let level = port.node.members().borrow().feature_level;
+    let change = teams.encode(level).map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
     let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();
     let service = port.node.admit(Caller::new(changed.owner.name.as_str(), Role::Read));
 

@@ -47,7 +47,7 @@ pub(crate) struct Group {
     pub(crate) first_delay_ms: u64,
     /// The caller of the first member.
     pub(crate) owner: GroupOwner,
-    generation: i32,
+    pub(crate) generation: i32,
     pub(crate) protocol_type: String,
     /// The protocol of this generation; for consumers, the name of an assignor. It is empty during
     /// a rebalance, and an empty value tells a new Raft leader to continue the rebalance.

@@ -125,12 +125,17 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     // Newer clients first get a member id, and then join with it. Otherwise a client that times out
     // while joining, and joins again without an id, would leave an orphaned member in the group.
     let needs_id = given_id.is_empty() && instance.is_none() && from.version >= 4;
+    let last_generation = session.port.node.last_generation(name.to_owned()).await;
     let allowed = check_rivals(session, name, subscription(protocol_type, member.first_metadata())).await;
     let room = session.room(name);
     let answers = session.with_group(name, |group, now| {
         allowed?;
         let rules = &session.port.node.config().kafka.rules;
         group.first_delay_ms = rules.group_initial_delay.as_millis() as u64;
+        if group.members.is_empty() {
+            // Sticky assignors take the member with the higher generation for the newer owner.
+            group.generation = group.generation.max(last_generation.map_err(|_| Code::NotCoordinator)?);
+        }
 
         let allowed_ms = rules.group_min_session.as_millis()..=rules.group_max_session.as_millis();
         if !u128::try_from(session_ms).is_ok_and(|ms| allowed_ms.contains(&ms)) {

@@ -49,8 +49,13 @@ impl Teams {
     }
 
     /// Encodes the groups that have members, in as much detail as the size limit allows; `None` if
-    /// even the least detail is too large.
-    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+    /// even the least detail is too large. Without members, encodes the last generation if the
+    /// feature `level` allows it.
+    pub(crate) fn encode(&self, level: u32) -> Option<Vec<u8>> {
+        if level >= stored::LAST_GENERATION_LEVEL && self.groups().all(|group| group.members.is_empty()) {
+            return self.groups().map(|group| group.generation).max().map(stored::encode_last_generation);
+        }
+
         [Detail::Whole, Detail::Assignments, Detail::Members].into_iter().find_map(|detail| {
             let active = self.groups().filter(|group| !group.members.is_empty());
             let groups: Vec<_> = active.map(|group| group.to_stored(detail)).collect();
@@ -177,8 +182,19 @@ mod tests {
     /// Stores and restores `teams`. Returns each team's metadata size, and whether its generation
     /// continues.
     fn resumed(teams: Vec<Team>) -> Vec<(usize, Result<(), Code>)> {
-        let mut teams = Teams::resume(&Teams(teams).encode().expect("fits"), 0).expect("valid");
+        let mut teams = Teams::resume(&Teams(teams).encode(TEAMS_LEVEL).expect("fits"), 0).expect("valid");
         teams.groups_mut().map(|group| (group.members[0].first_metadata().len(), group.heartbeat(CLAIM, 0))).collect()
+    }
+
+    #[test]
+    fn a_group_without_members_stores_its_generation_only_if_all_nodes_understand_it() {
+        let mut teams = Teams(vec![team(1, 1)]);
+        teams.0[0].group.leave(CLAIM, 3000).expect("a member");
+
+        let bytes = teams.encode(stored::LAST_GENERATION_LEVEL).expect("small");
+        assert_eq!(stored::decode_last_generation(&bytes), Some(2));
+        assert!(stored::decode(&bytes).is_none());
+        assert_eq!(teams.encode(stored::LAST_GENERATION_LEVEL - 1), Some(Vec::new()));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::Failure;
 use graven_replica::Replica;
+use graven_replica::groups::stored::decode_last_generation;
 use graven_replica::groups::table::{GroupChange, GroupCommand};
 use graven_replica::topics::producers::ProducerWindow;
 
@@ -43,8 +44,17 @@ impl NodeHandle {
     /// read is linearizable.
     pub fn group_members(&self) -> BoxFuture<'_, Result<GroupMembers, Failure>> {
         Box::pin(look_linearizable(&self.context.log, |replica| {
-            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
+            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
+        }))
+    }
+
+    /// The last generation of a group without members, from this node's local state; 0 if none is
+    /// stored.
+    pub fn last_generation(&self, name: String) -> BoxFuture<'_, Result<i32, Failure>> {
+        Box::pin(look(&self.context.log, move |replica| {
+            let group = replica.stream_cursors().groups().get(&name);
+            group.and_then(|group| decode_last_generation(&group.members)).unwrap_or(0)
         }))
     }
 

@@ -154,7 +154,7 @@ impl ReplayedState {
     pub fn group_dismissals(&self, now_ms: u64) -> Vec<Vec<u8>> {
         let time_ms = now_ms.max(self.at.timestamp_ms);
         let groups = self.tables.stream_cursors.visible().groups().iter();
-        let commands = groups.filter(|(_, group)| !group.members.is_empty()).map(|(name, group)| GroupCommand {
+        let commands = groups.filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
             name: name.clone(),
             change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
             owner: group.owner,

@@ -86,7 +86,7 @@ struct Members {
 impl Members {
     async fn load(context: &NodeContext, caller: Option<&Caller>, topic: Option<&str>) -> Result<Members, Failure> {
         let copy = |replica: &Replica| -> Vec<(String, Vec<u8>)> {
-            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
+            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| group.has_members());
             active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
         };
         let own = caller.filter(|caller| caller.scope.is_some()).map(|caller| &*caller.name);

@@ -112,8 +112,7 @@ impl Queue for GroupQueue {
         {
             place_cursors(leader.tables, &mut command, level);
             let group = latest.groups().get(&command.name);
-            let is_recent =
-                group.is_some_and(|group| !group.members.is_empty() || group.used_ms + REFRESH_MS > time_ms);
+            let is_recent = group.is_some_and(|group| group.has_members() || group.used_ms + REFRESH_MS > time_ms);
 
             let growth =
                 match check_reader(leader.tables, &by, &command).and_then(|()| growth(leader.tables, &mut command)) {

@@ -12,6 +12,10 @@ use super::table::MEMBERS_BYTES_MAX;
 
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 pub const CONSUMER: &str = "consumer";
+/// The lowest feature level at which a group without members keeps its last generation.
+pub const LAST_GENERATION_LEVEL: u32 = 14;
+/// The first byte of a stored last generation. No integer in bincode begins with it.
+const NO_MEMBERS: u8 = 0xFF;
 /// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
@@ -81,6 +85,18 @@ pub fn encode(groups: &[StoredGroup]) -> Option<Vec<u8>> {
         [only] => wire::encode::<MEMBERS_BYTES_MAX>(only).ok(),
         [first, others @ ..] => wire::encode::<MEMBERS_BYTES_MAX>(&(first, others)).ok(),
     }
+}
+
+/// Encodes the last generation of a group without members. Needs [`LAST_GENERATION_LEVEL`].
+#[must_use]
+pub fn encode_last_generation(generation: i32) -> Vec<u8> {
+    [&[NO_MEMBERS][..], &generation.to_le_bytes()].concat()
+}
+
+/// Decodes the result of [`encode_last_generation`]; `None` for any other bytes.
+#[must_use]
+pub fn decode_last_generation(bytes: &[u8]) -> Option<i32> {
+    bytes.strip_prefix(&[NO_MEMBERS])?.try_into().ok().map(i32::from_le_bytes)
 }
 
 /// Decodes the result of [`encode`]. Returns `None` if `bytes` is empty or invalid.

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::stored::decode_last_generation;
 use crate::shares::Owner;
 use crate::work::table::CursorKey;
 
@@ -36,8 +37,8 @@ pub struct ConsumerGroup {
     /// The protocol type of the group's last members, such as `consumer`; empty if it never had
     /// any.
     pub protocol_type: String,
-    /// Generation, members and assignments in their [stored form](super::stored); empty without
-    /// members.
+    /// Generation, members and assignments in their [stored form](super::stored). Without
+    /// members, it is empty or has only the last generation.
     pub members: Vec<u8>,
     /// When the group was last changed, in milliseconds since 1970.
     pub(crate) used_ms: u64,
@@ -97,6 +98,12 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
+    /// Whether any consumer is a member of the group.
+    #[must_use]
+    pub fn has_members(&self) -> bool {
+        !self.members.is_empty() && decode_last_generation(&self.members).is_none()
+    }
+
     /// Whether the group has committed an offset for `stream`, and no other consumer has taken over
     /// the cursor since that commit.
     pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
@@ -105,7 +112,7 @@ impl ConsumerGroup {
 
     /// Whether the group is due for deletion at `time_ms`.
     pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
-        self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
+        !self.has_members() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
     }
 
     /// Upper bound of this group's size in a checkpoint, including its `name`.
@@ -190,7 +197,7 @@ impl ConsumerGroups {
     }
 
     pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
-        if group.members.is_empty() {
+        if !group.has_members() {
             self.idle.insert((group.used_ms, name.clone()));
         }
         self.rows.insert(name, group);

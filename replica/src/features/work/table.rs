@@ -287,7 +287,7 @@ impl StreamCursors {
     /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Cursors of
     /// consumer groups without members are ignored. Retention uses [`super::slowest::Slowest`].
     pub(super) fn slowest(&self, stream: u64) -> u64 {
-        let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| !group.members.is_empty());
+        let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| group.has_members());
         self.of_stream(stream, "")
             .filter(|(name, row)| counts(name, row))
             .map(|(_, row)| row.offset())
