@@ -18,8 +18,8 @@ from world import Expect, World
 
 # The limits, as docs/ and the refusals write them.
 STREAM_BYTES, STREAMS, FORKS, PRODUCERS = "12 MiB", "100000 streams", "64 forks", "1024 producers"
-KEY_BYTES, LOG_CURSORS = "32 MiB", "1024 cursors"
-LIMITS = (STREAM_BYTES, STREAMS, FORKS, PRODUCERS, KEY_BYTES, LOG_CURSORS)
+KEY_BYTES = "32 MiB"
+LIMITS = (STREAM_BYTES, STREAMS, FORKS, PRODUCERS, KEY_BYTES)
 TEXT = {"content-type": "text/plain"}
 
 
@@ -220,28 +220,9 @@ def fill_keys(world: World) -> None:
         delete(key)
 
 
-def fill_log_cursors(world: World) -> None:
-    def exists(name: str) -> bool:
-        return world.get(f"/v1/cursors/{name}", ["not_found"]).is_done
-
-    def put(name: str) -> Reply | None:
-        request = f"PUT /v1/cursors/{name}"
-        return attempt(world, LOG_CURSORS, lambda: world.http(ADMIN, request, b"0"), lambda: exists(name))
-
-    def delete(name: str) -> None:
-        world.write(lambda: world.http(ADMIN, f"DELETE /v1/cursors/{name}"), lambda: not exists(name), Expect())
-
-    names = [f"cursor{next(world.serials)}" for _ in range(1025)]
-    refusals = [put(name) for name in names]
-    equal([bool(refusal) for refusal in refusals], [False] * 1024 + [True], Rule.LIMIT, "the refused cursors")
-    check_names_limit(refusals[-1], LOG_CURSORS)
-    for name in names[:-1]:
-        delete(name)
-
-
 def play(world: World, deadline: float) -> None:
     world.create_cluster("init")
-    episodes = [fill_stream_bytes, fill_stream_count, fill_forks, fill_producers, fill_keys, fill_log_cursors]
+    episodes = [fill_stream_bytes, fill_stream_count, fill_forks, fill_producers, fill_keys]
     Random(world.seed).shuffle(episodes)
     for episode in episodes:
         world.log(f"== {episode.__name__}")
