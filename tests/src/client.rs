@@ -98,6 +98,13 @@ impl Writer {
         self.budget = Some(appends);
     }
 
+    /// Forgets the session and its appends, like a client that was started again.
+    pub(crate) fn restart(&mut self) {
+        self.session = None;
+        self.opening = None;
+        self.pending.clear();
+    }
+
     /// An unacknowledged append of the current session.
     #[must_use]
     pub fn unsettled(&self) -> Option<Group> {

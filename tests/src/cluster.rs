@@ -244,10 +244,9 @@ impl Cluster {
         cluster
     }
 
-    /// Cancels the scheduled starts of some nodes.
-    #[cfg(test)]
-    pub(crate) fn forget_starts(&mut self, of: impl Fn(u64) -> bool) {
-        self.events.retain(|Reverse(next)| !matches!(next.event, Event::Start { node } if of(node)));
+    /// Cancels the scheduled events for which `keeps` returns false.
+    pub(crate) fn retain_events(&mut self, keeps: impl Fn(&Event) -> bool) {
+        self.events.retain(|Reverse(next)| keeps(&next.event));
     }
 
     /// The leader of the highest term, if any node leads.

@@ -15,6 +15,7 @@ pub mod check;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+mod cold_copy;
 mod cursors;
 mod disks;
 mod distant;
@@ -117,7 +118,13 @@ pub fn run(seed: u64, settings: &Settings) -> Outcome {
         _ => 7,
     });
     let mut cluster = Cluster::new(seed, nodes, profile, Trace::new(settings.trace));
-    let ended = catch_unwind(AssertUnwindSafe(|| cluster.run(settings.steps)));
+    let ended = catch_unwind(AssertUnwindSafe(|| {
+        if profile.has_cold_copy() {
+            let lost = Cluster::new(seed, nodes, profile, Trace::new(TraceTo::Nothing));
+            return cluster.run_with_cold_copy(settings.steps, lost);
+        }
+        cluster.run(settings.steps)
+    }));
     let violation = match ended {
         Ok(checked) => checked.err(),
         Err(panic) => Some(Violation { property: "invariant", detail: words_of(panic.as_ref()) }),

@@ -199,7 +199,7 @@ fn begin(seed: u64, beginning: Beginning<'_>) -> Result<Cluster, Violation> {
     let Beginning { nodes, log, base, commit, void } = beginning;
     let mut cluster = Cluster::new(seed, 3, AFTER, Trace::new(TraceTo::Nothing));
     let there: Vec<u64> = nodes.iter().map(|node| node.id).collect();
-    cluster.forget_starts(|id| id <= 3 && !there.contains(&id));
+    cluster.retain_events(|event| !matches!(event, Event::Start { node } if *node <= 3 && !there.contains(node)));
     for id in 1..=cluster.nodes.len() as u64 {
         *cluster.node_mut(id) = Node::of_cluster(CLUSTER, id, seed ^ id, None);
     }

@@ -518,6 +518,17 @@ impl Profile {
         partition_us: 6_000_000,
         ..Profile::CALM
     };
+    /// All nodes go back to an older copy, under writers and clients that compete for locks.
+    pub const COLD_COPY: Profile = Profile {
+        name: "cold-copy",
+        // There are clients for locks, and no run lasts until the first change of a key.
+        key_us: 1 << 40,
+        trim_us: 200_000,
+        depose: 200,
+        partition_us: 2_000_000,
+        promises: &[Counter::HOLDS],
+        ..Profile::CRASHES
+    };
 
     /// The profiles that are selected by seed. The others run only when named.
     pub const ALL: [Profile; 19] = [
@@ -546,6 +557,10 @@ impl Profile {
         self.name == Profile::DISTANT.name
     }
 
+    pub(crate) fn has_cold_copy(&self) -> bool {
+        self.name == Profile::COLD_COPY.name
+    }
+
     pub(crate) fn has_slow_disks(&self) -> bool {
         self.name == Profile::SLOW_DISKS.name
     }
@@ -567,6 +582,7 @@ impl Profile {
                 Profile::SCHEDULED_RETENTION,
                 Profile::SPACE,
                 Profile::SLOW_DISKS,
+                Profile::COLD_COPY,
             ])
             .find(|profile| profile.name == name)
     }

@@ -43,6 +43,11 @@ impl Locks {
         Ok(())
     }
 
+    /// Takes over the fences that were granted in a lost history. Later ones must be higher.
+    pub fn remember_fences(&mut self, lost: &Locks) {
+        self.fences.clone_from(&lost.fences);
+    }
+
     /// Notes that the lease of `client` was extended until `until`.
     pub fn renewed(&mut self, client: usize, until: u64) {
         if let Some((.., before)) = self.held.get_mut(&client) {
