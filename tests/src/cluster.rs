@@ -92,6 +92,7 @@ pub(crate) enum Event {
     Loaded { node: u64, life: u64, load: Load },
     Fetched { node: u64, life: u64, fetch: Fetch },
     SnapshotFetched { node: u64, life: u64, id: u64 },
+    StateFetched { node: u64, life: u64 },
     Scrub { node: u64, life: u64 },
     Archive { node: u64, life: u64 },
     SizeSurvey { node: u64, life: u64 },
@@ -123,6 +124,7 @@ impl Event {
             | Event::Loaded { node, .. }
             | Event::Fetched { node, .. }
             | Event::SnapshotFetched { node, .. }
+            | Event::StateFetched { node, .. }
             | Event::Scrub { node, .. }
             | Event::Archive { node, .. }
             | Event::SizeSurvey { node, .. }
@@ -350,6 +352,7 @@ impl Cluster {
             Event::Loaded { node, life, load } => self.on_loaded(node, life, load),
             Event::Fetched { node, life, fetch } => self.on_fetched(node, life, fetch),
             Event::SnapshotFetched { node, life, id } => self.on_snapshot_fetched(node, life, id),
+            Event::StateFetched { node, life } => self.on_state_fetched(node, life),
             Event::Scrub { node, life } => self.on_scrub(node, life),
             Event::Archive { node, life } => self.on_archive(node, life),
             Event::SizeSurvey { node, life } => self.on_size_survey(node, life),
@@ -432,7 +435,8 @@ impl Cluster {
                 Effect::Load(load) => self.after(50, 800, Event::Loaded { node, life, load }),
                 Effect::Fetch(fetch) => self.after(200, 20_000, Event::Fetched { node, life, fetch }),
                 Effect::FetchSnapshot { snapshot, .. } => {
-                    self.after(200, 20_000, Event::SnapshotFetched { node, life, id: snapshot.id });
+                    let max_us = self.copy_us();
+                    self.after(200, max_us, Event::SnapshotFetched { node, life, id: snapshot.id });
                 }
                 Effect::DeleteSnapshot(id) => {
                     self.nodes[node as usize - 1].snapshots.remove(&id);
@@ -505,6 +509,9 @@ impl Cluster {
         for frame in &job.frames {
             let made = replica.leads() && frame.header().term == view.term.0;
             self.checkers.writing(node, frame, made.then_some(maker))?;
+            if made {
+                self.check_states_of_voters(frame)?;
+            }
         }
         Ok(())
     }
@@ -555,7 +562,7 @@ impl Cluster {
                 self.retention.committed(frame, self.now_us, !led)?;
             }
             if let Some(before) = trimmed_by(frame) {
-                self.states_reach(before)?;
+                self.states_reach(frame.header().index, before)?;
             }
         }
         (known..self.checkers.log().len()).try_for_each(|at| self.check_completion(at))?;

@@ -73,6 +73,8 @@ pub struct Node {
     pub(crate) snapshots: BTreeSet<u64>,
     /// Durable snapshots of the node's state machine.
     pub(crate) states: StatesKept,
+    /// The offset that a snapshot of the state machine must reach, because the log begins there.
+    pub(crate) needs_state: u64,
     /// End of the current pause of the process.
     pub paused_until: u64,
     /// End of the current stall of the disk.
@@ -177,6 +179,7 @@ impl Node {
             cluster,
             snapshots: BTreeSet::new(),
             states: StatesKept::default(),
+            needs_state: 0,
             paused_until: 0,
             hangs_until: 0,
             slow_sync_us: 0,

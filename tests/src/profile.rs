@@ -70,6 +70,8 @@ pub struct Profile {
     pub scrubs: bool,
     /// Pause between named snapshots that are created, dropped or lost.
     pub snapshot_us: u64,
+    /// The maximum time for a slow copy of a snapshot or a state. If it is 0, no copy is slow.
+    pub slow_copy_us: u64,
     /// Pause between moves and reads of cursors.
     pub cursor_us: u64,
     /// Pause between changes and reads of keys and streams. Clients compete for locks too.
@@ -127,6 +129,7 @@ impl Profile {
         rot_us: 0,
         scrubs: false,
         snapshot_us: 0,
+        slow_copy_us: 0,
         cursor_us: 0,
         key_us: 0,
         bank_us: 0,
@@ -459,6 +462,7 @@ impl Profile {
         rot_us: 0,
         scrubs: false,
         snapshot_us: 1_000_000,
+        slow_copy_us: 0,
         cursor_us: 0,
         key_us: 0,
         bank_us: 0,
@@ -517,6 +521,25 @@ impl Profile {
         promises: &[Counter::FULL_DISKS, Counter::ARCHIVED, Counter::COMPACTIONS, Counter::SCHEDULED_MOVES],
         partition_us: 6_000_000,
         ..Profile::CALM
+    };
+    /// Members are replaced in quick succession, while named snapshots are still being copied.
+    pub const MOVES: Profile = Profile {
+        name: "moves",
+        member_us: 50_000,
+        snapshot_us: 80_000,
+        slow_copy_us: 1_000_000,
+        promises: &[Counter::MEMBERSHIP_CHANGES, Counter::SNAPSHOTS, Counter::SPREAD],
+        ..Profile::MEMBERS
+    };
+    /// Like `moves`, with the states of embedded machines.
+    pub const MOVES_STATES: Profile = Profile {
+        name: "moves-states",
+        snapshot_us: 0,
+        trim_us: 0,
+        states: 12,
+        member_us: 120_000,
+        promises: &[Counter::MEMBERSHIP_CHANGES, Counter::STATES, Counter::INSTALLS],
+        ..Profile::MOVES
     };
     /// All nodes go back to an older copy, under writers and clients that compete for locks.
     pub const COLD_COPY: Profile = Profile {
@@ -583,6 +606,8 @@ impl Profile {
                 Profile::SPACE,
                 Profile::SLOW_DISKS,
                 Profile::COLD_COPY,
+                Profile::MOVES,
+                Profile::MOVES_STATES,
             ])
             .find(|profile| profile.name == name)
     }

@@ -6,16 +6,23 @@
 
 use std::collections::BTreeMap;
 
+use graven_frame::Frame;
+use graven_raft::NodeId;
 use graven_replica::snapshots::table::SnapshotMeta;
 use graven_replica::{Answer, Rejection, Replica, StatesKept};
 
+use crate::check::membership::{is_quorum, membership_in};
 use crate::check::named_snapshots::Meaning;
 use crate::check::{Checked, Violation, violated};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Event};
 use crate::workload::Request;
 
 /// Few, so that requests conflict.
 const NAMES: [&str; 3] = ["a", "b", "c"];
+/// The maximum time for a copy that is not slow.
+const COPY_US: u64 = 20_000;
+/// Share of slow copies in the profiles that have them, in thousandths.
+const SLOW_COPIES: u64 = 400;
 
 impl Cluster {
     /// Creates a snapshot, mostly at an existing offset, or drops a name.
@@ -71,6 +78,12 @@ impl Cluster {
         }
     }
 
+    /// Draws the maximum time for the next copy of a snapshot or a state.
+    pub(crate) fn copy_us(&mut self) -> u64 {
+        let may_be_slow = self.profile.slow_copy_us > 0 && self.healed_at.is_none();
+        if may_be_slow && self.rng.chance(SLOW_COPIES) { self.profile.slow_copy_us } else { COPY_US }
+    }
+
     /// Fetches a snapshot file from any reachable node that has it.
     pub(crate) fn on_snapshot_fetched(&mut self, node: u64, life: u64, id: u64) -> Checked {
         if self.node_mut(node).alive(life).is_none() {
@@ -111,14 +124,15 @@ impl Cluster {
         self.checkers.named_snapshots.shows(node, readable, &names)
     }
 
-    /// Nodes that lack a file of a named snapshot, or have one without a name.
+    /// Members that lack a file of a named snapshot, or have one without a name.
     pub(crate) fn lacking_snapshots(&self) -> Vec<u64> {
         let ids = self.checkers.named_snapshots.ids();
         let holds = |replica: &Replica| *replica.held() == ids;
         if self.profile.snapshot_us == 0 {
             return Vec::new();
         }
-        let nodes = self.nodes.iter().filter(|node| {
+        let is_member = |id| self.members().is_none_or(|members| members.by_id(id).is_some());
+        let nodes = self.nodes.iter().filter(|node| is_member(node.id)).filter(|node| {
             let right = node.process.as_ref().is_some_and(|process| holds(&process.replica));
             !right || node.snapshots != ids
         });
@@ -129,7 +143,7 @@ impl Cluster {
     /// before `offset`.
     pub(crate) fn maybe_save_state(&mut self, node: u64, life: u64, offset: u64) -> Checked {
         let every = self.profile.states;
-        if every == 0 || offset < self.node(node).states.newest + every {
+        if every == 0 || !self.has_state(node) || offset < self.node(node).states.newest + every {
             return Ok(());
         }
         let kept = StatesKept { newest: offset, oldest: self.node(node).states.newest };
@@ -151,30 +165,74 @@ impl Cluster {
         }
     }
 
-    /// Gives the state machine of `node` the newest snapshot of any node, if a checkpoint was
-    /// installed and the log now begins at offset `first`.
+    /// Whether the newest snapshot of the state machine of `node` reaches the node's log.
+    fn has_state(&self, node: u64) -> bool {
+        self.node(node).states.newest >= self.node(node).needs_state
+    }
+
+    /// Lets the state machine of `node` fetch a snapshot, if it has none that reaches the offset
+    /// `first`, at which the log begins after a start or an install.
     pub(crate) fn begins_elsewhere(&mut self, node: u64, first: u64) -> Checked {
-        if self.profile.states == 0 || self.node(node).states.newest >= first {
+        self.node_mut(node).needs_state = first;
+        let has_machine = self.node(node).process.as_ref().is_some_and(|process| process.state_machine);
+        if !has_machine || self.has_state(node) {
             return Ok(());
         }
-        let best = self.nodes.iter().map(|node| node.states.newest).max().unwrap_or(0);
+
+        let life = self.node(node).life;
+        if self.profile.slow_copy_us == 0 {
+            return self.on_state_fetched(node, life);
+        }
+        let max_us = self.copy_us();
+        self.after(200, max_us, Event::StateFetched { node, life });
+        Ok(())
+    }
+
+    /// Gives the state machine of `node` the newest snapshot of any node.
+    pub(crate) fn on_state_fetched(&mut self, node: u64, life: u64) -> Checked {
+        if self.node_mut(node).alive(life).is_none() || self.has_state(node) {
+            return Ok(());
+        }
+
+        // In profiles whose machines save no snapshots, clients trim, and any state can be had.
+        let first = self.node(node).needs_state;
+        let saved = self.nodes.iter().map(|node| node.states.newest).max().unwrap_or(0);
+        let best = if self.profile.states == 0 { first } else { saved };
         if best < first {
             let detail = format!("the log of node {node} begins at {first}, and no node has a state beyond {best}");
             return Err(Violation { property: "P2", detail });
         }
-        let place = self.node_mut(node);
+
         let kept = StatesKept { newest: best, oldest: 0 };
-        place.states = kept;
-        let life = place.life;
+        self.node_mut(node).states = kept;
         self.input_of(node, life, |replica, now| replica.states_kept(now, kept))
     }
 
-    /// Checks a committed trim to `before`, if only state machines trim: a majority must have
-    /// snapshots of all trimmed records.
-    pub(crate) fn states_reach(&self, before: u64) -> Checked {
-        let reached = self.nodes.iter().filter(|node| node.states.newest >= before).count();
-        if self.profile.states > 0 && reached * 2 <= self.nodes.len() {
-            return violated("P2", format!("trimmed up to {before}, and {reached} nodes have a snapshot of that"));
+    /// Checks the committed trim to `before` at `index`, if only state machines trim: a majority
+    /// must have snapshots of all trimmed records.
+    pub(crate) fn states_reach(&self, index: u64, before: u64) -> Checked {
+        if self.profile.states == 0 {
+            return Ok(());
+        }
+
+        let membership = self.checkers.log()[..index as usize].iter().rev().find_map(membership_in);
+        let reached = self.nodes.iter().filter(|node| node.states.newest >= before).map(|node| NodeId(node.id));
+        let reached = reached.collect();
+        if membership.is_some_and(|membership| !is_quorum(&membership, &reached)) {
+            return violated("P2", format!("trimmed up to {before}, and only {reached:?} have a snapshot of that"));
+        }
+        Ok(())
+    }
+
+    /// Checks an entry that a leader proposes. If it begins a change of voters, a majority of the
+    /// new voters must be able to rebuild the state of their machines.
+    pub(crate) fn check_states_of_voters(&self, frame: &Frame) -> Checked {
+        let joint = membership_in(frame).filter(|next| self.profile.states > 0 && !next.outgoing.is_empty());
+        let Some(joint) = joint else { return Ok(()) };
+
+        let holders = joint.voters.iter().filter(|voter| self.has_state(voter.0)).count();
+        if 2 * holders <= joint.voters.len() {
+            return violated("P1", format!("{:?} become the voters, and {holders} of them have a state", joint.voters));
         }
         Ok(())
     }

@@ -412,7 +412,7 @@ impl Checkers {
             if index <= self.inherited {
                 self.named_snapshots.inherits(frame, self.voters);
             }
-            self.named_snapshots.committed(frame, self.voters)?;
+            self.named_snapshots.committed(frame)?;
             self.cursors.committed(frame)?;
             self.keys.committed(frame)?;
             frame.commands().unwrap_or_default().iter().try_for_each(|command| self.keys.committed(command))?;

@@ -1,10 +1,12 @@
-//! Named snapshots: a committed snapshot is on a majority, all nodes have the same names, and no
-//! trim deletes records after a snapshot.
+//! Named snapshots: a committed snapshot is on a majority, also after a change of voters. All nodes
+//! have the same names, and no trim deletes records after a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_frame::{Frame, Kind};
+use graven_raft::{Membership, NodeId};
 
+use super::membership::{is_quorum, membership_in};
 use super::{Checked, violated};
 
 /// Id and offset of a snapshot.
@@ -21,6 +23,8 @@ pub struct NamedSnapshots {
     /// Node and snapshot id of every file that was ever durable.
     held: BTreeSet<(u64, u64)>,
     committed: BTreeSet<u64>,
+    /// The newest committed membership.
+    membership: Membership,
 }
 
 fn field(body: &[u8], at: usize) -> Option<u64> {
@@ -53,11 +57,39 @@ impl NamedSnapshots {
         id.into_iter().for_each(|id| (1..=voters).for_each(|node| self.held(node, id)));
     }
 
-    /// Applies `frame`, the next committed entry, in a cluster of `voters` nodes.
+    /// The nodes on which the file of snapshot `id` was ever durable.
+    fn holders(&self, id: u64) -> BTreeSet<NodeId> {
+        self.held.iter().filter(|(_, held)| *held == id).map(|(node, _)| NodeId(*node)).collect()
+    }
+
+    /// Applies a committed membership. If it begins a change of voters, a majority of the new
+    /// voters must have each snapshot.
+    fn change_members(&mut self, next: Membership) -> Checked {
+        self.membership = next;
+        if self.membership.outgoing.is_empty() {
+            return Ok(());
+        }
+
+        let voters = &self.membership.voters;
+        for (name, (current, _)) in self.now() {
+            let Some((id, _)) = current else { continue };
+            let holders = self.holders(id);
+            if 2 * voters.intersection(&holders).count() <= voters.len() {
+                return violated("P1", format!("{voters:?} become the voters, and only {holders:?} had {name}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies `frame`, the next committed entry.
     ///
     /// # Errors
-    /// A snapshot is committed without a majority, or a trim deletes records after a snapshot.
-    pub fn committed(&mut self, frame: &Frame, voters: u64) -> Checked {
+    /// No majority has a snapshot, or a trim deletes records after a snapshot.
+    pub fn committed(&mut self, frame: &Frame) -> Checked {
+        if let Some(next) = membership_in(frame) {
+            return self.change_members(next);
+        }
+
         let index = frame.header().index;
         let body = frame.body().concat();
         if super::trims_log(frame) {
@@ -85,11 +117,11 @@ impl NamedSnapshots {
         match what {
             1 => names.entry(name).or_default().1 = Some((id, offset)),
             2 => {
-                let holders = self.held.iter().filter(|(_, held)| *held == id).count() as u64;
-                if holders * 2 <= voters {
+                let holders = self.holders(id);
+                if !is_quorum(&self.membership, &holders) {
                     return violated(
                         "P1",
-                        format!("snapshot {id:x} of {name} is committed, but only {holders} nodes had it"),
+                        format!("snapshot {id:x} of {name} is committed, but only {holders:?} had it"),
                     );
                 }
                 self.committed.insert(id);
@@ -155,26 +187,46 @@ mod tests {
         frame(Kind::Trim, index, [1u64.to_le_bytes(), before.to_le_bytes()].concat())
     }
 
+    fn of_three_voters() -> NamedSnapshots {
+        NamedSnapshots { membership: joint([1, 2, 3], []), ..NamedSnapshots::default() }
+    }
+
+    fn joint<const OLD: usize>(voters: [u64; 3], outgoing: [u64; OLD]) -> Membership {
+        Membership { voters: voters.map(NodeId).into(), outgoing: outgoing.map(NodeId).into(), ..Membership::default() }
+    }
+
+    #[test]
+    fn a_change_of_voters_needs_a_majority_of_the_new_ones() {
+        let mut names = of_three_voters();
+        names.held(1, 7);
+        names.held(2, 7);
+        names.committed(&word(1, 1, 7, 50)).expect("valid offer");
+        names.committed(&word(2, 2, 7, 0)).expect("on two nodes");
+
+        names.change_members(joint([1, 2, 4], [1, 2, 3])).expect("both holders stay");
+        assert!(names.change_members(joint([2, 3, 4], [1, 2, 3])).is_err());
+    }
+
     #[test]
     fn a_commit_needs_a_majority_and_a_trim_stops_at_the_lowest() {
-        let mut names = NamedSnapshots::default();
-        names.committed(&word(1, 1, 7, 50), 3).expect("valid offer");
+        let mut names = of_three_voters();
+        names.committed(&word(1, 1, 7, 50)).expect("valid offer");
         names.held(1, 7);
-        assert!(names.committed(&word(2, 2, 7, 0), 3).is_err_and(|violation| violation.property == "P1"));
+        assert!(names.committed(&word(2, 2, 7, 0)).is_err_and(|violation| violation.property == "P1"));
         assert!(names.answered(7).is_err());
         names.held(2, 7);
-        names.committed(&word(2, 2, 7, 0), 3).expect("on two nodes");
+        names.committed(&word(2, 2, 7, 0)).expect("on two nodes");
         names.answered(7).expect("committed");
-        names.committed(&trim(3, 50), 3).expect("trim up to the snapshot");
-        assert!(names.committed(&trim(4, 51), 3).is_err_and(|violation| violation.property == "P2"));
-        names.committed(&word(5, 3, 0, 0), 3).expect("snapshot is deleted");
-        names.committed(&trim(6, 51), 3).expect("no snapshot is left");
+        names.committed(&trim(3, 50)).expect("trim up to the snapshot");
+        assert!(names.committed(&trim(4, 51)).is_err_and(|violation| violation.property == "P2"));
+        names.committed(&word(5, 3, 0, 0)).expect("snapshot is deleted");
+        names.committed(&trim(6, 51)).expect("no snapshot is left");
     }
 
     #[test]
     fn a_node_shows_the_names_of_its_own_place_in_the_log() {
-        let mut names = NamedSnapshots::default();
-        names.committed(&word(4, 1, 7, 50), 3).expect("valid offer");
+        let mut names = of_three_voters();
+        names.committed(&word(4, 1, 7, 50)).expect("valid offer");
         let offered = BTreeMap::from([("a".to_owned(), (None, Some((7, 50))))]);
         names.shows(1, 3, &BTreeMap::new()).expect("offer is not applied yet");
         names.shows(1, 4, &offered).expect("offer is applied");
