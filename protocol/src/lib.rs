@@ -103,7 +103,8 @@ pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
 /// A session id has two parts, and this is the bit position at which the upper part starts. The
 /// upper part is a tag that identifies a client with a restricted scope, and is 0 for other
-/// clients. The lower part is the index of the log entry that opened the session.
+/// clients. The lower part is random, or below feature level 14 the index of the log entry that
+/// opened the session.
 pub const SESSION_TAG_SHIFT: u32 = 44;
 
 /// Close code: a regular close, without an error.

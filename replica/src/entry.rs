@@ -4,7 +4,7 @@ use graven_frame::{Frame, FrameError, GroupHeader, Kind, RecordRef};
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
-use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, session_id};
+use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
 use crate::membership::{Members, voids_sessions};
 use crate::streams::table::{excluded_ms, stream_of};
 use crate::tables::Tables;
@@ -60,7 +60,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
 
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
-            SessionEntry::Open(tag, rule) => sessions.open_as(header.index, session_id(header.index, tag), rule),
+            SessionEntry::Open(opening) => sessions.open_as(header.index, opening.id(header.index), opening.rule),
             SessionEntry::Fence(fence) => sessions.set_fence(header.index, fence),
             SessionEntry::Tokens => {}
         },

@@ -8,12 +8,11 @@ use graven_frame::{
 };
 use graven_protocol::ErrorCode;
 use graven_protocol::group_header::Fence;
-use graven_protocol::tables::SHARED_SESSIONS_LEVEL;
 
 use super::idempotency_keys::has_key;
 use super::key_shares::KeyShares;
 use super::pending_replies::Ready;
-use super::sessions::{Eviction, Placed, Sessions, Verdict, encode_open, session_id};
+use super::sessions::{Opening, Placed, Sessions, Verdict};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
@@ -67,19 +66,21 @@ impl Draft {
     }
 
     /// Turns this empty draft into the entry that opens a session for the client with `tag`.
-    pub(super) fn open_session(&mut self, sessions: &mut Sessions, request: RequestId, tag: u32) {
-        let has_share = tag > 0 && self.feature_level >= SHARED_SESSIONS_LEVEL;
-        let rule = if has_share { Eviction::ByCaller } else { Eviction::Global };
+    pub(super) fn open_session(&mut self, ctx: &Context, sessions: &mut Sessions, request: RequestId, tag: u32) {
+        // Each process has a new seed. The time covers a virtual machine that is restored with its
+        // memory.
+        let seed = ctx.config.raft.seed ^ self.spec.timestamp_ms;
+        let opening = Opening::new(sessions, self.feature_level, tag, self.spec.index, seed);
 
-        let body = encode_open(tag, rule);
+        let body = opening.encode();
         self.spec.kind = Kind::Session;
         self.crc = crc32fast::hash(&body);
         if !body.is_empty() {
             self.chunks.push(body.into());
         }
 
-        let session = session_id(self.spec.index, tag);
-        sessions.open_as(self.spec.index, session, rule);
+        let session = opening.id(self.spec.index);
+        sessions.open_as(self.spec.index, session, opening.rule);
         self.replies.push((request, Answer::SessionOpened { session }));
     }
 

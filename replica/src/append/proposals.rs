@@ -184,7 +184,7 @@ impl ProposalQueue {
 
         if let Some(&Proposal::Session(request, tag)) = self.queue.front() {
             self.queue.pop();
-            draft.open_session(tables.sessions, request, tag);
+            draft.open_session(ctx, tables.sessions, request, tag);
         } else {
             self.gather(ctx, tables, &mut draft, self.frame_bytes(now));
         }

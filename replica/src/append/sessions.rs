@@ -18,15 +18,16 @@
 
 mod codec;
 mod eviction;
+mod opening;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use graven_frame::{FrameError, GroupHeader};
-use graven_protocol::SESSION_TAG_SHIFT;
 use graven_protocol::group_header::{Dedup, Fence};
 
 pub(crate) use self::eviction::Eviction;
 use self::eviction::IdleSessions;
+pub(crate) use self::opening::Opening;
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
@@ -59,24 +60,6 @@ fn plain_fence(group: &GroupHeader) -> Option<u64> {
 pub(crate) const FENCE_LEVEL: u32 = 4;
 
 const FENCE_VERSION: u32 = 1;
-const TAG_VERSION: u32 = 3;
-const SHARED_VERSION: u32 = 4;
-
-/// Computes a session's id from the index of the log entry that opens the session and from the
-/// client's `tag`.
-pub(crate) fn session_id(index: u64, tag: u32) -> u64 {
-    index | u64::from(tag) << SESSION_TAG_SHIFT
-}
-
-/// Encodes the body of a log entry that opens a session; see `snapshot/FORMAT.md`.
-pub(crate) fn encode_open(tag: u32, rule: Eviction) -> Vec<u8> {
-    let version = match rule {
-        Eviction::Global if tag == 0 => return Vec::new(),
-        Eviction::Global => TAG_VERSION,
-        Eviction::ByCaller => SHARED_VERSION,
-    };
-    [version.to_le_bytes(), tag.to_le_bytes()].concat()
-}
 
 /// Encodes the body of an entry that sets the minimum fencing token. It has 16 bytes,
 /// little-endian: version 1 (`u32`), zero (`u32`), token (`u64`).
@@ -86,9 +69,7 @@ pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionEntry {
-    /// Opens a client session. The number is the client's tag, which becomes part of the session
-    /// id; see [`session_id`].
-    Open(u32, Eviction),
+    Open(Opening),
     Fence(u64),
     /// The entry adds or revokes an access token; see [`crate::tokens::table`].
     Tokens,
@@ -105,14 +86,8 @@ impl SessionEntry {
 /// The body is malformed. Such an entry is never stored.
 pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     let malformed = FrameError::Malformed { what: "session entry", at: 0 };
-    if body.is_empty() {
-        return Ok(SessionEntry::Open(0, Eviction::Global));
-    }
-
-    for (version, rule) in [(TAG_VERSION, Eviction::Global), (SHARED_VERSION, Eviction::ByCaller)] {
-        if let Some(tag) = body.strip_prefix(&version.to_le_bytes()) {
-            return tag.try_into().map(|tag| SessionEntry::Open(u32::from_le_bytes(tag), rule)).map_err(|_| malformed);
-        }
+    if let Some(opening) = Opening::decode(body) {
+        return Ok(SessionEntry::Open(opening));
     }
     if body.starts_with(&SessionEntry::TOKENS_VERSION.to_le_bytes()) {
         return Ok(SessionEntry::Tokens);
@@ -682,7 +657,7 @@ mod tests {
         assert_eq!(sessions.validate(&with(7), 0), Verdict::Fenced { fence: 900 });
 
         assert_eq!(decode_session(&encode_fence(7)), Ok(SessionEntry::Fence(7)));
-        assert_eq!(decode_session(&[]), Ok(SessionEntry::Open(0, Eviction::Global)), "it opens a session");
+        assert!(matches!(decode_session(&[]), Ok(SessionEntry::Open(_))), "it opens a session");
         for bad in [&encode_fence(7)[..15], &[0; 16], &[1]] {
             assert!(decode_session(bad).is_err(), "{bad:?}");
         }

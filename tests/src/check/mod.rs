@@ -515,12 +515,14 @@ impl Checkers {
     /// # Errors
     /// The violated property.
     pub fn session_opened(&mut self, session: u64) -> Checked {
-        match self.agreement.entry(session).map(|frame| frame.header().kind) {
-            Some(Kind::Session) => Ok(()),
-            other => {
-                violated("P1", format!("session {session}: acknowledged, but {other:?} is committed at that offset"))
-            }
+        let opens = |frame: &Frame| {
+            let nonce = || frame.body().concat().get(8..) == Some(&session.to_le_bytes()[..]);
+            frame.header().kind == Kind::Session && nonce()
+        };
+        if self.agreement.log().iter().rev().any(opens) {
+            return Ok(());
         }
+        violated("P1", format!("session {session}: acknowledged, but no committed entry opens it"))
     }
 
     /// The state that a linearizable read which begins now must see.

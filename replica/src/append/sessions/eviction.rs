@@ -62,7 +62,8 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::append::sessions::{SessionEntry, Sessions, decode_session, encode_open, session_id};
+    use crate::append::sessions::Sessions;
+    use crate::append::sessions::opening::session_id;
     use crate::codec::Fields;
 
     fn open(sessions: &mut Sessions, indexes: Range<u64>, tag: u32) {
@@ -103,14 +104,5 @@ mod tests {
             encoded(&sessions)
         });
         assert!(later[0] == later[1] && later[1] == later[2]);
-    }
-
-    #[test]
-    fn an_entry_names_its_rule() {
-        for (rule, version) in [(Eviction::Global, 3), (Eviction::ByCaller, 4)] {
-            let body = encode_open(7, rule);
-            assert_eq!(body, [version, 0, 0, 0, 7, 0, 0, 0]);
-            assert_eq!(decode_session(&body), Ok(SessionEntry::Open(7, rule)));
-        }
     }
 }
