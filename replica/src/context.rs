@@ -12,6 +12,7 @@ use crate::append::pending_replies::{PendingReplies, Ready};
 use crate::config::ReplicaConfig;
 use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
+use crate::histories::ColdCopy;
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
 use crate::scheduled::leader::Watermark;
@@ -37,6 +38,9 @@ pub(crate) struct Context {
     /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
     /// serves no requests and does not vote.
     pub(crate) diverged: bool,
+    /// Set while the log is a cold copy whose new history is not visible yet. The node serves no
+    /// requests meanwhile, because it would give out fences and ids of the lost history again.
+    pub(crate) cold_copy: Option<ColdCopy>,
     pub(crate) effects: VecDeque<Effect>,
     /// The last id given to an `Effect::Load` or `Effect::Fetch`. The id matches each such effect
     /// with its result.
@@ -113,10 +117,14 @@ impl Context {
         Rejection::NotLeader { leader: self.core.leader() }
     }
 
-    /// The rejection for a request that only the leader may handle; `None` if this node leads and
-    /// its log has not diverged.
+    /// The rejection for a request that only the leader may handle; `None` if this node leads, and
+    /// its log is neither diverged nor a cold copy.
     pub(crate) fn not_serving(&self) -> Option<Rejection> {
-        (!self.leads() || self.diverged).then(|| self.not_leader())
+        if !self.leads() || self.diverged {
+            return Some(self.not_leader());
+        }
+        // Clients of all versions retry after this rejection.
+        self.cold_copy.map(|_| Rejection::Transferring)
     }
 
     /// The error with which an append must be refused because this node is not the leader or lacks

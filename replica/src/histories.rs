@@ -1,18 +1,22 @@
-//! The restores and recoveries that this log has gone through.
+//! The restores and recoveries that this log has gone through. A return to a cold copy counts as a
+//! restore.
 //!
 //! Each restore or recovery begins a new *history*: the log may have lost its end, so offsets that
 //! readers have seen can be reused for other records. A history is identified by the timestamp of
 //! the membership entry that begins it. A log that was never restored has the history 0.
 
+mod cold_copy;
+
 use graven_frame::{Frame, Kind};
 
+pub use self::cold_copy::ColdCopy;
 use crate::Replica;
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
 use crate::tables::table::Table;
 
 /// The lowest feature level at which a restore or a recovery begins a history.
-const HISTORIES_LEVEL: u32 = 13;
+pub const HISTORIES_LEVEL: u32 = 13;
 /// Maximum number of remembered histories. Beyond that, the oldest are forgotten, except for the
 /// history of the first restore.
 pub(crate) const HISTORIES_MAX: usize = 64;
@@ -87,8 +91,8 @@ impl Table for Histories {
 }
 
 impl Replica {
-    /// The histories of this node's log, including uncommitted ones. That is safe, because an entry
-    /// that begins a history is never truncated.
+    /// The histories of this node's log, including uncommitted ones. That is safe, because no
+    /// record of a new history is visible before the entry that begins it is committed.
     #[must_use]
     pub fn histories(&self) -> &Histories {
         self.tables.histories.latest()

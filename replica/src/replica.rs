@@ -135,6 +135,7 @@ impl Replica {
             if self.ctx.core.leader() == Some(from) {
                 full_followers::on_notice(&self.ctx, &mut self.checkpoints, &report);
             } else {
+                self.maybe_adopt_cold_copy(&report.held);
                 self.reports.receive(&self.ctx, now, from, report);
                 self.watch_space(now.tick);
             }
@@ -576,6 +577,10 @@ impl Replica {
             return true;
         }
 
+        if self.ctx.cold_copy.is_some() && self.maybe_begin_history(now) {
+            return true;
+        }
+
         if !self.membership_change.is_asking()
             && let Some(members) = self.feature_levels.raised(&self.ctx, now.tick)
         {
@@ -622,6 +627,7 @@ impl Replica {
 
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
+        ctx.cold_copy.take_if(|copy| copy.is_over(&self.tables));
         self.checkpoints.first_staged = self.tables.transactional_ids.visible().first_needed();
         self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
         self.journal.look(now.tick);

@@ -112,6 +112,10 @@ impl Replica {
     /// Requests a linearizable read. The answer contains an offset that is higher than the offsets
     /// of all appends acknowledged before this call.
     pub fn read_index(&mut self, now: Now, request: RequestId) {
+        if self.ctx.cold_copy.is_some() {
+            return self.ctx.answer(request, Err(Rejection::ReadFailed));
+        }
+
         let round = self.ctx.next_round();
         match self.ctx.core.read(now.tick, round) {
             Ok(()) => self.ctx.replies.read(round, request),

@@ -9,6 +9,7 @@
 
 use graven_frame::Group;
 use graven_replica::append::idempotency_keys::has_key;
+use graven_replica::histories::ColdCopy;
 
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
@@ -33,6 +34,9 @@ impl Cluster {
         self.rng = Rng::new(!self.rng.draw());
         if self.rng.chance(BY_THE_MANUAL) {
             self.checkers.locks.remember_fences(&lost.checkers.locks);
+            for node in &mut self.nodes {
+                node.cold_copy = Some(ColdCopy { history: 0, keeps_tokens: false });
+            }
         }
 
         while self.stats.steps < steps {

@@ -13,6 +13,7 @@ use graven_replica::StatesKept;
 use graven_replica::archive::RecordReader;
 use graven_replica::disk::jobs::{self, DiskReport};
 use graven_replica::disk::restore::RestoreError;
+use graven_replica::histories::ColdCopy;
 use graven_replica::scheduled::mover::Mover;
 use graven_replica::{DiskJob, Replica, ReplicaConfig, StateError};
 use graven_snapshot::CheckpointError;
@@ -75,6 +76,8 @@ pub struct Node {
     pub(crate) states: StatesKept,
     /// The offset that a snapshot of the state machine must reach, because the log begins there.
     pub(crate) needs_state: u64,
+    /// The operator's mark that the disk is a cold copy.
+    pub(crate) cold_copy: Option<ColdCopy>,
     /// End of the current pause of the process.
     pub paused_until: u64,
     /// End of the current stall of the disk.
@@ -180,6 +183,7 @@ impl Node {
             snapshots: BTreeSet::new(),
             states: StatesKept::default(),
             needs_state: 0,
+            cold_copy: None,
             paused_until: 0,
             hangs_until: 0,
             slow_sync_us: 0,
@@ -249,8 +253,11 @@ impl Node {
             level_wait: std::time::Duration::ZERO,
         };
         let behind = frames.iter().filter(|frame| frame.header().index >= restored.next_index());
-        let replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
+        let mut replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
             .map_err(|error| StartError::Read(error.0))?;
+        if let Some(copy) = self.cold_copy {
+            replica.started_from(copy);
+        }
         let records = replica.record_reader(reader.clone(), self.disk.clone());
         self.process = Some(Process {
             archive: ArchiveThread::new(self.disk.clone(), records.clone(), profile),

@@ -1,13 +1,14 @@
 //! `graven recover`: creates a new cluster from one node, when a majority of the voters is lost.
+//! With `--cold-copy`, it marks a node that was put back to an older copy along with all others.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use graven_node::config::NodeConfig;
-use graven_node::init::recover;
 use graven_node::init::recover::{RecoverError, RecoveredCluster, Survivor};
 use graven_node::init::survivor::Tokens;
 use graven_node::init::survivor_archive::archive_lacks;
+use graven_node::init::{cold_copy, recover};
 use graven_wal::{OpenError, RealDisk};
 use serde_json::{Value, json};
 
@@ -19,7 +20,7 @@ use super::out::{self, note};
 /// Create a new cluster from one surviving node, when a majority is lost
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven recover --config n1/graven.toml --accept-data-loss\n\nUse it only when the disks of a majority of the voters are lost for good. The node must be stopped. Without --accept-data-loss the command changes nothing: it lists the steps and what may be lost (exit 2)."
+    after_help = "Example: graven recover --config n1/graven.toml --accept-data-loss\n\nUse it only when the disks of a majority of the voters are lost for good. The node must be stopped. Without --accept-data-loss the command changes nothing: it lists the steps and what may be lost (exit 2).\n\nAfter all nodes were put back to older copies or disk snapshots, run it with --cold-copy for each node before you start any."
 )]
 pub(crate) struct Recover {
     /// The surviving node's graven.toml
@@ -28,6 +29,9 @@ pub(crate) struct Recover {
     /// Recover, and lose the acknowledged records that only the lost nodes had
     #[arg(long)]
     accept_data_loss: bool,
+    /// Keep the cluster, whose nodes were all put back to older copies, and begin a new history
+    #[arg(long, conflicts_with = "accept_data_loss")]
+    cold_copy: bool,
     /// Keep the access tokens, also those whose revocation only the lost nodes had
     #[arg(long)]
     keep_tokens: bool,
@@ -36,6 +40,11 @@ pub(crate) struct Recover {
 impl Recover {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
         let config = node_config(&self.config)?;
+        let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
+        if self.cold_copy {
+            return mark_cold_copy(&config, tokens, global);
+        }
+
         let survivor = recover::survey(&config).map_err(|error| failure(&error, &config))?;
         let options = graven_wal::Options { segment_bytes: config.wal.segment_bytes, ..Default::default() };
         let lacks = (!survivor.interrupted).then(|| archive_lacks(&RealDisk::open(&config.data_dir), &options));
@@ -54,7 +63,6 @@ impl Recover {
             return Err(Failure::usage(message).with("plan", plan_json(&survivor, lacks)));
         }
 
-        let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
         let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
         if global.json {
             let value = json!({
@@ -98,6 +106,15 @@ impl Recover {
         );
         Ok(())
     }
+}
+
+fn mark_cold_copy(config: &NodeConfig, tokens: Tokens, global: &Global) -> CliResult {
+    let voided = cold_copy::mark(config, tokens).map_err(|error| failure(&error, config))?;
+    super::restore::note_voided(&voided, global);
+
+    let name = &config.name;
+    let text = format!("{name} is marked as a cold copy; mark the other nodes too, then start all of them");
+    out::print_done(global, &json!({"name": name, "voided_tokens": voided}), text)
 }
 
 /// Describes the steps of a recovery, and what may be lost. `lacks` is the result of

@@ -331,3 +331,53 @@ fn an_append_under_a_session_of_before_is_refused_as_such() {
     });
     assert_eq!(dev.run(&["read"]).expect(0).text(), "1\n1\n");
 }
+
+fn copy_tree(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("listed").map(|entry| entry.expect("listed")) {
+        std::fs::copy(entry.path(), to.join(entry.file_name())).expect("copied");
+    }
+}
+
+/// Only one node is marked, so the test also covers a follower that passes its mark on.
+#[test]
+fn a_marked_cold_copy_gives_no_fence_again_and_voids_the_tokens() {
+    const NODES: [&str; 3] = ["n1", "n2", "n3"];
+    let mut dev = Dev::start(3, &["wal.segment_bytes=1M", "raft.election_ms=1000"]);
+    let fence = |dev: &Dev| {
+        let held = dev.run(&["lock", "writer", "--", "sh", "-c", "echo $GRAVEN_FENCE"]).expect(0);
+        held.text().trim().parse::<u64>().expect("a fence")
+    };
+    dev.run(&["certs", "token", "leaked", "--role", "admin"]).expect(0);
+    dev.run_with(&["append"], b"kept\n").expect(0);
+    dev.stop();
+    for node in NODES {
+        copy_tree(&dev.dir.join(node).join("data"), &dev.dir.join(node).join("copy"));
+    }
+
+    dev.resume(&[]).expect("starts");
+    let lost_fence = fence(&dev).max(fence(&dev));
+    dev.stop();
+    for node in NODES {
+        let data = dev.dir.join(node).join("data");
+        std::fs::remove_dir_all(&data).expect("removed");
+        std::fs::rename(dev.dir.join(node).join("copy"), data).expect("put back");
+    }
+    run(["recover", "--cold-copy", "--config", dev.config("n2").to_str().expect("UTF-8")]).expect(0);
+
+    dev.resume(&[]).expect("starts");
+    wait_for("the token to be void", || {
+        let tokens = dev.run(&["certs", "token", "list"]);
+        (tokens.code() == 0 && !tokens.text().contains("leaked")).then_some(())
+    });
+    assert!(fence(&dev) > lost_fence);
+    assert_eq!(dev.run(&["read", "--format", "raw"]).expect(0).text(), "kept\n");
+
+    // The mark has no effect on later starts.
+    dev.run(&["certs", "token", "fresh", "--role", "read"]).expect(0);
+    dev.stop();
+    dev.resume(&[]).expect("starts");
+    dev.run(&["transfer", "n2"]).expect(0);
+    dev.run_with(&["append"], b"more\n").expect(0);
+    assert!(dev.run(&["certs", "token", "list"]).expect(0).text().contains("fresh"));
+}

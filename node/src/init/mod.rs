@@ -6,6 +6,7 @@
 //! starts over. If it is interrupted during the moves, the next run is refused, because the moved
 //! files may already be in use.
 
+pub mod cold_copy;
 pub mod join;
 pub mod recover;
 pub mod restore;

@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use graven_net::tls::Authority;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::disk::restore::RestoreError;
+use graven_replica::histories::HISTORIES_LEVEL;
 use graven_replica::membership::{Member, MemberRole, MembersError};
 use graven_snapshot::CheckpointError;
 use graven_snapshot::body::BodyError;
@@ -120,6 +121,11 @@ pub enum RecoverError {
         "the cluster is at feature level {in_force}, this software knows levels up to {FEATURE_LEVEL}; use a newer graven"
     )]
     FeatureLevel { in_force: u32 },
+    /// The feature level of a cold copy is too low to begin a new history in the same cluster.
+    #[error(
+        "the copy is at feature level {in_force}, and --cold-copy needs {HISTORIES_LEVEL}; recover one node with --accept-data-loss instead"
+    )]
+    NoHistories { in_force: u32 },
 }
 
 const STAGING: &str = ".recover-staging";

@@ -20,6 +20,7 @@ use crate::context::{
 };
 use crate::damage::{DamageReports, LogHealth};
 use crate::errors::StartError;
+use crate::init::cold_copy;
 use crate::input::Input;
 use crate::last_answer::LastAnswer;
 use crate::open::{check_certificate, check_divergence, load_tls, open_log, reset_key, restore};
@@ -51,6 +52,9 @@ impl OpenedNode {
         let reader = wal.reader();
         let mut replica = restore(config, wal.disk(), &recovered, &reader, state_machine)?;
         replica.knows_level(config.feature_level);
+        if let Some(copy) = cold_copy::read(config)? {
+            replica.started_from(copy);
+        }
         if config.bucket.is_some() && !state_machine {
             replica.hold_log_from_start(reader.base().index, bucket::held_checkpoints_max(config));
         }

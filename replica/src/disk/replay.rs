@@ -15,7 +15,7 @@ use crate::archive::table::{ArchiveCommand, FileList};
 use crate::bucket::Findings;
 use crate::disk::checkpoint::{State, StateError, encode_state};
 use crate::entry::{apply_to_sessions, members_of};
-use crate::groups::table::{GroupBatch, GroupChange, GroupCommand};
+use crate::groups::table::{ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
 use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::membership::Members;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta};
@@ -152,14 +152,13 @@ impl ReplayedState {
     /// that outlives a restore may be ahead of the restored log, so it must join again.
     #[must_use]
     pub fn group_dismissals(&self, now_ms: u64) -> Vec<Vec<u8>> {
-        let time_ms = now_ms.max(self.at.timestamp_ms);
-        let groups = self.tables.stream_cursors.visible().groups().iter();
-        let commands = groups.filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
-            name: name.clone(),
-            change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
-            owner: group.owner,
-        });
-        commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
+        group_dismissals(self.tables.stream_cursors.visible().groups(), now_ms.max(self.at.timestamp_ms))
+    }
+
+    /// The [history](crate::histories) to which the last entry belongs.
+    #[must_use]
+    pub fn history(&self) -> u64 {
+        self.tables.histories.visible().current()
     }
 
     /// The audit log.
@@ -229,6 +228,16 @@ impl ReplayedState {
         let state = encode_state(*index, members, &sessions, &self.tables, 0)?;
         Some(Checkpoint { cluster, base: self.at, state })
     }
+}
+
+/// Bodies of the `Cursor` entries that remove the members of all `groups`.
+pub(crate) fn group_dismissals(groups: &ConsumerGroups, time_ms: u64) -> Vec<Vec<u8>> {
+    let commands = groups.iter().filter(|(_, group)| group.has_members()).map(|(name, group)| GroupCommand {
+        name: name.clone(),
+        change: GroupChange::Members(group.protocol_type.clone(), Vec::new()),
+        owner: group.owner,
+    });
+    commands.map(|command| GroupBatch { time_ms, commands: vec![command] }.encode().expect("small")).collect()
 }
 
 #[cfg(test)]

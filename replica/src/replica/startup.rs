@@ -130,6 +130,7 @@ impl Replica {
                 committed: commit,
                 applied,
                 diverged: false,
+                cold_copy: None,
                 effects: VecDeque::new(),
                 last_token: 0,
                 last_round: 0,

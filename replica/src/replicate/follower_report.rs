@@ -12,6 +12,7 @@ use graven_raft::{Message, NodeId, Report, Tick};
 
 use crate::context::Context;
 use crate::effect::{Effect, Now};
+use crate::histories::ColdCopy;
 
 /// Interval between a follower's status reports to the leader. The interval can be long, because
 /// the trims that depend on the reports are not urgent.
@@ -120,6 +121,7 @@ impl FollowerReports {
 
         let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
         report.held.extend(&self.archive);
+        report.held.extend(ctx.cold_copy.map(ColdCopy::reported));
         report.held.sort_unstable();
         if let Some(spare) = ctx.space.report_spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {
             report.held.extend([ROOM_FOLLOWS, ctx.log.last().index, spare.cast_unsigned()]);

@@ -1,0 +1,78 @@
+//! The mark of a data directory that was put back to an older copy, along with all others.
+//!
+//! The file makes the cluster begin a new [history](graven_replica::histories) at its next start.
+//! It has one line: the history of the copied log, and `keep-tokens` or `void-tokens`.
+
+use std::fs;
+use std::io::ErrorKind;
+
+use graven_protocol::FEATURE_LEVEL;
+use graven_replica::histories::{ColdCopy, HISTORIES_LEVEL};
+use graven_wal::{Options, RealDisk, Wal};
+
+use super::recover::RecoverError;
+use super::survivor::{Tokens, state_of};
+use super::{InitError, remove, sync_dir, write_file};
+use crate::config::NodeConfig;
+use crate::errors::StartError;
+
+const FILE: &str = "cold-copy";
+const KEEP_TOKENS: &str = "keep-tokens";
+const VOID_TOKENS: &str = "void-tokens";
+
+/// Marks the directory of a stopped node as a cold copy. Returns the names of the tokens that the
+/// cluster is going to revoke.
+///
+/// # Errors
+/// [`RecoverError`]: the node runs, its log cannot be read, or its feature level is too low.
+pub fn mark(config: &NodeConfig, tokens: Tokens) -> Result<Vec<String>, RecoverError> {
+    let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
+    // The open log keeps the node from starting meanwhile.
+    let (wal, recovered) = Wal::open(RealDisk::open(&config.data_dir), options)?;
+    let state = state_of(&wal, &recovered)?;
+
+    let in_force = state.members().ok_or(RecoverError::NoMembers)?.feature_level;
+    if in_force > FEATURE_LEVEL {
+        return Err(RecoverError::FeatureLevel { in_force });
+    }
+    if in_force < HISTORIES_LEVEL {
+        return Err(RecoverError::NoHistories { in_force });
+    }
+
+    let (word, voided) = match tokens {
+        Tokens::Keep => (KEEP_TOKENS, Vec::new()),
+        Tokens::Void => (VOID_TOKENS, state.tokens()),
+    };
+    let path = config.data_dir.join(FILE);
+    let fresh = path.with_extension("new");
+    remove(&fresh, fs::remove_file)?;
+    write_file(&fresh, format!("{} {word}\n", state.history()).as_bytes())?;
+    fs::rename(&fresh, &path).map_err(InitError::io("replace", &path))?;
+    sync_dir(&config.data_dir)?;
+
+    wal.close()?;
+    Ok(voided)
+}
+
+/// Reads the mark of a starting node; `None` if it has none.
+pub(crate) fn read(config: &NodeConfig) -> Result<Option<ColdCopy>, StartError> {
+    let cause = match fs::read_to_string(config.data_dir.join(FILE)).map(|text| parse(&text)) {
+        Ok(Some(copy)) => return Ok(Some(copy)),
+        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(None),
+        Ok(None) => "it is damaged".to_owned(),
+        Err(cause) => cause.to_string(),
+    };
+
+    let next = "delete it, and if the cluster has not run since the copy, repeat `graven recover --cold-copy`";
+    Err(StartError::Read { dir: config.data_dir.clone(), cause: format!("the file {FILE}: {cause}; {next}") })
+}
+
+fn parse(text: &str) -> Option<ColdCopy> {
+    let (history, word) = text.strip_suffix('\n')?.split_once(' ')?;
+    let keeps_tokens = match word {
+        KEEP_TOKENS => true,
+        VOID_TOKENS => false,
+        _ => return None,
+    };
+    Some(ColdCopy { history: history.parse().ok()?, keeps_tokens })
+}

@@ -1,0 +1,105 @@
+//! The start of a new history after all nodes went back to a cold copy.
+//!
+//! The operator marks each restored node with the history that its log has. A marked node serves no
+//! request until a later history is visible. A marked leader begins that history with the entries
+//! of a restore, but keeps the members. A marked follower passes its mark on in its reports, so one
+//! mark is enough. A mark has no effect once a later history exists, so nobody has to remove it.
+
+use graven_frame::Kind;
+
+use crate::Replica;
+use crate::context::ControlEntry;
+use crate::disk::replay::group_dismissals;
+use crate::effect::Now;
+use crate::tables::Tables;
+use crate::tokens::table::TokenCommand;
+use crate::trims::retention::{cluster_time, timestamp};
+
+/// The base of the numbers that stand for marks in a follower's report. Any large number would do.
+const REPORTED_MARK: u64 = 0xC01D_C0B1_0000_0000;
+
+/// The operator's statement that a node's files are an older copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ColdCopy {
+    /// The history of the copied log, whose end is lost.
+    pub history: u64,
+    /// Whether access tokens stay valid, although their revocations may be lost.
+    pub keeps_tokens: bool,
+}
+
+impl ColdCopy {
+    /// The number that stands for this mark in a follower's report.
+    pub(crate) fn reported(self) -> u64 {
+        REPORTED_MARK ^ (self.history << 1 | u64::from(self.keeps_tokens))
+    }
+
+    /// Whether readers see a later history.
+    pub(crate) fn is_over(self, tables: &Tables) -> bool {
+        tables.histories.visible().current() > self.history
+    }
+}
+
+impl Replica {
+    /// Notes that this node has started from a cold copy. Call this method before the first input.
+    pub fn started_from(&mut self, copy: ColdCopy) {
+        self.ctx.cold_copy = (!copy.is_over(&self.tables)).then_some(copy);
+    }
+
+    /// Adopts the mark of a follower. `reported` are the numbers in the follower's report.
+    pub(crate) fn maybe_adopt_cold_copy(&mut self, reported: &[u64]) {
+        if !self.ctx.leads() || self.ctx.cold_copy.is_some() {
+            return;
+        }
+
+        let history = self.histories().current();
+        let marks = [false, true].map(|keeps_tokens| ColdCopy { history, keeps_tokens });
+        self.ctx.cold_copy = marks.into_iter().find(|mark| reported.contains(&mark.reported()));
+    }
+
+    /// Proposes the entries that begin a new history, if this leader is marked and can do so now.
+    /// Returns whether it has proposed all of them.
+    pub(crate) fn maybe_begin_history(&mut self, now: Now) -> bool {
+        let Some(copy) = self.ctx.cold_copy.filter(|copy| self.histories().current() <= copy.history) else {
+            return false;
+        };
+
+        // The entry's timestamp names the history, and fences and revisions continue from it.
+        let time_ms = timestamp(&self.ctx, &self.reports, now);
+        let knows_time = cluster_time(&self.ctx, &self.reports, now).is_some() && time_ms > copy.history;
+        if !knows_time || !self.ctx.core.may_change_membership() {
+            return false;
+        }
+        let Some(members) = self.ctx.members.newest().filter(|members| !members.is_joint()) else { return false };
+        let Ok(body) = members.encode_voiding_sessions() else { return false };
+        let beginning = ControlEntry { kind: Kind::Membership, body, membership: Some(members.membership()) };
+
+        // The membership entry comes last. If this leader fails before it, the next one repeats
+        // what is missing.
+        for entry in self.dismissals(copy, time_ms) {
+            if self.propose(now, entry).is_err() {
+                return false;
+            }
+        }
+        let Ok(index) = self.propose(now, beginning) else { return false };
+        self.sessions.void(index);
+        self.leases.forget();
+        true
+    }
+
+    /// The entries that revoke the tokens, and remove the members of consumer groups.
+    fn dismissals(&self, copy: ColdCopy, time_ms: u64) -> Vec<ControlEntry> {
+        let mut entries = Vec::new();
+        if !copy.keeps_tokens {
+            let revocation = |name: &str| TokenCommand::Revoke(name.to_owned()).encode();
+            let tokens = self.tables.tokens.latest().iter();
+            entries.extend(tokens.map(|(name, _)| ControlEntry::new(Kind::Session, revocation(name))));
+        }
+
+        // These entries may not use the log's reserve, so on a full disk they would block the log.
+        if self.ctx.no_room().is_none() {
+            let bodies = group_dismissals(self.tables.stream_cursors.latest().groups(), time_ms);
+            entries.extend(bodies.into_iter().map(|body| ControlEntry::new(Kind::Cursor, body)));
+        }
+        entries
+    }
+}
