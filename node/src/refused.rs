@@ -239,19 +239,21 @@ fn stream_refused(why: StreamRefusal) -> Failure {
 }
 
 fn change_refused(why: &ChangeRefused) -> Failure {
+    // The detail `behind_entries` tells the CLI that it may wait and retry.
+    let awaiting = |member: &str, entries: u64| {
+        Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", entries).with("member", member)
+    };
     match why {
         ChangeRefused::Unknown { .. } => Failure::refused(ErrorCode::Usage, why.to_string()).with("unknown_member", 1),
         ChangeRefused::NotKnown => Failure::refused(ErrorCode::Usage, why.to_string()),
-        ChangeRefused::Behind { entries, .. } => {
-            Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", *entries)
-        }
-        // The detail `behind_entries` tells the CLI that it may wait and retry.
-        ChangeRefused::NotHeard { entries_max, .. } => {
-            Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", *entries_max)
-        }
-        ChangeRefused::LacksArchive { files, .. } => Failure::refused(ErrorCode::Conflict, why.to_string())
+        ChangeRefused::Behind { name, entries, .. } => awaiting(name, *entries),
+        ChangeRefused::NotHeard { name, entries_max } => awaiting(name, *entries_max),
+        ChangeRefused::LacksArchive { name, files } => awaiting(name, 0).with("missing_files", *files),
+        ChangeRefused::Lacks { name, .. } => awaiting(name, 0).with("missing_files", 1),
+        // A member that has the items may be restarting.
+        ChangeRefused::Lost { items } => Failure::refused(ErrorCode::Conflict, why.to_string())
             .with("behind_entries", 0)
-            .with("missing_files", *files),
+            .with("lost_items", items.len() as u64),
         _ => Failure::refused(ErrorCode::Conflict, why.to_string()),
     }
 }

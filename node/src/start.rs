@@ -88,6 +88,8 @@ impl NodeThreads {
         let (stop_background, stopped) = watch::channel(false);
         let context = node.context(config, ends.inputs, ends.published, damage_reports, log_health_end, &stopped)?;
 
+        context.telemetry.metrics.adopt(FETCHED_BYTES, context.local.fetched_bytes.clone());
+
         // `join` waits for the threads in this order.
         let mut handles = vec![
             protocol::start(&context, node.replica, channels, ends.peers, &moved).await?,
@@ -170,3 +172,8 @@ async fn repair_and_open(
 /// Time limit for a graceful shutdown. If it is exceeded, the node exits anyway, and the log
 /// recovers at the next start.
 pub const STOP_MAX: Duration = Duration::from_secs(9);
+
+const FETCHED_BYTES: Metric = Metric {
+    name: "fetched_bytes_total",
+    help: "Bytes of checkpoints, snapshots and archive files that were fetched from other nodes.",
+};

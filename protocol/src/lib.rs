@@ -24,6 +24,7 @@ pub mod group_header;
 mod health;
 #[doc(hidden)]
 pub mod incarnation;
+pub mod inventory;
 pub mod keys;
 pub mod locks;
 mod members;

@@ -15,7 +15,7 @@ use graven_snapshot::Checkpoint;
 use crate::append::proposals::ProposalQueue;
 use crate::append::sessions::Sessions;
 use crate::append::stage_times::StageTimer;
-use crate::archive::holders::{Holders, next_completion};
+use crate::archive::holders::next_completion;
 use crate::context::{Context, ControlEntry};
 use crate::disk::checkpoint::{Checkpoints, State};
 use crate::disk::found::StatesKept;
@@ -31,6 +31,7 @@ use crate::locks::leases::LeaseTimers;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
+use crate::membership::inventory::Inventory;
 use crate::membership::leader_transfer::LeaderTransfers;
 use crate::replicate::divergence::{DivergenceCheck, Said};
 use crate::replicate::follower_lag::FollowerLags;
@@ -327,8 +328,8 @@ impl Replica {
     pub(crate) fn settle(&mut self, now: Now) {
         loop {
             self.drain_core(now);
-            let archive = Holders::new(&self.reports, &self.tables);
-            if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, archive, now) {
+            let inventory = Inventory::new(&self.reports, &self.tables);
+            if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, inventory, now) {
                 self.begin_change(now, request, &members);
             }
             if !self.propose_waiting(now) && !self.propose_own(now) {
@@ -632,6 +633,9 @@ impl Replica {
         self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
         self.journal.look(now.tick);
 
+        if ctx.config.state_machine {
+            self.reports.set_log_front((!self.installs.is_busy()).then(|| self.checkpoints.log_front()));
+        }
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
         if !self.installs.is_installing() {
             self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);

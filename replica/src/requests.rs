@@ -13,7 +13,7 @@ use graven_raft::NodeId;
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
-use crate::archive::holders::{self, ArchiveReport, Holders};
+use crate::archive::holders::{self, ArchiveReport};
 use crate::bucket::{BucketCommand, LogHold};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
@@ -21,6 +21,7 @@ use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::idle_time::OUTAGE_LEVEL;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
+use crate::membership::inventory::OnLoss;
 use crate::replica::Replica;
 use crate::scheduled::leader::trim_refusal;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
@@ -142,8 +143,17 @@ impl Replica {
     /// Requests a membership change. The request is answered when the last log entry of the change
     /// is committed.
     pub fn change_members(&mut self, now: Now, request: RequestId, change: &MemberChange) {
-        let archive = Holders::new(&self.reports, &self.tables);
-        if let Some(members) = self.membership_change.request(&mut self.ctx, archive, now, request, change) {
+        self.request_change(now, request, change, OnLoss::Refuse);
+    }
+
+    /// Like [`Replica::change_members`], but does not wait for snapshots, states and archive files
+    /// that no running member has.
+    pub fn change_members_allowing_loss(&mut self, now: Now, request: RequestId, change: &MemberChange) {
+        self.request_change(now, request, change, OnLoss::Proceed);
+    }
+
+    fn request_change(&mut self, now: Now, request: RequestId, change: &MemberChange, on_loss: OnLoss) {
+        if let Some(members) = self.membership_change.request(&mut self.ctx, now, request, change, on_loss) {
             self.begin_change(now, request, &members);
         }
         self.settle(now);

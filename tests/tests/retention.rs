@@ -1,5 +1,5 @@
-//! Clusters that trim by size and age, with one clock that is wrong by years, and
-//! scheduled records among trims.
+//! Profiles that run only by name: trims by size and age with one clock that is wrong by years,
+//! scheduled records among trims, cold copies, and changes of voters during slow copies.
 
 use graven_tests::profile::Profile;
 use graven_tests::report::Stats;
@@ -14,6 +14,17 @@ fn retention_keeps_records_within_both_limits_though_a_clock_is_off_by_years() {
 fn scheduled_records_are_appended_once_and_not_early_whatever_is_trimmed_or_archived() {
     run_seeds(Profile::SCHEDULED, 12);
     run_seeds(Profile::SCHEDULED_RETENTION, 6);
+}
+
+#[test]
+fn a_cold_copy_knows_no_session_and_gives_no_fence_of_the_lost_history() {
+    run_seeds(Profile::COLD_COPY, 60);
+}
+
+#[test]
+fn a_majority_of_the_new_voters_has_every_snapshot_and_state() {
+    run_seeds(Profile::MOVES, 50);
+    run_seeds(Profile::MOVES_STATES, 50);
 }
 
 fn run_seeds(profile: Profile, seeds: u64) {

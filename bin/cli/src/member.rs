@@ -6,6 +6,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, RequestError};
 use graven_node::init::NewNode;
+use graven_protocol::NodeValue;
+use graven_protocol::inventory::ChangeAllowingLoss;
 use graven_protocol::zones::{AssignZone, check_zone};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -41,19 +43,23 @@ enum Action {
     },
     /// Make a learner a voter, once it has caught up
     #[command(
-        after_help = "Example: graven member promote n4\n\nWaits for the learner to catch up. A learner without progress for the --timeout: exit 4, and nothing has changed."
+        after_help = "Example: graven member promote n4\n\nWaits until the learner has the log, the snapshots and the archive. A learner without progress for the --timeout: exit 4, and nothing has changed."
     )]
     Promote {
         /// The learner
         name: String,
+        #[command(flatten)]
+        loss: Loss,
     },
     /// Remove a member
     #[command(
-        after_help = "Example: graven member remove n1\n\nRefused with exit 4 when the remaining voters have no majority. Stop the node afterwards; its id is not used again."
+        after_help = "Example: graven member remove n1\n\nWaits until a majority of the remaining voters has the snapshots and the archive. Refused with exit 4 when they have no majority. Stop the node afterwards; its id is not used again."
     )]
     Remove {
         /// The member
         name: String,
+        #[command(flatten)]
+        loss: Loss,
     },
     /// Replace a member by a running new node
     #[command(
@@ -70,6 +76,8 @@ enum Action {
         /// The new node's zone, if its graven.toml names none
         #[arg(long, value_name = "NAME", value_parser = parse_zone)]
         zone: Option<String>,
+        #[command(flatten)]
+        loss: Loss,
     },
     /// Give a member another address, also when it is down or has moved already
     #[command(
@@ -89,9 +97,17 @@ enum Action {
     FinishUpgrade,
 }
 
+/// The option of the commands that change the voters.
+#[derive(Debug, Clone, Copy, Args)]
+struct Loss {
+    /// Proceed without snapshots, states and archive files that no running member has
+    #[arg(long)]
+    allow_loss: bool,
+}
+
 /// Interval between two requests for a promotion while the learner catches up.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
-/// Maximum wait for a new node to report its id.
+/// Maximum wait for a new node to report its id or its progress.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Member {
@@ -131,17 +147,17 @@ impl Member {
                 let text = format!("{name} is a {role}, id {id}{next}");
                 print_done(global, &json!({"name": name, "id": id, "role": role}), text)
             }
-            Action::Promote { name } => {
-                when_caught_up(client, &MemberChange::Promote { name: name.clone() }, global).await?;
+            Action::Promote { name, loss } => {
+                when_caught_up(client, &MemberChange::Promote { name: name.clone() }, *loss, global).await?;
                 print_done(global, &json!({"name": name, "role": "voter"}), format_args!("{name} is a voter"))
             }
-            Action::Remove { name } => {
-                remove(client, name).await?;
+            Action::Remove { name, loss } => {
+                remove(client, name, *loss, global).await?;
                 print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
             }
-            Action::Replace { old, new, address, zone } => {
+            Action::Replace { old, new, address, zone, loss } => {
                 maybe_assign_zone(new, address, zone.as_deref(), global).await?;
-                let text = match replace(client, old, new, address, global).await? {
+                let text = match replace(client, old, new, address, *loss, global).await? {
                     Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
                     Replaced::Before => {
                         format!("nothing was changed: {new} is a voter already, and {old} is no member")
@@ -278,50 +294,81 @@ async fn ask_new_node<T>(
     })
 }
 
-/// How much a learner lacks. Lags are compared by their log entries first.
+/// How much a member lacks. Lags are compared by their log entries first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Lag {
     entries: u64,
-    archive_files: u64,
+    files: u64,
 }
 
-/// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
-/// does not shrink for `--timeout`.
-async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
-    let mut min_lag = Lag { entries: u64::MAX, archive_files: 0 };
+/// Retries a change of voters until the new voters have the log and the files beside it. Fails if
+/// the awaited member neither reduces its lag nor receives any bytes for `--timeout`.
+async fn when_caught_up(client: &Client, change: &MemberChange, loss: Loss, global: &Global) -> CliResult {
+    let mut min_lag = Lag { entries: u64::MAX, files: 0 };
+    let mut received = BTreeMap::new();
     let mut last_progress = Instant::now();
     loop {
-        let Err(error) = client.change_members(change).await else { return Ok(()) };
-        let failure = Failure::from(error);
-        let number = |name| match &failure {
-            Failure::Error(error) => error.details.get(name).and_then(Value::as_u64),
-            Failure::StdoutClosed => None,
+        let changed = if loss.allow_loss {
+            client.run(&ChangeAllowingLoss(change.clone())).await
+        } else {
+            client.change_members(change).await
         };
+        let Err(error) = changed else { return Ok(()) };
+        let failure = Failure::from(error);
+        let Failure::Error(error) = &failure else { return Err(failure) };
+        let number = |name| error.details.get(name).and_then(Value::as_u64);
 
         let Some(entries) = number("behind_entries") else { return Err(failure) };
-        let files = number("missing_files").unwrap_or(0);
-        let lag = Lag { entries, archive_files: files };
+        let lag = Lag { entries, files: number("missing_files").unwrap_or(0) };
         if lag < min_lag {
-            if files > 0 && min_lag.archive_files == 0 {
-                note(global, format_args!("waiting for the archive; at most {files} files are missing"));
-            } else if min_lag.entries == u64::MAX {
+            if lag.files > 0 && min_lag.files == 0 {
+                note(global, format_args!("waiting: {}", error.message));
+            } else if lag.entries > 0 && min_lag.entries == u64::MAX {
                 note(global, format_args!("waiting until it has caught up; it lacks at most {entries} entries"));
             }
             min_lag = lag;
             last_progress = Instant::now();
-        } else if last_progress.elapsed() >= global.timeout {
+        }
+
+        // The lag alone says little: entries and files have any size, and appends go on.
+        if let Some(member) = error.details.get("member").and_then(Value::as_str)
+            && let Some(bytes) = bytes_received(client, member, lag).await
+            && received.insert(member.to_owned(), bytes).is_some_and(|before| before != bytes)
+        {
+            last_progress = Instant::now();
+        }
+
+        if last_progress.elapsed() >= global.timeout {
             return Err(failure);
         }
         tokio::time::sleep(RETRY_EVERY).await;
     }
 }
 
-async fn remove(client: &Client, name: &str) -> CliResult {
+/// A counter of the bytes that `member` has received of what it lacks; `None` if it does not tell.
+async fn bytes_received(client: &Client, member: &str, lag: Lag) -> Option<u64> {
+    if !client.nodes().iter().any(|node| node == member) {
+        // A status tells the client the addresses of new members.
+        client.status().await;
+    }
+    let values = tokio::time::timeout(REPORT_TIMEOUT, client.node_values(member)).await.ok()?.ok()?;
+
+    // New records do not help a member that lacks only files.
+    let counts = |name: &str| name == "fetched_bytes_total" || (name == "log_written_bytes_total" && lag.files == 0);
+    let counters = values.metrics.iter().filter_map(|(name, value)| match value {
+        NodeValue::Number(bytes) if counts(name) => Some(*bytes),
+        _ => None,
+    });
+    Some(counters.sum())
+}
+
+async fn remove(client: &Client, name: &str, loss: Loss, global: &Global) -> CliResult {
     let was_member = client.members().await?.members.iter().any(|member| member.name == name);
-    let Err(error) = client.change_members(&MemberChange::Remove { name: name.to_owned() }).await else {
+    let Err(failure) = when_caught_up(client, &MemberChange::Remove { name: name.to_owned() }, loss, global).await
+    else {
         return Ok(());
     };
-    match Failure::from(error) {
+    match failure {
         // The client retried the request after a change of leaders, but the first attempt had
         // already removed the member.
         Failure::Error(error) if was_member && error.details.contains_key("unknown_member") => Ok(()),
@@ -335,7 +382,14 @@ enum Replaced {
     Before,
 }
 
-async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &Global) -> CliResult<Replaced> {
+async fn replace(
+    client: &Client,
+    old: &str,
+    new: &str,
+    address: &str,
+    loss: Loss,
+    global: &Global,
+) -> CliResult<Replaced> {
     let at = NewNode::at(new, address).map_err(Failure::usage)?.peer_address();
     if old == new {
         let next = format!("if its address changed: `graven member update {old} --address {address}`");
@@ -371,6 +425,6 @@ async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &
     }
 
     let change = MemberChange::Replace { old: old.to_owned(), new: new.to_owned() };
-    when_caught_up(client, &change, global).await?;
+    when_caught_up(client, &change, loss, global).await?;
     Ok(if find(&members, old).is_some() { Replaced::Now } else { Replaced::Before })
 }

@@ -310,3 +310,39 @@ fn a_member_that_moved_takes_part_again() {
     dev.run(&["member", "update", "n3", "--address", &taken]).expect(0);
     wait_for("the log to have the right addresses", || (list(&dev) == before).then_some(()));
 }
+
+#[test]
+fn a_new_voter_has_the_snapshots_however_long_their_transfer_takes() {
+    let mut dev = Dev::start(1, &["snapshot.transfer_rate=1M"]);
+    dev.put_snapshot("orders", "0", &vec![7; 8 << 20]);
+    let n2 = new_node(&mut dev, "n2");
+
+    dev.run(&["member", "replace", "n1", "n2", "--address", &n2, "--timeout", "4s"]).expect(0);
+    dev.kill("n1");
+    assert_eq!(dev.run(&["snapshot", "get", "orders"]).expect(0).stdout.len(), 8 << 20);
+}
+
+#[test]
+fn a_snapshot_that_nobody_has_is_named_and_passed_over_only_on_request() {
+    let mut dev = Dev::start(1, &[]);
+    dev.put_snapshot("orders", "0", b"state");
+    dev.stop();
+    for file in std::fs::read_dir(dev.dir.join("n1/data")).expect("listed").map(|file| file.expect("listed")) {
+        if file.file_name().to_string_lossy().starts_with("snapshot-") {
+            std::fs::remove_file(file.path()).expect("removed");
+        }
+    }
+    dev.resume(&[]).expect("starts");
+
+    let found = dev.run(&["doctor"]).expect(6).text();
+    assert!(found.contains("no_copy: no running member has the snapshot orders"), "{found}");
+    let n2 = new_node(&mut dev, "n2");
+    dev.run(&["member", "add", "n2", "--address", &n2]).expect(0);
+    wait_for("the refusal to name the snapshot", || {
+        let refused = dev.run(&["member", "promote", "n2", "--timeout", "3s"]).expect(4);
+        refused.stderr.contains("no running member has the snapshot orders").then_some(())
+    });
+
+    dev.run(&["member", "promote", "n2", "--allow-loss"]).expect(0);
+    assert_eq!(voters(&dev), ["n1", "n2"]);
+}

@@ -7,6 +7,7 @@ use graven_net::tls::TlsIdentity;
 use graven_net::transport::ResetKey;
 
 use crate::config::NodeConfig;
+use crate::metrics::Counter;
 
 pub(crate) struct LocalNode {
     pub(crate) config: NodeConfig,
@@ -17,6 +18,8 @@ pub(crate) struct LocalNode {
     pub(crate) started: Instant,
     /// Whether a state machine in this process applies the log.
     pub(crate) is_embedded: bool,
+    /// Bytes of checkpoints, snapshots and archive files that this node has fetched from others.
+    pub(crate) fetched_bytes: Counter,
 }
 
 impl LocalNode {

@@ -71,7 +71,7 @@ pub(super) fn token_added(TokenInfo { name, role, .. }: &TokenInfo, scope: Optio
     Change::new("token", Target::Other(format!("token {name} with the role {role}{scope}")))
 }
 
-fn describe_members(change: &MemberChange) -> String {
+pub(super) fn describe_members(change: &MemberChange) -> String {
     match change {
         MemberChange::Add(new) | MemberChange::AddInPlace { new, .. } => {
             format!("add {} at {}", new.name, new.peer_address)

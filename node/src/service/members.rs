@@ -1,14 +1,20 @@
 //! Requests about membership and leadership: `graven member` and `graven transfer`.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use graven_net::server::{ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response};
-use graven_raft::{NodeId, Role};
+use graven_net::server::{
+    Caller, ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response,
+};
+use graven_protocol::inventory::{ChangeAllowingLoss, ListShortfalls, Shortfall};
+use graven_raft::{NodeId, Role, Tick};
 use graven_replica::membership::{Member, MemberRole};
-use graven_replica::{Answer, Rejection};
+use graven_replica::{Answer, Rejection, Replica};
 
-use crate::ask::ask;
-use crate::context::ReplicatedLog;
+use super::audit::describe_members;
+use super::execute::{Change, Execute, Target};
+use crate::ask::{ask, look};
+use crate::context::{NodeContext, ReplicatedLog};
 use crate::refused::Refused;
 
 /// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
@@ -48,6 +54,27 @@ pub(crate) async fn change_members(log: &ReplicatedLog, change: MemberChange) ->
 /// Changes the membership and waits for the commit. Fails unless this node is the leader.
 pub(super) async fn change(log: &ReplicatedLog, change: MemberChange) -> Result<Answer, Refused> {
     ask(log, move |replica, now, request| replica.change_members(now, request, &change)).await
+}
+
+impl Execute for ChangeAllowingLoss {
+    fn change(&self) -> Option<Change> {
+        Some(Change::new("members", Target::Other(format!("{}, allowing loss", describe_members(&self.0)))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
+        let ChangeAllowingLoss(change) = self;
+        ask(&context.log, move |replica, now, request| replica.change_members_allowing_loss(now, request, &change))
+            .await
+            .map(drop)
+    }
+}
+
+impl Execute for ListShortfalls {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<Shortfall>, Refused> {
+        let started = context.local.started;
+        let list = move |replica: &Replica| replica.shortfalls(Tick(started.elapsed().as_micros() as u64));
+        Ok(look(&context.log, list).await?.ok_or(Rejection::NotLeader { leader: None })?)
+    }
 }
 
 /// Lists the cluster's members. Only the leader answers, because a partitioned node may have an

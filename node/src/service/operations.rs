@@ -34,6 +34,8 @@ static OPERATIONS: &[Entry] = &[
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
     entry::<graven_protocol::bucket::VerifyBucket>(),
+    entry::<graven_protocol::inventory::ChangeAllowingLoss>(),
+    entry::<graven_protocol::inventory::ListShortfalls>(),
     entry::<topics::ChangeTopic>(),
     entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),

@@ -23,6 +23,7 @@ use crate::errors::StartError;
 use crate::init::cold_copy;
 use crate::input::Input;
 use crate::last_answer::LastAnswer;
+use crate::metrics::Counter;
 use crate::open::{check_certificate, check_divergence, load_tls, open_log, reset_key, restore};
 use crate::service::streams::set_feed::SET_STREAMS_MAX;
 use crate::threads::bucket;
@@ -92,6 +93,7 @@ impl OpenedNode {
             tls: self.tls.clone(),
             started: self.started,
             is_embedded: self.is_embedded,
+            fetched_bytes: Counter::default(),
         });
         let log = Arc::new(ReplicatedLog {
             local: Arc::clone(&local),

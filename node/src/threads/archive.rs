@@ -424,7 +424,10 @@ impl Nodes<'_> {
         if fetched.is_err() {
             self.clients.insert(peer.id, None);
         }
-        fetched.ok()?.map(Vec::from)
+
+        let bytes = fetched.ok()??;
+        self.context.local.fetched_bytes.add(bytes.len() as u64);
+        Some(bytes.into())
     }
 }
 

@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 
 use crate::context::{NodeContext, ReplicatedLog};
 use crate::input::Input;
+use crate::metrics::Counter;
 
 /// An open checkpoint file. Its content stays readable after the file is renamed or removed.
 struct OpenCheckpoint {
@@ -188,11 +189,16 @@ fn offering_node(log: &ReplicatedLog, from: u64, guest: Option<RosterEntry>) -> 
 async fn fetch(log: &ReplicatedLog, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
     let (name, address) = offering_node(log, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
     let config = BulkConfig::new(address, name, wanted.from.0, log.local.bulk_identity());
-    fetch_from(config, &log.local.tls, wanted.base.index.0).await
+    fetch_from(config, &log.local.tls, wanted.base.index.0, &log.local.fetched_bytes).await
 }
 
 /// Downloads a peer's oldest checkpoint whose index is at least `from`.
-pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64) -> Result<Checkpoint, FetchError> {
+pub(crate) async fn fetch_from(
+    config: BulkConfig,
+    tls: &TlsIdentity,
+    from: u64,
+    fetched_bytes: &Counter,
+) -> Result<Checkpoint, FetchError> {
     let client = BulkClient::connect(config, tls).await?;
     let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;
     let size = stream.size();
@@ -203,7 +209,9 @@ pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64)
 
     let mut bytes = Vec::with_capacity(size as usize);
     while let Some(chunk) = stream.next().await {
-        bytes.extend(chunk?);
+        let chunk = chunk?;
+        fetched_bytes.add(chunk.len() as u64);
+        bytes.extend(chunk);
     }
     Ok(Checkpoint::decode(&bytes)?)
 }

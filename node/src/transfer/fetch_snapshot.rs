@@ -26,6 +26,7 @@ use tracing::warn;
 
 use crate::background_io::{BackgroundPace, LogActivity};
 use crate::context::{LocalNode, Storage};
+use crate::metrics::Counter;
 use crate::peers_file::Peer;
 
 /// Fetches snapshots into this node's data directory.
@@ -42,6 +43,7 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) pause: Duration,
     /// Tells when the log is writing, so that the download can give the log priority on the disk.
     pub(crate) log_activity: Arc<LogActivity>,
+    pub(crate) fetched_bytes: Counter,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +135,7 @@ impl SnapshotFetcher {
             },
             pause: PAUSE,
             log_activity: Arc::clone(&storage.log_activity),
+            fetched_bytes: local.fetched_bytes.clone(),
         }
     }
 
@@ -266,7 +269,7 @@ impl SnapshotFetcher {
         }
 
         let Some(partial) = received.take() else { return Err(peer.lacks("no transfer has begun")) };
-        let (partial, ended) = receive(peer, stream, partial).await?;
+        let (partial, ended) = receive(peer, stream, partial, &self.fetched_bytes).await?;
         if let Err(ended) = ended {
             *received = Some(partial);
             return Err(ended);
@@ -298,6 +301,7 @@ async fn receive(
     peer: &Peer,
     mut stream: SnapshotStream,
     mut partial: Partial<RealDisk>,
+    fetched_bytes: &Counter,
 ) -> Result<(Partial<RealDisk>, Result<(), Ended>), Ended> {
     let (sender, mut chunks) = mpsc::channel::<(u64, Bytes)>(CHUNKS_AHEAD);
     let writing = task::spawn_blocking(move || {
@@ -319,7 +323,10 @@ async fn receive(
         match stream.next().await {
             None => break Ok(()),
             Some(Err(error)) => break Err(Ended::from(error)),
-            Some(Ok(chunk)) => place.send(chunk),
+            Some(Ok((number, chunk))) => {
+                fetched_bytes.add(chunk.len() as u64);
+                place.send((number, chunk));
+            }
         }
     };
 

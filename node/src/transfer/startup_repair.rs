@@ -35,6 +35,7 @@ use crate::config::NodeConfig;
 use crate::context::bulk_identity;
 use crate::damage::LogHealth;
 use crate::errors::StartError;
+use crate::metrics::Counter;
 use crate::open::{VOTE_IN_DOUBT, check_certificate, load_tls, log_options, reset_key};
 use crate::peers_file;
 use crate::peers_file::Peer;
@@ -306,7 +307,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             let mut all_answered = true;
             for peer in &self.peers {
                 let config = fetcher.config_for(peer);
-                match checkpoints::fetch_from(config, &fetcher.tls, base).await {
+                match checkpoints::fetch_from(config, &fetcher.tls, base, &Counter::default()).await {
                     Ok(found) if blocking(|| wanted.matches(&found)) => {
                         blocking(|| graven_snapshot::save(&disk, &found))
                             .map_err(|cause| mending(self.config, cause))?;

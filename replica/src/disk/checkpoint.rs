@@ -248,6 +248,12 @@ impl Checkpoints {
         self.log_begins = kept.next_offset;
     }
 
+    /// The first offset that the log has, once the released segments are deleted.
+    pub(crate) fn log_front(&self) -> u64 {
+        let released = self.kept.first().filter(|kept| kept.index == self.released);
+        released.map_or(self.log_begins, |kept| kept.next_offset)
+    }
+
     /// An estimate of the size of all checkpoints.
     pub(crate) fn bytes_on_disk(&self) -> u64 {
         self.kept.len() as u64 * self.last_bytes

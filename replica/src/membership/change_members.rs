@@ -8,17 +8,18 @@
 //! [`Members::changed`] computes the new members; this module decides when the change may start. A
 //! learner becomes a voter only after it has caught up. A change of voters starts only after a
 //! majority of the new voters has answered a heartbeat sent after the request. Otherwise the new
-//! voters might have no quorum, not even to revert the change.
+//! voters might have no quorum, not even to revert the change. They must also have the files of the
+//! [inventory](super::inventory).
 
 use std::collections::VecDeque;
 
 use graven_frame::Kind;
 use graven_raft::{Follower, NodeId, ProposeError, Tick};
 
-use crate::archive::holders::Holders;
 use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::membership::change::{ChangeRefused, MemberChange};
+use crate::membership::inventory::{Inventory, OnLoss};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
@@ -31,6 +32,9 @@ const SAMPLE_EVERY_US: u64 = 10_000;
 /// Maximum number of samples of the log's growth. Together the samples cover more than five
 /// seconds, which is two election timeouts at a round trip of 600 ms.
 const SAMPLES_MAX: usize = 512;
+/// Minimum interval between two checks of the inventory for one request. Followers do not report
+/// more often.
+const RECHECK_US: u64 = 50_000;
 
 /// Samples of this leader's log growth, to express a follower's lag in bytes and time.
 #[derive(Debug, Default)]
@@ -105,6 +109,24 @@ struct Asking {
     /// voter counts as alive only if it answers a later heartbeat.
     round: u64,
     until: Tick,
+    on_loss: OnLoss,
+    /// The earliest time for the next check of the inventory.
+    recheck_at: Tick,
+}
+
+impl Asking {
+    /// Checks that the voters of `next` can take over.
+    fn check(
+        &mut self,
+        ctx: &Context,
+        inventory: Inventory<'_>,
+        now: Tick,
+        next: &Members,
+    ) -> Result<(), ChangeRefused> {
+        check_alive(ctx, self.round, next)?;
+        self.recheck_at = now.after(RECHECK_US);
+        inventory.check_voters(ctx, now, next, self.on_loss)
+    }
 }
 
 impl MembershipChange {
@@ -121,10 +143,10 @@ impl MembershipChange {
     pub(crate) fn request(
         &mut self,
         ctx: &mut Context,
-        archive: Holders<'_>,
         now: Now,
         request: RequestId,
         change: &MemberChange,
+        on_loss: OnLoss,
     ) -> Option<Members> {
         if let Some(rejection) = ctx.not_serving() {
             ctx.answer(request, Err(rejection));
@@ -138,9 +160,9 @@ impl MembershipChange {
         // Delays an answer for which no log entry is written. Such an answer relies on this
         // leader's view of the members, so it must wait until a quorum has confirmed the leader.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
-        match self.validate(ctx, archive, now, change) {
+        match self.validate(ctx, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
-            Ok(Some(_)) => self.ask_voters(ctx, now, request, change),
+            Ok(Some(_)) => self.ask_voters(ctx, now, request, change, on_loss),
             Ok(None) => hold(ctx, Ok(Answer::MembersChanged)),
             Err(rejection @ Rejection::MembersChanging) => ctx.answer(request, Err(rejection)),
             Err(rejection) => hold(ctx, Err(rejection)),
@@ -149,13 +171,7 @@ impl MembershipChange {
     }
 
     /// Validates `change` and returns the members to propose; `None` if the change is already made.
-    fn validate(
-        &self,
-        ctx: &Context,
-        archive: Holders<'_>,
-        now: Now,
-        change: &MemberChange,
-    ) -> Result<Option<Members>, Rejection> {
+    fn validate(&self, ctx: &Context, now: Now, change: &MemberChange) -> Result<Option<Members>, Rejection> {
         let Some(members) = ctx.members.newest() else { return Err(Rejection::MembersChanging) };
         if members.is_joint() || !ctx.core.may_change_membership() {
             return Err(Rejection::MembersChanging);
@@ -168,15 +184,14 @@ impl MembershipChange {
         }
 
         self.check_caught_up(ctx, now, &next).map_err(refused)?;
-        archive.check_voters(ctx, &next).map_err(refused)?;
         Ok(Some(next))
     }
 
-    fn ask_voters(&mut self, ctx: &mut Context, now: Now, request: RequestId, change: &MemberChange) {
+    fn ask_voters(&mut self, ctx: &mut Context, now: Now, request: RequestId, change: &MemberChange, on_loss: OnLoss) {
         let timeouts_us = ctx.core.progress().map(|follower| ctx.core.peer_timeout_us(follower.node));
         let until = now.tick.after(timeouts_us.max().unwrap_or(ctx.config.raft.election_us));
         let round = ctx.core.heartbeat_round();
-        self.asking = Some(Asking { request, change: change.clone(), round, until });
+        self.asking = Some(Asking { request, change: change.clone(), round, until, on_loss, recheck_at: now.tick });
 
         // Start a linearizable read (ReadIndex) only because it triggers an immediate round of
         // heartbeats. If the read is refused, the next regular heartbeat serves the same purpose.
@@ -185,16 +200,16 @@ impl MembershipChange {
     }
 
     /// Returns the pending change of voters once a majority of the new voters has answered a
-    /// heartbeat. Refuses the request if that takes longer than an election timeout.
+    /// heartbeat, and has the inventory. Refuses the request after an election timeout.
     pub(crate) fn next_asked(
         &mut self,
         ctx: &mut Context,
-        archive: Holders<'_>,
+        inventory: Inventory<'_>,
         now: Now,
     ) -> Option<(RequestId, Members)> {
-        let asking = self.asking.take()?;
-        let rejection = match self.validate(ctx, archive, now, &asking.change) {
-            Ok(Some(next)) => match check_alive(ctx, asking.round, &next) {
+        let mut asking = self.asking.take_if(|asking| now.tick >= asking.recheck_at.min(asking.until))?;
+        let rejection = match self.validate(ctx, now, &asking.change) {
+            Ok(Some(next)) => match asking.check(ctx, inventory, now.tick, &next) {
                 Ok(()) => return Some((asking.request, next)),
                 Err(_) if now.tick < asking.until => {
                     self.asking = Some(asking);

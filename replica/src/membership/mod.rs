@@ -6,8 +6,8 @@
 //!
 //! # Where the code is
 //!
-//! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when). Elsewhere:
-//!   `node/src/service/members.rs`.
+//! - **Membership change**: `change.rs` (the next members), `change_members.rs` (when),
+//!   `inventory.rs` (which files the voters need). Elsewhere: `node/src/service/members.rs`.
 //! - **Leadership transfer**: `leader_transfer.rs`. Elsewhere: `raft/src/transfer.rs`.
 //! - **A member that has moved**: `change.rs`. Elsewhere: `node/src/moved_members.rs` asks the
 //!   leader to write its new addresses.
@@ -16,6 +16,7 @@ pub mod change;
 pub(crate) mod change_members;
 pub(crate) mod feature_level;
 pub(crate) mod history;
+pub(crate) mod inventory;
 pub(crate) mod leader_transfer;
 
 use graven_raft::{Membership, NodeId};

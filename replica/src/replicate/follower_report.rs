@@ -29,6 +29,36 @@ pub(crate) const HELD_MAX: usize = 256;
 /// disk space come after the marker. These two numbers have no fields of their own, because the
 /// message's format is released and cannot change.
 const ROOM_FOLLOWS: u64 = 0;
+/// The number in a report's list of ids that stands for [`MachineState::Missing`]. The numbers
+/// after it stand for [`MachineState::ReachesLog`], as of the indexes from 0 on.
+const MACHINE_STATE: u64 = 0xFFFF_F000_0000_0000;
+
+/// Whether a node can rebuild the state of its embedded machine from its own files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MachineState {
+    Missing,
+    /// The log begins at or before the newest snapshot. `as_of` is the node's readable index.
+    ReachesLog {
+        as_of: u64,
+    },
+}
+
+impl MachineState {
+    fn encode(self) -> u64 {
+        match self {
+            MachineState::Missing => MACHINE_STATE,
+            MachineState::ReachesLog { as_of } => MACHINE_STATE + 1 + as_of,
+        }
+    }
+
+    /// Decodes a number from the report of a follower whose log ends at or before `last`.
+    fn decode(number: u64, last: u64) -> Option<MachineState> {
+        match number.checked_sub(MACHINE_STATE)?.checked_sub(1) {
+            None => Some(MachineState::Missing),
+            Some(as_of) => (as_of <= last).then_some(MachineState::ReachesLog { as_of }),
+        }
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct Heard {
@@ -49,6 +79,8 @@ pub(crate) struct FollowerReports {
     own: Report,
     /// What this node reports about its archive files; see [`crate::archive::holders`].
     archive: Vec<u64>,
+    /// Whether the newest snapshot of this node's state machine reaches the node's log.
+    state_reaches_log: bool,
     has_news: bool,
     sent: Option<Tick>,
     /// The latest status report of each follower, as received by this leader in its current term.
@@ -81,6 +113,30 @@ impl FollowerReports {
     pub(crate) fn set_archive(&mut self, held: Vec<u64>) {
         self.has_news |= self.archive != held;
         self.archive = held;
+    }
+
+    /// Notes the offset at which this node's log begins; `None` while a checkpoint may be about to
+    /// replace the log.
+    pub(crate) fn set_log_front(&mut self, front: Option<u64>) {
+        let reaches_log = front.is_some_and(|front| self.own.snapshot >= front);
+        self.has_news |= self.state_reaches_log != reaches_log;
+        self.state_reaches_log = reaches_log;
+    }
+
+    /// What `node` has reported about its state machine; `None` if it has none, or has not told.
+    pub(crate) fn machine_of(&self, ctx: &Context, node: NodeId) -> Option<MachineState> {
+        if node != ctx.id() {
+            let numbers = &self.heard.get(&node)?.report.held;
+            return numbers.iter().find_map(|number| MachineState::decode(*number, ctx.log.last().index));
+        }
+
+        let reaches_log = MachineState::ReachesLog { as_of: ctx.log.readable().index };
+        ctx.config.state_machine.then_some(if self.state_reaches_log { reaches_log } else { MachineState::Missing })
+    }
+
+    /// The last status report of `node`, which may be this node.
+    pub(crate) fn of(&self, ctx: &Context, node: NodeId) -> Option<&Report> {
+        if node == ctx.id() { Some(&self.own) } else { self.heard.get(&node).map(|heard| &heard.report) }
     }
 
     /// The undecoded list of numbers in the last status report of `node`. The list encodes, among
@@ -121,6 +177,7 @@ impl FollowerReports {
 
         let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
         report.held.extend(&self.archive);
+        report.held.extend(self.machine_of(ctx, ctx.id()).map(MachineState::encode));
         report.held.extend(ctx.cold_copy.map(ColdCopy::reported));
         report.held.sort_unstable();
         if let Some(spare) = ctx.space.report_spare().filter(|_| ctx.feature_level() >= SPACE_LEVEL) {

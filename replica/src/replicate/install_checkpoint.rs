@@ -62,6 +62,11 @@ impl Installs {
         self.installing.is_some()
     }
 
+    /// Whether a checkpoint is being fetched or installed.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.fetching.is_some() || self.is_installing()
+    }
+
     pub(crate) fn deadline(&self) -> Option<Tick> {
         self.offers.values().min().copied()
     }

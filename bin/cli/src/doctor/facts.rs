@@ -36,6 +36,8 @@ pub(super) struct ClusterFacts {
     pub(super) uncompacted: (u64, Vec<String>),
     /// The usage of the shared tables; empty if the node did not report it.
     pub(super) tables: Vec<graven_protocol::tables::TableUsage>,
+    /// The snapshots and states with too few copies; empty if the leader did not report them.
+    pub(super) shortfalls: Vec<graven_protocol::inventory::Shortfall>,
     /// What takes the leader's disk space; empty if the leader did not report it.
     pub(super) space: SpaceUse,
     /// Whether a node has refused its health report because of this client's rights.
@@ -64,6 +66,7 @@ impl ClusterFacts {
             front: None,
             uncompacted: Default::default(),
             tables: Vec::new(),
+            shortfalls: Vec::new(),
             space: SpaceUse::default(),
             lacks_rights: false,
             cursors: Vec::new(),

@@ -13,6 +13,7 @@ use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::archive::ListUncompacted;
+use graven_protocol::inventory::ListShortfalls;
 use graven_protocol::space::DescribeSpace;
 use graven_protocol::stream_retention::DescribeFront;
 use graven_protocol::tables::DescribeTables;
@@ -72,6 +73,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
         facts.space = client.run(&DescribeSpace).await.unwrap_or_default();
         facts.tables = client.run(&DescribeTables).await.unwrap_or_default();
+        facts.shortfalls = client.run(&ListShortfalls).await.unwrap_or_default();
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }

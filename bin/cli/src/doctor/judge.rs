@@ -8,6 +8,7 @@
 //! | `certificate_refused` | error | the cluster and this client refuse each other's certificate |
 //! | `damaged`, `recovering` | error, warning | a log lacks entries |
 //! | `diverged`, `vote_in_doubt` | error | a node must not start again |
+//! | `no_copy`, `few_copies` | error, warning | no member, or no majority, has a snapshot |
 //! | `no_room` | error | the leader refuses new records |
 //! | `disk_tight` | warning | a node has less room than obligations |
 //! | `compaction_lag` | note | a topic makes the archive run early |
@@ -40,6 +41,7 @@
 //! | `cut_files`, `torn`, `not_running`, `changing`, `no_health` | note | |
 
 mod cluster;
+mod inventory;
 mod network;
 mod node;
 mod space;
@@ -89,6 +91,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut found = Found::default();
     if let Some(cluster) = &facts.cluster {
         cluster::judge(cluster, facts.now_ms, &mut found);
+        inventory::judge(&cluster.shortfalls, &mut found);
         tables::judge(&cluster.tables, &mut found);
         space::judge(cluster, &mut found);
     }
@@ -104,7 +107,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 /// kind listed first in `KINDS` decides.
 pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     const KINDS: [(u8, &[&str]); 4] = [
-        (6, &["damaged", "diverged", "vote_in_doubt"]),
+        (6, &["damaged", "diverged", "vote_in_doubt", "no_copy"]),
         (3, &["no_leader", "cannot_commit", "unreachable", "disk_stalled"]),
         (5, &["certificate", "certificate_refused", "disowned"]),
         (4, &["disk_full", "disk_space", "no_room"]),

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::context::snapshot_readers::SnapshotReaders;
 use crate::embedded::machine_snapshots;
+use crate::metrics::Counter;
 use crate::transfer::snapshot_source::SnapshotSource;
 
 mod killed;
@@ -230,6 +231,7 @@ fn fetcher(disk: RealDisk, tls: TlsIdentity, bytes_per_second: u64) -> SnapshotF
         keep_free_bytes: 0,
         pause: Duration::from_millis(20),
         log_activity: Arc::default(),
+        fetched_bytes: Counter::default(),
     }
 }
 

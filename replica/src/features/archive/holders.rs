@@ -1,23 +1,21 @@
 //! The replica's side of the archive: which nodes have which files, and when an archive step can be
 //! completed.
 //!
-//! Each node reports a number to the leader: the [fingerprint](FileList::fingerprint) of its file
-//! list plus the count of its missing files. A node that also has all files of the pending step
-//! reports that step's fingerprint too. The numbers are sent along with the snapshot ids.
+//! Each node reports a number to the leader: the fingerprint of its file list plus the count of its
+//! missing files. A node that also has all files of the pending step reports that step's
+//! fingerprint too. The numbers are sent along with the snapshot ids.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::Kind;
 use graven_protocol::archive::{COMPACTED_LEVEL, PACKED_LEVEL};
-use graven_raft::{NodeId, quorum};
+use graven_raft::quorum;
 
 use super::steps::Timing;
-use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, STREAM_FILES_LEVEL, Step};
+use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, STREAM_FILES_LEVEL, Step};
 use crate::context::{Context, ControlEntry};
 use crate::id_map::IdMap;
-use crate::membership::change::ChangeRefused;
-use crate::membership::{Member, MemberRole, Members};
 use crate::replicate::follower_report::FollowerReports;
 use crate::snapshots::files::needed_by_snapshot;
 use crate::space::account::Pressure;
@@ -197,44 +195,8 @@ pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: 
         .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
 }
 
-/// The archive's files, and the leader's knowledge of which nodes have them.
-#[derive(Clone, Copy)]
-pub(crate) struct Holders<'a> {
-    reports: &'a FollowerReports,
-    list: &'a FileList,
-}
-
-impl<'a> Holders<'a> {
-    pub(crate) fn new(reports: &'a FollowerReports, tables: &'a Tables) -> Holders<'a> {
-        Holders { reports, list: tables.archive.latest().list() }
-    }
-
-    /// Checks that a majority still has all archive files after a change of voters, and that each
-    /// new voter has them.
-    pub(crate) fn check_voters(self, ctx: &Context, next: &Members) -> Result<(), ChangeRefused> {
-        let Holders { reports, list } = self;
-        let voters = next.membership().voters;
-        if list.files.is_empty() || voters == ctx.core.membership().voters {
-            return Ok(());
-        }
-
-        let fingerprint = list.fingerprint();
-        let all = list.files.len() as u64;
-        let missing_files = |member: &Member| {
-            let reported = reports.archive_of(ctx, NodeId(member.id)).iter();
-            reported.map(|number| number.wrapping_sub(fingerprint)).fold(all, u64::min)
-        };
-        let lacking: Vec<&Member> =
-            next.present().filter(|member| voters.contains(&NodeId(member.id)) && missing_files(member) > 0).collect();
-
-        let joining = lacking.iter().find(|member| member.role == MemberRole::Joining);
-        let of_majority =
-            lacking.iter().min_by_key(|member| missing_files(member)).filter(|_| 2 * lacking.len() >= voters.len());
-        match joining.or(of_majority) {
-            Some(member) => {
-                Err(ChangeRefused::LacksArchive { name: member.name.clone(), files: missing_files(member) })
-            }
-            None => Ok(()),
-        }
-    }
+/// How many of the `files` in the list with `fingerprint` a node lacks. `reported` are the numbers
+/// in its report. `None` if the node has not reported on that list.
+pub(crate) fn missing_files(reported: &[u64], fingerprint: u64, files: u64) -> Option<u64> {
+    reported.iter().map(|number| number.wrapping_sub(fingerprint)).filter(|missing| *missing <= files).min()
 }

@@ -1,0 +1,225 @@
+//! The inventory: what every node must keep beside its log, and which members have it.
+//!
+//! Raft copies only the log. Named snapshots, the state of an embedded machine and the archive
+//! replace trimmed parts of the log, and each node fetches them at its own pace. So a change of
+//! voters waits until each joining node, and a majority of the new voters, has all of them.
+//! Whatever is added during or after the change needs a majority of the new voters anyway.
+//!
+//! The leader judges by the [reports](crate::replicate::follower_report) of the running members.
+//! A member that is down does not count, because its disk may be gone.
+
+use std::fmt;
+
+use graven_protocol::inventory::Shortfall;
+use graven_raft::{NodeId, Tick};
+
+use super::change::ChangeRefused;
+use super::{Member, MemberRole, Members};
+use crate::Replica;
+use crate::archive::holders::missing_files;
+use crate::context::Context;
+use crate::replicate::follower_report::{FollowerReports, MachineState};
+use crate::snapshots::files::NAMES_LEVEL;
+use crate::tables::Tables;
+
+/// What a change of voters does about items that no running member has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnLoss {
+    Refuse,
+    Proceed,
+}
+
+/// The leader's view of the inventory.
+#[derive(Clone, Copy)]
+pub(crate) struct Inventory<'a> {
+    reports: &'a FollowerReports,
+    tables: &'a Tables,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Item<'a> {
+    Snapshot { name: &'a str, id: u64 },
+    MachineState,
+    Archive { fingerprint: u64, files: u64 },
+}
+
+/// How much of an item a member has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Holding {
+    /// The member lacks this many files of the item; 0 if it has the item.
+    Lacks(u64),
+    /// The member runs, and has not reported on the item yet.
+    Unknown,
+    /// The member runs no state machine, and so needs no state.
+    Exempt,
+    Down,
+}
+
+impl<'a> Inventory<'a> {
+    pub(crate) fn new(reports: &'a FollowerReports, tables: &'a Tables) -> Inventory<'a> {
+        Inventory { reports, tables }
+    }
+
+    /// Checks that each joining member of `next`, and a majority of its voters, has every item.
+    pub(crate) fn check_voters(
+        self,
+        ctx: &Context,
+        now: Tick,
+        next: &Members,
+        on_loss: OnLoss,
+    ) -> Result<(), ChangeRefused> {
+        let items = self.items(ctx);
+        if items.is_empty() {
+            return Ok(());
+        }
+
+        let lost: Vec<u64> = items.iter().map(|item| self.lost_files(ctx, now, *item)).collect();
+        if on_loss == OnLoss::Refuse && lost.iter().any(|files| *files > 0) {
+            let items = items.iter().zip(&lost).filter(|(_, files)| **files > 0);
+            return Err(ChangeRefused::Lost { items: items.map(|(item, _)| item.to_string()).collect() });
+        }
+
+        let voters = next.membership().voters;
+        let mut complete = 0;
+        let mut awaited = None;
+        for member in next.present().filter(|member| voters.contains(&NodeId(member.id))) {
+            let mut lacks = items.iter().zip(&lost).filter_map(|(item, lost)| {
+                let files = match self.holding(ctx, now, member, *item) {
+                    Holding::Lacks(files) => files,
+                    Holding::Unknown | Holding::Down => item.files(),
+                    Holding::Exempt => 0,
+                };
+                (files > *lost).then(|| item.lacked_by(member, files))
+            });
+
+            match lacks.next() {
+                None => complete += 1,
+                Some(refusal) if member.role == MemberRole::Joining => return Err(refusal),
+                Some(refusal) if awaited.is_none() || is_running(ctx, now, member) => awaited = Some(refusal),
+                Some(_) => {}
+            }
+        }
+        awaited.filter(|_| 2 * complete <= voters.len()).map_or(Ok(()), Err)
+    }
+
+    /// The items that fewer than a majority of the voters is known to have. The archive is left
+    /// out, because each node reports its missing files in its status.
+    fn shortfalls(self, ctx: &Context, now: Tick) -> Vec<Shortfall> {
+        let Some(members) = ctx.members.newest() else { return Vec::new() };
+        let voters = &ctx.core.membership().voters;
+
+        let shortfall = |item: Item<'_>| {
+            let may_have = |member: &&Member| {
+                matches!(self.holding(ctx, now, member, item), Holding::Lacks(0) | Holding::Unknown | Holding::Exempt)
+            };
+            let copies = members.present().filter(may_have).filter(|it| voters.contains(&NodeId(it.id))).count();
+            (2 * copies <= voters.len()).then(|| Shortfall {
+                item: item.to_string(),
+                copies: copies as u64,
+                voters: voters.len() as u64,
+                is_lost: self.lost_files(ctx, now, item) > 0,
+            })
+        };
+        self.items(ctx).into_iter().filter(|item| !matches!(item, Item::Archive { .. })).filter_map(shortfall).collect()
+    }
+
+    /// All items, as of the end of the log.
+    fn items(self, ctx: &Context) -> Vec<Item<'a>> {
+        let catalogue = self.tables.snapshots.latest().iter();
+        let snapshots = catalogue.filter_map(|(name, named)| Some(Item::Snapshot { name, id: named.current?.id }));
+        let mut items: Vec<Item<'a>> = snapshots.collect();
+
+        let has_machine = |node: &NodeId| self.reports.machine_of(ctx, *node).is_some();
+        let is_embedded = ctx.config.state_machine || self.reports.heard().keys().any(has_machine);
+        if is_embedded && self.tables.trims.latest().first_offset > 0 && ctx.feature_level() >= NAMES_LEVEL {
+            items.push(Item::MachineState);
+        }
+
+        let list = self.tables.archive.latest().list();
+        if !list.files.is_empty() {
+            items.push(Item::Archive { fingerprint: list.fingerprint(), files: list.files.len() as u64 });
+        }
+        items
+    }
+
+    /// The number of files of `item` that even its best running holder lacks. It is 0 as long as a
+    /// running member has not reported.
+    fn lost_files(self, ctx: &Context, now: Tick, item: Item<'_>) -> u64 {
+        let members = ctx.members.newest().into_iter().flat_map(Members::present);
+        let lacking = members.filter_map(|member| match self.holding(ctx, now, member, item) {
+            Holding::Lacks(files) => Some(files),
+            Holding::Unknown => Some(0),
+            Holding::Exempt | Holding::Down => None,
+        });
+        lacking.min().unwrap_or(item.files())
+    }
+
+    fn holding(self, ctx: &Context, now: Tick, member: &Member, item: Item<'_>) -> Holding {
+        let node = NodeId(member.id);
+        if !is_running(ctx, now, member) {
+            return Holding::Down;
+        }
+        let Some(report) = self.reports.of(ctx, node) else { return Holding::Unknown };
+
+        match item {
+            Item::Snapshot { id, .. } => Holding::Lacks(u64::from(!report.held.contains(&id))),
+            Item::MachineState => {
+                let Some(state) = self.reports.machine_of(ctx, node) else { return Holding::Exempt };
+                // A state that reaches the node's own log is enough. But the report is outdated if
+                // this leader may have replaced that log by a checkpoint since.
+                let reaches_own_log =
+                    matches!(state, MachineState::ReachesLog { as_of } if as_of >= ctx.core.base().index.0);
+                let covers_trims = report.snapshot >= self.tables.trims.latest().first_offset;
+                Holding::Lacks(u64::from(!reaches_own_log && !covers_trims))
+            }
+            Item::Archive { fingerprint, files } => {
+                let missing = missing_files(self.reports.archive_of(ctx, node), fingerprint, files);
+                missing.map_or(Holding::Unknown, Holding::Lacks)
+            }
+        }
+    }
+}
+
+impl Item<'_> {
+    fn files(self) -> u64 {
+        match self {
+            Item::Snapshot { .. } | Item::MachineState => 1,
+            Item::Archive { files, .. } => files,
+        }
+    }
+
+    fn lacked_by(self, member: &Member, files: u64) -> ChangeRefused {
+        let name = member.name.clone();
+        match self {
+            Item::Snapshot { .. } | Item::MachineState => ChangeRefused::Lacks { name, item: self.to_string() },
+            Item::Archive { .. } => ChangeRefused::LacksArchive { name, files },
+        }
+    }
+}
+
+impl fmt::Display for Item<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Item::Snapshot { name, .. } => write!(out, "the snapshot {name}"),
+            Item::MachineState => out.write_str("the state of the embedded machine"),
+            Item::Archive { .. } => out.write_str("the whole archive"),
+        }
+    }
+}
+
+/// Whether `member` has answered this leader within an election timeout. A new leader assumes so.
+fn is_running(ctx: &Context, now: Tick, member: &Member) -> bool {
+    let node = NodeId(member.id);
+    let timeout_us = ctx.core.peer_timeout_us(node);
+    node == ctx.id()
+        || ctx.core.progress().any(|follower| follower.node == node && now.since(follower.heard) < timeout_us)
+}
+
+impl Replica {
+    /// The named snapshots and machine states that fewer than a majority of the voters has; `None`
+    /// unless this node leads.
+    #[must_use]
+    pub fn shortfalls(&self, now: Tick) -> Option<Vec<Shortfall>> {
+        self.leads().then(|| Inventory::new(&self.reports, &self.tables).shortfalls(&self.ctx, now))
+    }
+}
