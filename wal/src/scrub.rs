@@ -22,6 +22,9 @@ use crate::scan::{Content, Probe, Scanner};
 use crate::types::LogBase;
 use crate::view::UNREADABLE;
 
+/// The description of the damage of a deleted segment.
+pub(crate) const MISSING: &str = "the file is missing";
+
 /// Object-safe access to segment files, so that readers need not be generic over the [`Disk`].
 pub(crate) trait Files: Send + Sync {
     fn open(&self, segment: u64) -> io::Result<Box<dyn DiskFile>>;
@@ -68,6 +71,14 @@ pub struct ScrubPosition {
     inside: Option<ResumePoint>,
 }
 
+impl ScrubPosition {
+    /// The start of the segment after `segment`, to continue after [`ScrubError::Io`].
+    #[must_use]
+    pub fn after(segment: SegmentId) -> ScrubPosition {
+        ScrubPosition { segment: segment.0 + 1, inside: None }
+    }
+}
+
 /// Where scrubbing resumes within a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ResumePoint {
@@ -95,7 +106,7 @@ pub struct ScrubStep {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScrubError {
-    /// A sealed segment is damaged. It can be repaired while the log is open, see
+    /// A sealed segment is damaged or missing. It can be repaired while the log is open, see
     /// [`crate::repair::SegmentRepair`].
     #[error("{damage}")]
     Damaged {
@@ -146,6 +157,11 @@ impl LogReader {
         let file = match self.files().open(sealed.id) {
             Ok(file) => file,
             Err(_) if !self.still_there(&sealed) => return Ok(step(Some(after(&sealed)), 0)),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
+                let damage =
+                    Damage::new(sealed.id, 0..sealed.written, sealed.opened_at.index + 1..=sealed.last, MISSING);
+                return Err(ScrubError::Damaged { damage: Box::new(damage), skip: after(&sealed) });
+            }
             Err(cause) => return Err(ScrubError::Io { segment: SegmentId(sealed.id), cause }),
         };
 
@@ -200,7 +216,7 @@ fn step(next: Option<ScrubPosition>, bytes: u64) -> ScrubStep {
 }
 
 fn after(sealed: &Sealed) -> ScrubPosition {
-    ScrubPosition { segment: sealed.id + 1, inside: None }
+    ScrubPosition::after(SegmentId(sealed.id))
 }
 
 struct Scrub<'a> {

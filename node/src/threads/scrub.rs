@@ -253,7 +253,8 @@ impl State {
             }
             Err(ScrubError::Io { segment, cause }) => {
                 error!("cannot open segment {segment} to verify it: {cause}; check the disk");
-                PASS_PAUSE
+                self.position = ScrubPosition::after(segment);
+                RETRY
             }
             Err(cause) => {
                 error!("cannot verify the log: {cause}");

@@ -15,9 +15,10 @@ use tokio::sync::{mpsc, watch};
 use tracing::{error, info, warn};
 
 use super::fetch_snapshot::SnapshotFetcher;
+use crate::ask::look;
 use crate::context::{LocalNode, NodeContext, ReplicatedLog, Storage};
 use crate::input::Input;
-use crate::peers_file;
+use crate::{machine_files, peers_file};
 
 /// Capacity of the queue of snapshot file operations. This is ample, because only one download runs
 /// at a time, and dropping a snapshot name removes at most two files.
@@ -46,6 +47,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 pub(crate) fn start(context: &NodeContext, tasks: mpsc::Receiver<SnapshotFileTask>) {
     task::spawn(keep(Arc::clone(&context.log), Arc::clone(&context.storage), context.snapshots.names.clone(), tasks));
     task::spawn(scrub(Arc::downgrade(&context.log)));
+    task::spawn(report_missing(Arc::downgrade(&context.log)));
 }
 
 /// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
@@ -181,6 +183,26 @@ pub(crate) fn sweep<D: Disk>(
     Ok(())
 }
 
+/// Tells the replica of files that it counts on and that somebody has deleted, until the node
+/// stops. The replica then fetches them again.
+async fn report_missing(log: Weak<ReplicatedLog>) {
+    loop {
+        tokio::time::sleep(LIST_EVERY).await;
+        let Some(log) = log.upgrade() else { return };
+        let Ok(mut ids) = look(&log, |replica| replica.held().clone()).await else { continue };
+
+        let dir = log.local.config.data_dir.clone();
+        let missing = task::spawn_blocking(move || {
+            ids.retain(|id| matches!(dir.join(body::file_of(*id)).try_exists(), Ok(false)));
+            ids
+        });
+        // The replica ignores a snapshot that it has deleted itself in the meantime.
+        for id in missing.await.unwrap_or_default() {
+            let _ = log.inputs.send(Input::SnapshotLost(id)).await;
+        }
+    }
+}
+
 /// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
 /// files are set aside and fetched again.
 async fn scrub(log: Weak<ReplicatedLog>) {
@@ -260,6 +282,7 @@ pub(crate) fn set_damaged_aside(log: &ReplicatedLog, file: &str, id: u64, cause:
     match body::set_aside(&disk, file) {
         Ok(aside) if body::id_of(file).is_none() => {
             error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
+            let _ = log.inputs.blocking_send(Input::StatesKept(machine_files::kept(&disk)));
             return;
         }
         Ok(aside) => {
@@ -279,3 +302,5 @@ const PARTIAL: &str = ".part";
 /// Pause between two passes of verifying all snapshot files. The pause is long, because damage is
 /// also detected whenever a snapshot is served.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
+/// Interval at which the files of all named snapshots are checked for existence.
+const LIST_EVERY: Duration = Duration::from_secs(10);

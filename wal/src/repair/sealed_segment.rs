@@ -21,9 +21,10 @@ use crate::repair::error::io_of;
 use crate::repair::plan::plan;
 use crate::repair::replacement::{Closed, put_in_place, replacement_name};
 use crate::repair::sequence::Sequence;
-use crate::repair::survey::{Run, entry_of, read_segment};
+use crate::repair::survey::{Run, Segment, entry_of, lost_segment, read_segment};
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::repair::{Filled, RepairError};
+use crate::scrub::MISSING;
 use crate::types::{Counters, Identity, LogBase};
 use crate::view::View;
 
@@ -34,6 +35,7 @@ pub struct SegmentRepair<D: Disk> {
     identity: Identity,
     id: u64,
     salt: u64,
+    capacity: u64,
     opened_at: LogBase,
     /// The last entry before the next segment, according to the next segment's header block. The
     /// rebuilt segment must end with this entry.
@@ -82,7 +84,7 @@ impl<D: Disk> Wal<D> {
         let at = index.segments.iter().position(|indexed| indexed.view.id == segment.0);
         let at = at.ok_or(RepairError::Gone { segment })?;
         let next = index.segments.get(at + 1).ok_or_else(|| refuse("it is the active segment"))?.opened_at;
-        let SegmentIndex { view, opened_at, .. } = &index.segments[at];
+        let SegmentIndex { view, opened_at, capacity, .. } = &index.segments[at];
 
         let token = Arc::new(());
         self.repairing = Arc::downgrade(&token);
@@ -91,6 +93,7 @@ impl<D: Disk> Wal<D> {
             identity: self.identity,
             id: segment.0,
             salt: view.salt,
+            capacity: *capacity,
             opened_at: *opened_at,
             next,
             work: None,
@@ -217,17 +220,14 @@ impl<D: Disk> SegmentRepair<D> {
     /// Reads the segment and plans the content of its replacement.
     fn begin(&self) -> Result<Work<D>, RepairError> {
         let refuse = |what| RepairError::NotSealed { segment: SegmentId(self.id), what };
-        let file = self.tolerant.open(&segment_name(self.id), None).map_err(io_of("open", self.id))?;
-        let ours = self.opening_of(self.id)?.filter(|opening| opening.salt == self.salt);
-        let ours = ours.filter(|opening| opening.base == self.opened_at);
-        let mut segment = read_segment(&file, self.id, ours, true, &|_| false)?;
+        let mut segment = self.survey()?;
         segment.salt = Some(self.salt);
 
         let next_opening = self.opening_of(self.id + 1)?.filter(|opening| opening.base == self.next);
         let next_opening =
             next_opening.ok_or_else(|| refuse("the opening block of the next segment is damaged too"))?;
         let next = self.tolerant.open(&segment_name(self.id + 1), None).map_err(io_of("open", self.id + 1))?;
-        let mut stub = crate::repair::survey::lost_segment(self.id + 1, false, "");
+        let mut stub = lost_segment(self.id + 1, false, "");
         stub.file_exists = true;
         stub.opening = Some(next_opening);
         stub.len = next.len().map_err(io_of("open", self.id + 1))?;
@@ -240,7 +240,7 @@ impl<D: Disk> SegmentRepair<D> {
         sequence.close().map_err(|_| refuse("its first entries replace earlier ones"))?;
 
         let segments = [segment, stub];
-        let plan = plan(&sequence, &segments, self.opened_at, segments[0].len);
+        let plan = plan(&sequence, &segments, self.opened_at, self.capacity);
         let mut groups = plan.groups.into_iter();
         match (groups.next(), groups.next()) {
             (None, _) => Err(RepairError::Whole { segment: SegmentId(self.id) }),
@@ -250,6 +250,20 @@ impl<D: Disk> SegmentRepair<D> {
             }
             _ => Err(refuse("the next segment continues a superseded entry, which no other node has")),
         }
+    }
+
+    /// Splits the segment into intact and damaged parts. A missing file is damaged as a whole.
+    fn survey(&self) -> Result<Segment, RepairError> {
+        let file = match self.tolerant.open(&segment_name(self.id), None) {
+            Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
+                return Ok(lost_segment(self.id, true, MISSING));
+            }
+            opened => opened.map_err(io_of("open", self.id))?,
+        };
+
+        let ours = self.opening_of(self.id)?.filter(|opening| opening.salt == self.salt);
+        let ours = ours.filter(|opening| opening.base == self.opened_at);
+        Ok(read_segment(&file, self.id, ours, true, &|_| false)?)
     }
 
     fn opening_of(&self, id: u64) -> Result<Option<Opening>, RepairError> {

@@ -263,3 +263,31 @@ fn sealed_segment_is_repaired_on_a_real_disk() {
         assert_eq!(read_all(&wal.reader()), frames);
     }
 }
+
+#[test]
+fn a_deleted_segment_is_damage_that_hides_no_other_and_is_rebuilt() {
+    let (disk, mut wal, frames) = log();
+    disk.rot(&segment(3), inside(&disk, 3), |byte| *byte ^= 1);
+    graven_wal::Disk::remove(&disk, &segment(2)).expect("no fault");
+
+    let (found, _) = round(&wal.reader(), 4096);
+    assert_eq!(found.iter().map(|damage| damage.segment.0).collect::<Vec<_>>(), [2, 3]);
+    for damage in found {
+        let mut repair = wal.repair_segment(damage.segment).expect("sealed");
+        loop {
+            match repair.step().expect("repairable") {
+                RepairStep::More => {}
+                RepairStep::Ready => break,
+                RepairStep::Wants { first, last } => {
+                    repair.fill(&frames[first as usize - 1..last as usize]).expect("matching entries");
+                }
+            }
+        }
+        wal.finish_segment_repair(repair).expect("repair is complete");
+    }
+
+    assert_eq!(round(&wal.reader(), 4096).0, []);
+    wal.close().expect("no fault");
+    let (wal, _) = Wal::open(disk, options()).expect("intact");
+    assert_eq!(read_all(&wal.reader()), frames);
+}
