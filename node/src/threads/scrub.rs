@@ -6,8 +6,7 @@
 //! repaired at once. The active segment is not scrubbed: its damage is found at the next start.
 //!
 //! Opening a log reads little more than segment footers, so older damage is found only by the
-//! scrubber's first pass. That pass is faster: it uses half of the disk's throughput while the log
-//! is idle.
+//! scrubber's first pass. That pass runs at the configured rate, and later ones more slowly.
 //!
 //! While repairable damage is known, the node neither votes nor leads
 //! ([`graven_replica::Replica::note_damage`]).
@@ -30,13 +29,12 @@ use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, Segment
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use super::log::{Errand, LogInput, WRITTEN_BYTES};
+use super::log::{Errand, LogInput};
 use super::spawn;
 use crate::context::NodeContext;
 use crate::damage::LogHealth;
 use crate::errors::StartError;
 use crate::input::Input;
-use crate::metrics::Counter;
 use crate::peers_file;
 use crate::peers_file::Peer;
 use crate::transfer::checkpoints;
@@ -45,11 +43,6 @@ use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
 /// Bytes that the scrubber reads at once; small enough not to delay a concurrent log write
 /// noticeably.
 const STEP_BYTES: u64 = 256 << 10;
-/// Bytes that the scrubber reads at once during its first pass over the log, while nothing is being
-/// appended.
-const IDLE_STEP_BYTES: u64 = 1 << 20;
-/// The log counts as idle this long after the last write.
-const IDLE_AFTER: Duration = Duration::from_millis(200);
 /// Longest time for which unrepaired log damage keeps this node from voting and leading. A repair
 /// normally takes seconds. The limit matters if all nodes have the same damage: without it, they
 /// could never elect a leader.
@@ -78,7 +71,6 @@ struct Scrubber {
     log_health: watch::Sender<LogHealth>,
     inputs: mpsc::Sender<Input>,
     data_dir: PathBuf,
-    written_bytes: Counter,
     /// Rate limit for scrubbing. 0 disables scrubbing, but damage that readers report is still
     /// repaired.
     bytes_per_second: u64,
@@ -125,7 +117,6 @@ pub(crate) fn start(
         log_health,
         inputs: context.log.inputs.clone(),
         data_dir: context.local.config.data_dir.clone(),
-        written_bytes: context.telemetry.metrics.counter(WRITTEN_BYTES),
         bytes_per_second: context.local.config.wal.scrub_bytes_per_second,
     };
     spawn("graven-scrub", move || run(scrubber, stopped))
@@ -140,15 +131,12 @@ fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
         Err(cause) => return error!("cannot scrub the log while this node runs: {cause}"),
     };
     runtime.block_on(async {
-        let now = Instant::now();
         let state = State {
             scrubber,
             broken: BTreeMap::new(),
             turn: 0,
             position: ScrubPosition::default(),
             first_pass: true,
-            written_bytes: 0,
-            written_at: now,
             is_abstaining: false,
         };
         tokio::select! {
@@ -167,10 +155,6 @@ struct State {
     turn: usize,
     position: ScrubPosition,
     first_pass: bool,
-    /// The last value seen of the log's written-bytes counter.
-    written_bytes: u64,
-    /// When `written_bytes` last changed. This detects an idle log.
-    written_at: Instant,
     /// The damage flag as last sent to the protocol thread. While the flag is true, the node does
     /// not vote.
     is_abstaining: bool,
@@ -227,14 +211,9 @@ impl State {
     /// Verifies the next piece of the log. Returns how long to pause before verifying the piece
     /// after that.
     async fn step(&mut self, pace: &mut RateLimit) -> Duration {
-        let began = Instant::now();
-        let idle = self.first_pass && self.is_idle(began);
-
-        match self.scrubber.reader.scrub(self.position, if idle { IDLE_STEP_BYTES } else { STEP_BYTES }) {
+        match self.scrubber.reader.scrub(self.position, STEP_BYTES) {
             Ok(step) => {
-                let now = Instant::now();
-                let wait =
-                    if idle { now - began } else { pace.take(usize::try_from(step.bytes).unwrap_or(usize::MAX), now) };
+                let wait = pace.take(usize::try_from(step.bytes).unwrap_or(usize::MAX), Instant::now());
                 match step.next {
                     Some(next) => {
                         self.position = next;
@@ -391,15 +370,6 @@ impl State {
             *published = health;
             changed
         });
-    }
-
-    fn is_idle(&mut self, now: Instant) -> bool {
-        let written = self.scrubber.written_bytes.now();
-        if written != self.written_bytes {
-            self.written_bytes = written;
-            self.written_at = now;
-        }
-        now.saturating_duration_since(self.written_at) >= IDLE_AFTER
     }
 
     fn others(&self) -> Vec<Peer> {
