@@ -107,6 +107,15 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn lock_holder(&self, name: &str) -> io::Result<Option<u32>>;
 
+    /// Whether the open `file` was deleted, or `name` now leads to another file. Writes to such a
+    /// file succeed, and are lost at the next start.
+    ///
+    /// # Errors
+    /// A disk error.
+    fn is_unlinked(&self, _name: &str, _file: &Self::File) -> io::Result<bool> {
+        Ok(false)
+    }
+
     /// Bytes available to this process on the directory's file system.
     ///
     /// # Errors
@@ -445,6 +454,15 @@ impl Disk for RealDisk {
             Err(Errno::WOULDBLOCK) => Ok(Some(Self::holder(&file))),
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn is_unlinked(&self, name: &str, file: &RealFile) -> io::Result<bool> {
+        let named = match std::fs::metadata(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+            found => found?,
+        };
+        let open = file.file.metadata()?;
+        Ok((named.dev(), named.ino()) != (open.dev(), open.ino()))
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

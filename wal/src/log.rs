@@ -8,7 +8,9 @@ use graven_frame::{Frame, HEADER_BYTES, Header};
 
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, Lease, WriteMode};
 use crate::error::{AppendError, CreateError, OpenError, SegmentId};
-use crate::format::{PREFIX_BYTES, Prefix, RecordKind, SMALL_RECORD, encode_hard_state, encode_reset, extent, twin_of};
+use crate::format::{
+    PREFIX_BYTES, Prefix, RecordKind, SMALL_RECORD, encode_hard_state, encode_reset, extent, segment_name, twin_of,
+};
 use crate::free_space::FreeSpace;
 use crate::map::Mirror;
 use crate::pool::{Failure, Pool, zero_fill};
@@ -355,6 +357,23 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn free_space(&self) -> FreeSpace {
         if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
+    }
+
+    /// Checks that the active segment is still in the data directory. Call it regularly: writes to
+    /// a deleted file succeed, and would be acknowledged.
+    ///
+    /// # Errors
+    /// The segment or its directory was deleted, moved or replaced. The log is closed for good.
+    pub fn check_in_place(&mut self) -> Result<(), AppendError> {
+        self.check_open()?;
+        let id = self.active.view.id;
+        // A file system that fails here also fails the next write.
+        if !self.disk.is_unlinked(&segment_name(id), &self.active.file).unwrap_or(false) {
+            return Ok(());
+        }
+
+        let cause = io::Error::other("the file or the data directory was deleted, moved or replaced");
+        Err(self.close_for(Failure::at("check", id, 0)(cause)))
     }
 
     /// Measures how many bytes the log and the files beside it can still grow, while all spare

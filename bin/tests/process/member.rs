@@ -346,3 +346,14 @@ fn a_snapshot_that_nobody_has_is_named_and_passed_over_only_on_request() {
     dev.run(&["member", "promote", "n2", "--allow-loss"]).expect(0);
     assert_eq!(voters(&dev), ["n1", "n2"]);
 }
+
+#[test]
+fn a_node_whose_directory_is_deleted_ends() {
+    let mut dev = Dev::start(1, &[]);
+    let address = new_node(&mut dev, "n2");
+    dev.run(&["member", "add", "n2", "--address", &address]).expect(0);
+
+    // A rename takes the whole directory away at once, whatever the node writes meanwhile.
+    std::fs::rename(dev.dir.join("n2/data"), dev.dir.join("n2/gone")).expect("moved");
+    wait_for("the node to end", || dev.node_pid("n2").is_none().then_some(()));
+}

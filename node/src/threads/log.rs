@@ -302,6 +302,7 @@ impl LogThread {
         }
 
         self.next_measurement = now + MEASURE_EVERY;
+        self.wal.check_in_place()?;
         self.unmeasured_bytes = 0;
         if let Some(disk) = Measurement::of(&mut self.wal)? {
             self.is_low = disk.is_low();
