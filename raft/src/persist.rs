@@ -109,6 +109,15 @@ impl Core {
         oldest.is_some_and(|oldest| self.now.since(oldest.started) >= self.config.disk_stall_us)
     }
 
+    /// Notes that the whole process did not run for the last `pause_us`. That time does not count
+    /// towards the age of the writes in flight.
+    pub fn exclude_pause(&mut self, now: Tick, pause_us: u64) {
+        self.observe(now);
+        for pending in &mut self.pending {
+            pending.started = pending.started.after(pause_us).min(self.now);
+        }
+    }
+
     /// Restarts the timers that detect a stalled disk.
     pub(crate) fn restart_disk_watch(&mut self) {
         for pending in &mut self.pending {

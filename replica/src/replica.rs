@@ -99,6 +99,12 @@ impl Replica {
         self.settle(now);
     }
 
+    /// Notes that the whole process did not run for the last `pause_us`, which is not the disk's
+    /// fault. Call this method before the next [`Replica::tick`].
+    pub fn exclude_pause(&mut self, now: Now, pause_us: u64) {
+        self.ctx.core.exclude_pause(now.tick, pause_us);
+    }
+
     /// The latest time at which [`Replica::tick`] must be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<graven_raft::Tick> {

@@ -119,6 +119,7 @@ impl Protocol {
     async fn run(mut self) {
         let mut inputs = Vec::with_capacity(TURN_INPUTS);
         let mut events = Vec::with_capacity(TURN_INPUTS);
+        let mut last_turn = self.now().tick;
         self.turn_end();
 
         loop {
@@ -138,8 +139,9 @@ impl Protocol {
             if self.on_inputs(&mut inputs) == Go::Stop {
                 break;
             }
+            let now = self.now();
+            self.maybe_exclude_pause(now, std::mem::replace(&mut last_turn, now.tick));
             if turn.is_due {
-                let now = self.now();
                 self.replica.tick(now);
             }
             self.turn_end();
@@ -154,6 +156,16 @@ impl Protocol {
         drop(self.forwarding);
         drop(self.channels.peers);
         self.plane.close().await;
+    }
+
+    /// Tells the replica if the process was frozen since `last_turn`. This thread never waits for
+    /// the disk, so a hanging disk cannot cause such a gap between two turns.
+    fn maybe_exclude_pause(&mut self, now: Now, last_turn: Tick) {
+        let gap = Duration::from_micros(now.tick.since(last_turn));
+        if gap > 2 * SLEEP_MAX {
+            tracing::warn!("this process did not run for {} s; was it or its host paused?", gap.as_secs());
+            self.replica.exclude_pause(now, now.tick.since(last_turn));
+        }
     }
 
     /// Stops this node permanently, because its log has diverged.
@@ -186,7 +198,7 @@ impl Protocol {
     }
 
     fn deadline(&self) -> Instant {
-        let far = Instant::now() + Duration::from_secs(1);
+        let far = Instant::now() + SLEEP_MAX;
         let wanted = self.replica.next_deadline().map_or(far, |tick| self.started + Duration::from_micros(tick.0));
         let wanted = match &self.stepping_down {
             Some(stepping) => wanted.min(stepping.until),
@@ -300,3 +312,6 @@ enum Go {
 /// How long a node waits for its peers to receive its reason for stopping. This applies when the
 /// node stops permanently because its log has diverged.
 const CLOSE_REASON_MAX: Duration = Duration::from_secs(1);
+
+/// The longest time for which the protocol thread sleeps.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
