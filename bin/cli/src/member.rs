@@ -8,7 +8,7 @@ use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRo
 use graven_node::init::NewNode;
 use graven_protocol::NodeValue;
 use graven_protocol::inventory::ChangeAllowingLoss;
-use graven_protocol::zones::{AssignZone, check_zone};
+use graven_protocol::zones::{AssignZone, ZONE, check_zone};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -134,7 +134,7 @@ impl Member {
                 out::print_result(global, &members, || table(&members))
             }
             Action::Add { name, address, zone } => {
-                maybe_assign_zone(name, address, zone.as_deref(), global).await?;
+                maybe_assign_zone(client, name, address, zone.as_deref(), global).await?;
                 let id = add(client, name, address, None, global).await?;
                 // Look up the node's role (voter or learner), because the node may have been a
                 // member already and kept its old role.
@@ -156,7 +156,7 @@ impl Member {
                 print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
             }
             Action::Replace { old, new, address, zone, loss } => {
-                maybe_assign_zone(new, address, zone.as_deref(), global).await?;
+                maybe_assign_zone(client, new, address, zone.as_deref(), global).await?;
                 let text = match replace(client, old, new, address, *loss, global).await? {
                     Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
                     Replaced::Before => {
@@ -258,11 +258,37 @@ fn parse_zone(text: &str) -> Result<String, String> {
     check_zone(text).map(|()| text.to_owned()).map_err(|why| format!("the zone {why}"))
 }
 
-async fn maybe_assign_zone(name: &str, address: &str, zone: Option<&str>, global: &Global) -> CliResult {
+/// Gives a new node its zone. A member keeps the zone that it has, so that a repeated command
+/// changes nothing.
+async fn maybe_assign_zone(
+    client: &Client,
+    name: &str,
+    address: &str,
+    zone: Option<&str>,
+    global: &Global,
+) -> CliResult {
     let Some(zone) = zone else { return Ok(()) };
-
     let node = NewNode::at(name, address).map_err(Failure::usage)?;
-    ask_new_node(&node, global, async |client| client.run_at(name, &AssignZone(zone.to_owned())).await).await
+
+    let is_member = find(&client.members().await?.members, name).is_some();
+    if is_member {
+        let values = ask_new_node(&node, global, async |client| client.node_values(name).await).await?;
+        match values.status.into_iter().find(|(field, _)| field == ZONE) {
+            Some((_, NodeValue::Text(current))) if current == zone => return Ok(()),
+            Some((_, NodeValue::Text(current))) => {
+                let next = "to change that, set `zone` in its graven.toml and restart it";
+                let message = format!("{name} is a member already, and has the zone {current}, not {zone}; {next}");
+                return Err(Failure::new(ErrorCode::Conflict, message));
+            }
+            _ => {}
+        }
+    }
+
+    ask_new_node(&node, global, async |client| client.run_at(name, &AssignZone(zone.to_owned())).await).await?;
+    if is_member {
+        note(global, format_args!("{name} was a member without a zone, and now has the zone {zone}"));
+    }
+    Ok(())
 }
 
 /// Connects to a node that is not yet a member, and runs `ask` on that connection.

@@ -33,6 +33,8 @@ fn a_configured_zone_overrides_an_assigned_one() {
         |dev: &Dev| wait_for("the zone of n2", || dev.status()["nodes"][1]["zone"].as_str().map(str::to_owned));
 
     add(&dev, "assigned").expect(0);
+    add(&dev, "assigned").expect(0);
+    assert!(add(&dev, "other").expect(4).stderr.contains("has the zone assigned"));
     assert_eq!(zone_of_n2(&dev), "assigned");
     assert_eq!(dev.status()["nodes"][0].get("zone"), Some(&Value::Null));
 
