@@ -33,7 +33,12 @@ impl Cluster {
             return self.ask(node, Request::DropName { name });
         }
         let records = self.checkers.committed_records();
-        let offset = if self.rng.chance(700) { self.rng.below(records + 1) } else { records + self.rng.below(3) };
+        // Mostly at the log's end, because older snapshots keep the log from being trimmed.
+        let offset = match self.rng.below(10) {
+            0..2 => self.rng.below(records + 1),
+            2 => records + self.rng.below(3),
+            _ => records,
+        };
         let id = self.rng.draw() | 1;
         self.ask(
             node,
