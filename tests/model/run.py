@@ -24,6 +24,7 @@ from typing import NoReturn
 import features
 import full_tables
 import log_retention
+import readers
 import replays
 import s3
 from cluster import NODES, RETENTION_BYTES, Cluster
@@ -36,7 +37,7 @@ ROUND_REQUESTS = 400
 PAUSE_S = 0.015
 # The parts that have a roomy cluster and episodes of their own.
 EPISODES = {"replays": replays.play, "tables": full_tables.play, "retention": log_retention.play}
-PARTS = (*EPISODES, "features")
+PARTS = (*EPISODES, "readers", "features")
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
 
@@ -45,7 +46,7 @@ class Plan:
     """The run of one cluster."""
 
     seed: int
-    # A key of `EPISODES`, or "features" for all else.
+    # A key of `EPISODES`, "readers" for readers.py, or "features" for all else.
     part: str
     has_bucket: bool
     deadline: float
@@ -60,7 +61,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
     parser.add_argument("--bucket", action=argparse.BooleanOptionalAction, help="default: every third cluster has one")
-    parser.add_argument("--part", choices=PARTS, help="default: features, and from ten minutes on all")
+    parser.add_argument("--part", choices=PARTS, help="default: readers and features, and from ten minutes on all")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -135,7 +136,8 @@ def run_seed(program: Path, plan: Plan, counts: Counter[str]) -> str | None:
         cluster.retention_bytes = RETENTION_BYTES
     world = World(plan.seed, cluster, counts)
     try:
-        EPISODES.get(plan.part, play)(world, plan.deadline)
+        parts = {**EPISODES, "readers": readers.play, "features": play}
+        parts[plan.part](world, plan.deadline)
     except Exception as error:
         violated = report(world, error, program, plan.part)
         cluster.save_data()
@@ -155,8 +157,11 @@ def run(options: argparse.Namespace) -> int:
         options.bucket = False
 
     # On a busy host, one of the episodes would take all the time of a short run.
-    usual_parts = PARTS if options.seconds >= 600 else ("features",)
+    usual_parts = PARTS if options.seconds >= 600 else ("readers", "features")
     parts = (options.part,) if options.part else usual_parts
+
+    # The readers leave most of a short run to the features.
+    readers_s = options.seconds if options.part else min(options.seconds / 4, 60)
 
     deadline = time.monotonic() + options.seconds
     counts: Counter[str] = Counter()
@@ -168,6 +173,8 @@ def run(options: argparse.Namespace) -> int:
             plan = Plan(seed, part, has_bucket, deadline)
             if part in EPISODES:
                 plan = Plan(seed, part, bool(options.bucket), min(deadline, time.monotonic() + options.seconds / 60))
+            elif part == "readers":
+                plan = Plan(seed, part, False, min(deadline, time.monotonic() + readers_s))
             counts["clusters"] += 1
             if rule := run_seed(options.program, plan, counts):
                 failures[rule].append(seed)
