@@ -13,6 +13,9 @@ use crate::group_header::Fence;
 
 /// The lowest feature level at which nodes support streams.
 pub const STREAMS_LEVEL: u32 = 6;
+/// The lowest feature level at which a stream knows where in the log its trimmed records ended; see
+/// [`StreamHead::previous_count`].
+pub const TRIMMED_END_LEVEL: u32 = 14;
 /// Flag in an append's `fence` field. If it is set, the append belongs to a named stream, and the
 /// lower bits are the stream's id.
 pub const STREAM_BIT: u64 = 1 << 62;
@@ -88,6 +91,12 @@ const NUMBERS_BYTES: usize = 36;
 /// Byte range of the field `lock` in the encoded header. If the flag [`HAS_TIMESTAMP`] is set,
 /// these bytes hold the stream's highest record timestamp instead.
 const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
+/// Byte range of the field `previous` in the encoded header.
+const PREVIOUS: std::ops::Range<usize> = 12..20;
+/// Flag in the field `previous`, which no log offset has. If it is set, the link has only
+/// [`LINK_BITS`], and the 16 bits above them hold the number of records of the linked append.
+const HAS_COUNT: u64 = 1 << 63;
+const LINK_BITS: u32 = 47;
 
 impl StreamHead {
     /// The append's producer, unless it is a [Kafka producer](Producer::of_kafka). The state of
@@ -124,6 +133,31 @@ impl StreamHead {
     pub fn set_highest_timestamp(meta: &mut [u8], highest_ms: i64) {
         meta[1] |= HAS_TIMESTAMP;
         meta[LOCK].copy_from_slice(&highest_ms.to_le_bytes());
+    }
+
+    /// Reads the number of records of the stream's previous append from the header at the start of
+    /// `meta`; 0 if the leader did not know it. The number tells where that append ended after its
+    /// records are deleted. `None` if the append was stored below [`TRIMMED_END_LEVEL`].
+    #[inline]
+    #[must_use]
+    pub fn previous_count(meta: &[u8]) -> Option<u32> {
+        let field = u64::from_le_bytes(meta.get(PREVIOUS)?.try_into().ok()?);
+        (field & HAS_COUNT > 0).then_some(u32::from((field >> LINK_BITS) as u16))
+    }
+
+    /// Stores the number of records of the previous append in an encoded header. The header cannot
+    /// grow, so the number shares the field `previous` with the link. A number above 65,535 is
+    /// stored as 0, and nothing is stored beside a link of more than 47 bits.
+    ///
+    /// # Panics
+    /// If `meta` is shorter than a header.
+    #[inline]
+    pub fn set_previous_count(meta: &mut [u8], count: u32) {
+        let link = link_of(meta[PREVIOUS].try_into().map_or(0, u64::from_le_bytes));
+        if link >> LINK_BITS == 0 {
+            let count = u64::from(u16::try_from(count).unwrap_or(0));
+            meta[PREVIOUS].copy_from_slice(&(HAS_COUNT | count << LINK_BITS | link).to_le_bytes());
+        }
     }
 
     /// Encodes the header, which the caller puts before the metadata of the append's first record.
@@ -241,9 +275,15 @@ impl<'a> StreamHeadRef<'a> {
         };
 
         let closes = flags & CLOSES > 0;
+        let previous = link_of(previous);
         let lock = if flags & HAS_TIMESTAMP > 0 { 0 } else { lock };
         rest.is_empty().then_some(StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len })
     }
+}
+
+/// The link in the encoded field `previous`.
+fn link_of(field: u64) -> u64 {
+    if field & HAS_COUNT > 0 { field & ((1 << LINK_BITS) - 1) } else { field }
 }
 
 fn put_text(text: &str, out: &mut Vec<u8>) {
@@ -363,5 +403,21 @@ mod tests {
     fn stream_names_have_no_empty_or_relative_segments() {
         assert!(["a", "chat/42", "ä b"].into_iter().all(is_stream_name));
         assert!(!["", "/a", "a/", "a//b", "a/../b", ".", "a\n"].into_iter().any(is_stream_name));
+    }
+
+    #[test]
+    fn the_count_of_the_previous_append_leaves_the_link_as_it_is() {
+        let longest = (1 << LINK_BITS) - 1;
+        for (previous, count, stored) in
+            [(0, 0, Some(0)), (longest, 65_535, Some(65_535)), (7, 65_537, Some(0)), (longest + 1, 3, None)]
+        {
+            let head = StreamHead { previous, ..StreamHead::default() };
+            let mut bytes = head.encode();
+            assert_eq!(StreamHead::previous_count(&bytes), None);
+
+            StreamHead::set_previous_count(&mut bytes, count);
+            assert_eq!(StreamHead::previous_count(&bytes), stored);
+            assert_eq!(StreamHead::decode(&bytes), Some((head, bytes.len())));
+        }
     }
 }

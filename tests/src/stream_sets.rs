@@ -19,7 +19,9 @@ impl Cluster {
             return Ok(());
         };
         let (view, topic) = (process.replica.view(), NAMES.get((random % 12) as usize));
-        let from = view.first_offset + random / 12 % (view.next_offset.saturating_sub(view.first_offset) + 1);
+        // Every fourth position may lie before the log's first offset.
+        let lowest = if (random / 12).is_multiple_of(4) { 0 } else { view.first_offset };
+        let from = lowest + random / 48 % (view.next_offset.saturating_sub(lowest) + 1);
         let names = NAMES.iter().filter(|name| topic.is_none_or(|topic| topic == *name));
         let rows = names.filter_map(|name| process.replica.streams().named(name)).filter(|it| !it.info.is_dropped);
         let members: Vec<Joined> = rows
@@ -41,17 +43,27 @@ impl Cluster {
         }
         let mut wanted = Vec::new();
         for Joined { stream, floor, .. } in &members {
+            let is_trimmed = |number: u64, at: u64| number < stream.first_offset() || at < view.first_offset;
+            let mut has_lost = false;
             let records = (0..stream.info.next_offset).zip(self.checkers.streams.records(stream.info.id));
             for (number, (at, payload)) in records.filter(|(number, (at, _))| number >= floor && *at >= from) {
+                has_lost |= is_trimmed(number, at);
                 if self.checkers.streams.may_lack(stream.info.id, number) && got.iter().all(|(own, _)| *own != at) {
                     continue;
                 }
-                if number >= stream.first_offset() {
+                if !is_trimmed(number, at) {
                     wanted.push((at, payload.clone()));
                 } else if !told.contains(&stream.info.name) {
                     let name = &stream.info.name;
                     return violated("P4", format!("a set from {from} on node {node} skips record {number} of {name}"));
                 }
+            }
+
+            // The manual allows a needless report for forks and for compacted streams.
+            let is_exact = stream.info.source.is_none() && !stream.may_have_gaps();
+            if is_exact && !has_lost && told.contains(&stream.info.name) {
+                let name = &stream.info.name;
+                return violated("P4", format!("a set from {from} on node {node} reports a false loss in {name}"));
             }
         }
         wanted.sort();

@@ -245,6 +245,9 @@ fn first_of_group(group: &Group, count: usize) -> Result<Body, BackupError> {
             if let Some(highest_ms) = StreamHead::highest_timestamp(&meta) {
                 StreamHead::set_highest_timestamp(&mut open, highest_ms);
             }
+            if let Some(count) = StreamHead::previous_count(&meta) {
+                StreamHead::set_previous_count(&mut open, count);
+            }
             meta = [&open, &meta[len..]].concat().into();
         }
         builder.push(&meta, &record.payload()).map_err(source)?;

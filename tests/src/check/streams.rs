@@ -173,9 +173,13 @@ impl Streams {
                 10 => drop(from.take(8)?),
                 12 => from.skip_varints(6)?,
                 14 => from.skip_varints(5)?,
-                8 | 9 => {
+                8 | 9 | 15 => {
                     let first = from.number(8)?;
-                    from.take(if what == 9 { 32 } else { 0 })?;
+                    from.take(match what {
+                        9 => 32,
+                        15 => 40,
+                        _ => 0,
+                    })?;
                     self.streams.get_mut(&id)?.trims.push((index, first));
                 }
                 _ => {}

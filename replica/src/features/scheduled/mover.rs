@@ -247,7 +247,7 @@ impl Planner<'_, '_> {
             bytes_before: hidden.info.bytes,
             place: log_next + 1,
             timestamp_ms: 1,
-            record_bytes: 0,
+            ..Mark::default()
         });
 
         assert!(
@@ -302,7 +302,7 @@ impl Planner<'_, '_> {
         // Avoid timestamp 0, which in a `Mark` means "not looked up yet" and would make retention
         // read the batch.
         let mark =
-            Mark { offset: stored.offset, bytes_before: batch.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
+            Mark { offset: stored.offset, bytes_before: batch.bytes_before, place, timestamp_ms: 1, ..Mark::default() };
         Ok(Some((batch, mark)))
     }
 }

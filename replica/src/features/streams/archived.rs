@@ -158,8 +158,10 @@ impl RowPart {
             return Ok(Found {
                 next: gap_begins,
                 place: part.last,
+                log_offset: part.reach.log_end.saturating_sub(1),
+                part_first: part.first,
                 reach: part.reach,
-                before: Before::Append(part.last),
+                before: Before::Record(part.reach.log_end.saturating_sub(1)),
             });
         };
 
@@ -167,9 +169,12 @@ impl RowPart {
         let next = within.unwrap_or(0).max(gap_begins);
         let before = match next.checked_sub(piece.number + 1) {
             Some(nth) => Before::Record(piece.log_offset + nth),
-            None => Before::Append(piece.head().map_or(0, |head| head.previous)),
+            None => Before::end_of(piece.head().map_or(0, |head| head.previous), piece.previous_count().unwrap_or(0)),
         };
-        Ok(Found { next, place: piece.place(), reach: reach_of(piece, part.offsets.end), before })
+
+        let log_offset = piece.log_offset + next.saturating_sub(piece.number);
+        let reach = reach_of(piece, part.offsets.end);
+        Ok(Found { next, place: piece.place(), log_offset, part_first: part.first, reach, before })
     }
 
     /// Opens the index row for reading from the stream offset `next` on.

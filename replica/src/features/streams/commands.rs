@@ -7,7 +7,8 @@ use std::collections::HashSet;
 use graven_protocol::archive::PACKED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
-    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamSource, is_stream_name,
+    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamSource, TRIMMED_END_LEVEL,
+    is_stream_name,
 };
 use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL, PARTITIONS_MAX};
 use graven_protocol::{ErrorCode, Failure};
@@ -260,7 +261,10 @@ impl StreamQueue {
             ctx.reserve.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
 
-        for PlannedTrim { id, mark, needs_sample, .. } in trims {
+        for PlannedTrim { id, mut mark, needs_sample, .. } in trims {
+            if ctx.feature_level() < TRIMMED_END_LEVEL {
+                mark.trimmed_end = 0;
+            }
             commands.push(StreamCommand::Advance { id, mark });
             if needs_sample {
                 commands.push(StreamCommand::Read { id, offset: slowest.of(id) });

@@ -24,7 +24,7 @@ use super::table::{Limit, stream_of};
 use crate::archive::reader::InArchive;
 use crate::archive::{RecordReadError, RecordReader};
 
-/// Maximum size of the cached directories: about 260,000 appends.
+/// Maximum size of the cached directories: about 230,000 appends.
 const CACHE_BYTES: usize = 16 << 20;
 /// Fixed memory cost of a cached directory, including the cache's bookkeeping.
 const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
@@ -53,6 +53,8 @@ pub(super) struct Listed {
     /// the stream header has none.
     pub(super) highest_ms: i64,
     pub(super) count: u32,
+    /// The number of records of the append at `previous`; 0 if it is unknown.
+    pub(super) previous_count: u32,
     /// The append's byte position in the entry's body.
     at: u32,
     len: u32,
@@ -85,7 +87,20 @@ impl Directory {
                 && let Some(StreamHeadRef { number, previous, jump, .. }) = StreamHeadRef::decode(&meta)
             {
                 let highest_ms = StreamHead::highest_timestamp(&meta).unwrap_or(header.timestamp_ms.cast_signed());
-                appends.push(Listed { stream, place, number, previous, jump, highest_ms, count, at, len, crc });
+                let previous_count = StreamHead::previous_count(&meta).unwrap_or(0);
+                appends.push(Listed {
+                    stream,
+                    place,
+                    number,
+                    previous,
+                    jump,
+                    highest_ms,
+                    count,
+                    previous_count,
+                    at,
+                    len,
+                    crc,
+                });
             }
             place += u64::from(count);
             at += len;

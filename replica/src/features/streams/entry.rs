@@ -23,6 +23,7 @@
 //! 12. Schedule: id (8), and the six numbers of a [`Schedule`] as varints.
 //! 13. Compact, from feature level 11 on: the name, and whether compaction is on (1).
 //! 14. Removed, from feature level 13 on: the id (8), and the five varints of [`Removals`].
+//! 15. Advance as in 9, from feature level 14 on, followed by the mark's `trimmed_end` (8).
 //!
 //! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
 //! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
@@ -177,7 +178,7 @@ impl StreamCommand {
             StreamCommand::Exclude(ms) => (5, ms),
             StreamCommand::Set { id, .. } => (7, id),
             StreamCommand::Trim { id, .. } => (8, id),
-            StreamCommand::Advance { id, .. } => (9, id),
+            StreamCommand::Advance { id, mark } => (if mark.trimmed_end > 0 { 15 } else { 9 }, id),
             StreamCommand::Read { id, .. } => (10, id),
             StreamCommand::Schedule { id, .. } => (12, id),
         };
@@ -190,7 +191,10 @@ impl StreamCommand {
             StreamCommand::Trim { before: offset, .. } | StreamCommand::Read { offset, .. } => {
                 out.extend(offset.to_le_bytes())
             }
-            StreamCommand::Advance { mark, .. } => out.extend(mark.numbers().into_iter().flat_map(u64::to_le_bytes)),
+            StreamCommand::Advance { mark, .. } => {
+                let trimmed_end = Some(mark.trimmed_end).filter(|end| *end > 0);
+                out.extend(mark.numbers().into_iter().chain(trimmed_end).flat_map(u64::to_le_bytes));
+            }
             StreamCommand::Schedule { schedule, .. } => schedule.encode(out),
             _ => {}
         }
@@ -220,6 +224,12 @@ impl StreamCommand {
             12 => StreamCommand::Schedule { id: from.u64()?, schedule: Schedule::decode(from)? },
             13 => StreamCommand::Compact(read_text(from)?, read_flag(from)?),
             14 => StreamCommand::Removed(from.u64()?, Removals::decode(from)?),
+            15 => {
+                let id = from.u64()?;
+                let mark = Mark::read(|| from.u64())?;
+                let trimmed_end = from.u64().filter(|end| *end > 0)?;
+                StreamCommand::Advance { id, mark: Mark { trimmed_end, ..mark } }
+            }
             _ => return None,
         })
     }

@@ -29,6 +29,10 @@ pub struct Mark {
     /// The timestamp of the oldest kept record; 0 if the leader has not read that record yet.
     pub(crate) timestamp_ms: u64,
     pub(crate) record_bytes: u64,
+    /// An upper bound of the log offset after the last record before `offset`; 0 if it is unknown.
+    /// Only compacted streams store it. In any other stream, the first kept append links to the
+    /// last trimmed one.
+    pub(crate) trimmed_end: u64,
 }
 
 impl Mark {
@@ -44,6 +48,7 @@ impl Mark {
             place: number()?,
             timestamp_ms: number()?,
             record_bytes: number()?,
+            trimmed_end: 0,
         })
     }
 }

@@ -9,7 +9,8 @@
 //!   `stream_reads.rs`.
 //! - **Reading a topic or a prefix, Kafka's fetches**: `directory.rs` (the cache of verified
 //!   entries), `merge.rs` (cursors in the order of the log), `set.rs` (position and losses).
-//!   Elsewhere: `node/src/service/streams/set_feed.rs`, `node/src/context/stream_changes.rs`;
+//!   Elsewhere: `node/src/service/positions.rs`,
+//!   `node/src/service/streams/set_feed.rs`, `node/src/context/stream_changes.rs`;
 //!   `node/kafka/src/fetch.rs`, `fill.rs`.
 //! - **Retention of streams, and their space**: `front.rs` (when a trim is due), `trim.rs` (how
 //!   far), `work/slowest.rs` (the slowest consumer). Elsewhere:

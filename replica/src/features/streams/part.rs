@@ -80,6 +80,10 @@ pub(super) struct Found {
     /// The stream offset of the record found, and the log position of its append.
     pub(super) next: u64,
     pub(super) place: u64,
+    /// The log offset of the record found; an upper bound if compaction has removed that record.
+    pub(super) log_offset: u64,
+    /// The log position of the first append of the [`Part`] that has the record.
+    pub(super) part_first: u64,
     pub(super) reach: Reach,
     pub(super) before: Before,
 }
@@ -91,6 +95,16 @@ pub(super) enum Before {
     Record(u64),
     /// The preceding record is in the append at this log position; 0 if there is no such record.
     Append(u64),
+}
+
+impl Before {
+    /// The last record of the append at `place`, which has `count` records; 0 if that is unknown.
+    pub(super) fn end_of(place: u64, count: u32) -> Before {
+        match place.checked_sub(1).zip(count.checked_sub(1)) {
+            Some((first, later)) => Before::Record(first + u64::from(later)),
+            None => Before::Append(place),
+        }
+    }
 }
 
 impl Part {
@@ -153,10 +167,16 @@ impl Part {
         };
 
         let next = entry.offset_at(from.log_offset).max(self.begins).max(from.offset);
-        let is_inside = next > self.offsets.start;
-        let before =
-            if is_inside { Before::Record(entry.log_offset_of(next - 1)) } else { Before::Append(self.previous) };
-        Ok(Found { next, place: entry.place_of(next), reach: self.reach, before })
+        let before = if next > self.offsets.start {
+            Before::Record(entry.log_offset_of(next - 1))
+        } else {
+            // Unlike the part's own link, that of its first append outlasts a trim of the log.
+            let first = entry.append_of(next);
+            Before::end_of(first.previous, first.previous_count)
+        };
+
+        let log_offset = entry.log_offset_of(next);
+        Ok(Found { next, place: entry.place_of(next), log_offset, part_first: self.first, reach: self.reach, before })
     }
 
     /// Returns the records of the append at `place`, from the stream offset `floor` on. Also

@@ -2,6 +2,8 @@
 //!
 //! A *place* is the log offset of an append group's first record plus one; 0 means none.
 
+mod encoding;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,10 +14,9 @@ use graven_protocol::streams::{
 };
 use graven_protocol::topics::Settings;
 
-use super::entry::{Topic, put_text, read_name, read_text};
+use super::entry::Topic;
 use super::front::{Front, Mark, Reading};
 use super::removals::Removals;
-use crate::codec::{Fields, put_varint};
 use crate::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
@@ -29,12 +30,6 @@ pub const SOURCES_MAX: usize = 64;
 const ROW_BYTES: usize = 88;
 const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
-/// Checkpoint flag: the stream's encoding includes its highest timestamp.
-const HAS_HIGHEST: u8 = 1;
-/// Checkpoint flag: compaction has been enabled for the stream at some time.
-const HAS_COMPACTION: u8 = 4;
-/// Checkpoint flag: compaction has removed records from the stream.
-const HAS_REMOVALS: u8 = 8;
 
 /// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +81,8 @@ pub struct Stream {
     /// link to, oldest first. If the newest append has the number n, the list holds n and each
     /// number that results from clearing the lowest set bits of n one by one.
     places: Vec<(u64, u64)>,
+    /// The number of records of the newest append; 0 if it is unknown.
+    pub(super) newest_count: u32,
     /// The stream's highest record timestamp, if the newest append's header stores one. A new fork
     /// inherits the value from its source.
     pub(super) highest_ms: Option<i64>,
@@ -148,6 +145,7 @@ impl Stream {
             info,
             groups: 0,
             places: Vec::new(),
+            newest_count: 0,
             highest_ms: None,
             owner: Owner::default(),
             forks: 0,
@@ -360,7 +358,22 @@ impl Stream {
     pub(super) fn trim(&mut self, offset: u64) {
         if offset > self.first_offset() && offset <= self.info.next_offset {
             self.front.get_or_insert_default().trim(offset, &self.info);
+            if offset == self.info.next_offset && self.may_have_gaps() {
+                self.front.get_or_insert_default().mark.trimmed_end = self.log_end().unwrap_or(0);
+            }
         }
+    }
+
+    /// The log offset after the last record that the stream has trimmed, if its mark has that.
+    pub(super) fn trimmed_end(&self) -> Option<u64> {
+        let mark = self.mark();
+        (mark.offset == self.first_offset() && mark.trimmed_end > 0).then_some(mark.trimmed_end)
+    }
+
+    /// The log offset after the stream's last record, if it is known.
+    pub(super) fn log_end(&self) -> Option<u64> {
+        let start = self.newest().checked_sub(1).filter(|_| self.newest_count > 0)?;
+        Some(start + u64::from(self.newest_count))
     }
 
     /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
@@ -386,6 +399,10 @@ impl Stream {
         // fork's appends link back into the source.
         if source.place > 0 {
             self.places.push((0, source.place));
+        }
+        if source.place == parent.newest() {
+            let left_out = parent.info.next_offset.saturating_sub(source.next_offset());
+            self.newest_count = parent.newest_count.saturating_sub(left_out.try_into().unwrap_or(u32::MAX));
         }
         self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
     }
@@ -520,155 +537,6 @@ impl Stream {
         head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
     }
 
-    /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
-        let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
-        let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST)
-            | compaction.map_or(0, |_| HAS_COMPACTION)
-            | self.removals().map_or(0, |_| HAS_REMOVALS);
-
-        put_text(&info.name, out);
-        put_text(&info.attributes.content_type, out);
-        put_text(order, out);
-        let flags = [
-            info.is_closed,
-            info.is_dropped,
-            closed_by.is_some(),
-            info.source.is_some(),
-            owner.is_some(),
-            front.is_some(),
-            topic.is_some(),
-            extensions > 0,
-        ];
-        out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
-
-        let ttl = info.attributes.ttl_seconds.unwrap_or(0);
-        let expires = info.attributes.expires_ms.unwrap_or(0);
-        for number in
-            [info.id, info.next_offset, info.bytes, info.used_ms, ttl.into(), expires, (*forks).into(), *groups]
-        {
-            put_varint(out, number);
-        }
-
-        let mut later = 0;
-        for (_, place) in places.iter().rev().filter(|(number, _)| *number > 0) {
-            put_varint(out, place.abs_diff(later));
-            later = *place;
-        }
-
-        put_varint(out, producers.as_ref().map_or(0, |producers| producers.len() as u64));
-        let last = producers
-            .iter()
-            .flat_map(|producers| producers.iter())
-            .map(|(id, (epoch, sequence))| (id, *epoch, *sequence));
-        for (id, epoch, sequence) in last.chain(closed_by.iter().map(|by| (&by.id, by.epoch, by.sequence))) {
-            put_text(id, out);
-            put_varint(out, epoch);
-            put_varint(out, sequence);
-        }
-
-        if let Some(source) = info.source {
-            put_varint(out, sources.len() as u64);
-            for Limit { id, end: (offset, bytes) } in sources {
-                for number in [*id, *offset, (*bytes).into()] {
-                    put_varint(out, number);
-                }
-            }
-            put_varint(out, source.place);
-        }
-
-        if owner.is_some() {
-            owner.encode(out);
-        }
-        if let Some(front) = front {
-            front.encode(out);
-        }
-        if let Some(topic) = topic {
-            topic.encode(out);
-        }
-        if self.is_hidden() {
-            self.schedule().encode(out);
-        }
-
-        if extensions > 0 {
-            out.push(extensions);
-        }
-        out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
-        if let Some(Compaction { is_on, since, removals }) = compaction {
-            put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
-            if let Some(removals) = removals {
-                removals.encode(out);
-            }
-        }
-    }
-
-    pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
-        let name = read_name(from)?;
-        let content_type = read_text(from)?;
-        let order = read_text(from)?;
-        let flags = *from.bytes(1)?.first()?;
-        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
-            [1, 2, 4, 8, 16, 32, 64, 128].map(|flag| flags & flag > 0);
-
-        let id = from.varint_u64()?;
-        let next_offset = from.varint_u64()?;
-        let bytes = from.varint_u64()?;
-        let used_ms = from.varint_u64()?;
-        let ttl = from.varint_u64()?;
-        let expires = from.varint_u64()?;
-        let forks = u32::try_from(from.varint_u64()?).ok()?;
-        let groups = from.varint_u64()?;
-        let mut places = read_places(from, groups)?;
-
-        let count = from.varint_u64().filter(|count| *count <= PRODUCERS_MAX as u64)?;
-        let mut producer = || Some((read_text(from)?, (from.varint_u64()?, from.varint_u64()?)));
-        let producers = (0..count).map(|_| producer()).collect::<Option<BTreeMap<_, _>>>()?;
-        let closer = if has_closer { Some(producer()?) } else { None };
-
-        let mut sources = Vec::new();
-        let mut source = None;
-        if is_fork {
-            for _ in 0..from.varint_u64().filter(|count| (1..=SOURCES_MAX as u64).contains(count))? {
-                let id = from.varint_u64()?;
-                let offset = from.varint_u64()?;
-                sources.push(Limit { id, end: (offset, from.varint_u64()?.try_into().ok()?) });
-            }
-            let Limit { id, end: (offset, bytes) } = *sources.first()?;
-            let place = from.varint_u64()?;
-            if place > 0 {
-                places.push((0, place));
-            }
-            source = Some(StreamSource { id, offset, bytes, place });
-        }
-        places.reverse();
-
-        let ttl_seconds = Some(u32::try_from(ttl).ok()?).filter(|ttl| *ttl > 0);
-        let attributes = StreamAttributes { content_type, ttl_seconds, expires_ms: Some(expires).filter(|at| *at > 0) };
-        let info = StreamInfo { name, id, attributes, next_offset, bytes, is_closed, used_ms, source, is_dropped };
-        let producer_bytes = producers.keys().map(|id| id.len() + PRODUCER_BYTES).sum();
-        let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
-        let producers = (!producers.is_empty()).then(|| Arc::new(producers));
-        let name = info.name.as_str().into();
-
-        let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
-        let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
-        let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
-        let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
-        let schedule = schedule.filter(|schedule| schedule.records > 0).map(Arc::new);
-
-        let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION | HAS_REMOVALS) == 0;
-        let extensions = if is_extended { from.bytes(1)?.first().copied().filter(is_known)? } else { 0 };
-        let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
-        let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
-        let removals = if extensions & HAS_REMOVALS > 0 { Some(compaction.and(Removals::decode(from))?) } else { None };
-        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1, removals });
-
-        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule, compaction })
-            .filter(|rare| *rare != UNUSED);
-        Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
-    }
-
     /// Checks whether the stream accepts an append.
     ///
     /// # Errors
@@ -724,23 +592,6 @@ impl Stream {
         }
         Ok(())
     }
-}
-
-/// Decodes the skip list of a stream with `groups` appends, newest first.
-///
-/// Only the log positions are stored. The serial numbers are implied: clearing the lowest set bit
-/// of one number gives the next.
-fn read_places(from: &mut Fields<'_>, groups: u64) -> Option<Vec<(u64, u64)>> {
-    let mut places = Vec::new();
-    let mut number = groups;
-    let mut place = 0u64;
-    while number > 0 {
-        let delta = from.varint_u64()?;
-        place = if places.is_empty() { delta } else { place.checked_sub(delta)? };
-        places.push((number, place));
-        number &= number - 1;
-    }
-    Some(places)
 }
 
 /// Why a stream rejects an append.

@@ -7,6 +7,11 @@
 //! the caller has reported every append. A stream's state may be newer than the horizon, but
 //! nothing is read beyond the horizon. Otherwise an append to another stream of the set could be
 //! skipped.
+//!
+//! The position may lie before the log's first offset. Only the records of the set's own streams
+//! decide whether the reader has lost any: see `position.rs`.
+
+mod position;
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -14,10 +19,12 @@ use std::sync::Arc;
 use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
 
+use self::position::Position;
+pub use self::position::may_have_had_record;
 use super::archived::Run;
 use super::directory::Entries;
 use super::merge::{Merge, Merged};
-use super::part::{Append, Before, Found, Start};
+use super::part::Append;
 use super::reader::StreamCursor;
 use super::table::Stream;
 use crate::archive::RecordReadError;
@@ -149,6 +156,12 @@ impl SetCursor {
         !self.losses.is_empty()
     }
 
+    /// The oldest unreported loss.
+    #[must_use]
+    pub fn first_loss(&self) -> Option<&Loss> {
+        self.losses.front()
+    }
+
     /// Removes and returns the oldest unreported loss.
     pub fn take_loss(&mut self) -> Option<Loss> {
         self.losses.pop_front()
@@ -163,31 +176,10 @@ impl SetCursor {
             return Ok(());
         }
 
-        let may_miss = |Member { joined, cursor }: &Member| {
-            cursor.is_none() && joined.misses == Misses::FromPosition && joined.stream.first_offset() > joined.floor
-        };
-        // Use an approximate position where possible, because finding the exact position in the
-        // archive may require decoding a block of every stream.
-        let position = if entries.is_archived(self.next) && !self.members.iter().any(may_miss) {
-            Position::before_file(entries, self.next)
-        } else {
-            Position::of(entries, self.next, horizon)?
-        };
-
+        let mut position = Position::new(entries, self.next, horizon)?;
         for Member { joined, cursor } in self.members.iter_mut().filter(|member| member.cursor.is_none()) {
-            let Joined { stream, floor, misses } = joined;
-            let from = Start { offset: stream.first_offset().max(*floor), log_offset: self.next };
-            let (opened, found) = StreamCursor::open_at(entries, stream, from, position.entry_begins)?;
-
-            let to = opened.next_offset();
-            let is_lost = match misses {
-                Misses::Nothing => false,
-                Misses::FromPosition => to <= stream.first_offset() && position.misses(stream, found),
-                Misses::FromFloor => true,
-            };
-            if is_lost && to > *floor {
-                self.losses.push_back(Loss { stream: stream.info.name.clone(), to });
-            }
+            let (opened, loss) = position.open(entries, joined)?;
+            self.losses.extend(loss);
             *cursor = Some(opened);
         }
 
@@ -281,63 +273,6 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     append.log_offset += number - append.offset;
     append.offset = number;
     Some(append)
-}
-
-/// Describes the log entry that contains the current log offset of a `SetCursor`.
-struct Position {
-    log_offset: u64,
-    /// The first log offset of the entry, or of the archive file, that contains the cursor's
-    /// offset.
-    entry_begins: u64,
-    /// The log position of the stream append that contains the cursor's offset, if any.
-    append: Option<u64>,
-    /// Whether the records at and just before the cursor's offset are both missing from the
-    /// archive. The cursor could then be in the middle of any earlier append.
-    is_in_gap: bool,
-}
-
-impl Position {
-    /// A conservative `Position` computed from the archive's file list alone, without reading a
-    /// file.
-    fn before_file(entries: &Entries<'_>, log_offset: u64) -> Position {
-        Position { log_offset, entry_begins: entries.reader.file_begins(log_offset), append: None, is_in_gap: false }
-    }
-
-    fn of(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Position, RecordReadError> {
-        let mut position = Position { log_offset, entry_begins: log_offset, append: None, is_in_gap: false };
-        if log_offset >= horizon {
-            return Ok(position);
-        }
-
-        let directory = entries.directory(log_offset)?;
-        position.entry_begins = match directory.as_ref().filter(|directory| !directory.is_archived()) {
-            Some(directory) => directory.header.base_offset,
-            None => entries.reader.file_begins(log_offset),
-        };
-        match directory {
-            Some(directory) => {
-                let append = directory.appends.iter().find(|append| append.log_offsets().contains(&log_offset));
-                position.append = append.map(|append| append.place);
-            }
-            None if log_offset > entries.first_offset => {
-                position.is_in_gap = entries.directory(log_offset - 1)?.is_none();
-            }
-            None => {}
-        }
-        Ok(position)
-    }
-
-    /// Whether the reader may have lost a record of `stream` to a trim. That is the case if the
-    /// record before `found` may be at or after this position. If `found` is `None`, the stream's
-    /// last record is checked instead.
-    fn misses(&self, stream: &Stream, found: Option<Found>) -> bool {
-        match found.map_or(Before::Append(stream.newest()), |found| found.before) {
-            Before::Record(log_offset) => log_offset >= self.log_offset,
-            Before::Append(previous) => {
-                previous > self.log_offset || Some(previous) == self.append || (previous > 0 && self.is_in_gap)
-            }
-        }
-    }
 }
 
 /// Finds the log offset at which the last N records of a set of streams begin, by counting appends

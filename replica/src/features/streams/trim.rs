@@ -13,6 +13,7 @@ use graven_protocol::streams::StreamStart;
 
 use super::directory::Entries;
 use super::front::{Mark, Reading, age_ms};
+use super::part::Start;
 use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
 use crate::archive::remote::ObjectFault;
@@ -233,7 +234,28 @@ impl DueStreams {
 
         let (cursor, _) = open(mark.offset)?;
         let place = cursor.next_place().unwrap_or(stream.newest());
-        Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), ..mark }))
+        let trimmed_end = self.trimmed_end(reader, stream, mark.offset).unwrap_or(0);
+        Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), trimmed_end, ..mark }))
+    }
+
+    /// The [`Mark::trimmed_end`] of a trim up to the offset `first`. Best effort: without it, a
+    /// reader may be told of a loss that it has not had, which must not hold up the trim.
+    fn trimmed_end(&self, reader: &RecordReader, stream: &Stream, first: u64) -> Option<u64> {
+        if !stream.may_have_gaps() || first == stream.mark().offset {
+            return Some(stream.mark().trimmed_end);
+        }
+        if first == stream.info.next_offset {
+            return stream.log_end();
+        }
+
+        let last = Start { offset: first.checked_sub(1)?, log_offset: 0 };
+        let (_, found) = StreamCursor::open_at(&mut Entries::new(reader, self.log_first), stream, last, 0).ok()?;
+        let found = found?;
+        if found.next == last.offset {
+            return Some(found.log_offset + 1);
+        }
+        // The record is gone already, but it preceded the first one that is left.
+        Some(found.log_offset)
     }
 
     /// Calls `visit` for each record from `cursor` onwards, until `visit` returns `Break`. Returns

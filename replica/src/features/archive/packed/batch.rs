@@ -98,6 +98,11 @@ impl ArchivedBatch {
         (self.stream != PLAIN).then(|| StreamHeadRef::decode(first_meta(&self.bytes)?))?
     }
 
+    /// See [`StreamHead::previous_count`].
+    pub(crate) fn previous_count(&self) -> Option<u32> {
+        first_meta(&self.bytes).filter(|_| self.stream != PLAIN).and_then(StreamHead::previous_count)
+    }
+
     /// The stream's highest timestamp up to this append. Falls back to the log entry's timestamp if
     /// the stream header has none.
     pub(crate) fn highest_ms(&self) -> i64 {
@@ -157,6 +162,9 @@ impl ArchivedBatch {
             StreamHeadRef { number, ..own }.encode(&mut head);
             if let Some(highest_ms) = first_meta(&self.bytes).and_then(StreamHead::highest_timestamp) {
                 StreamHead::set_highest_timestamp(&mut head, highest_ms);
+            }
+            if let Some(count) = self.previous_count() {
+                StreamHead::set_previous_count(&mut head, count);
             }
         }
 

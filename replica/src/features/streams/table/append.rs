@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
 use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
-use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
+use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef, TRIMMED_END_LEVEL};
 
 use super::{Change, STREAM_BYTES, Streams, TableLimit, stream_of};
 use crate::effect::Rejection;
@@ -29,6 +29,9 @@ pub(crate) struct StreamAppend<'a> {
     meta: &'a [u8],
     /// See [`StreamHead::highest_timestamp`].
     highest_ms: Option<i64>,
+    /// Whether the header has a [`StreamHead::previous_count`]. Only then does the stream keep this
+    /// append's count, so that older software can read the checkpoints of lower feature levels.
+    is_counted: bool,
 }
 
 impl<'a> StreamAppend<'a> {
@@ -47,6 +50,7 @@ impl<'a> StreamAppend<'a> {
             first_bytes: own_meta.len() + first.payload_len(),
             meta: own_meta,
             highest_ms: StreamHead::highest_timestamp(meta),
+            is_counted: StreamHead::previous_count(meta).is_some(),
         })
     }
 
@@ -80,7 +84,8 @@ pub(crate) fn each_append(frame: &Frame, visit: &mut dyn FnMut(u64, &StreamAppen
 impl Streams {
     /// Validates `append`, which was decoded from `group`. Returns the group to write to the log,
     /// with the stream offset and the links to earlier appends filled in. If the feature level
-    /// allows it, the group and `append` also get the stream's highest timestamp.
+    /// allows it, the group and `append` also get the stream's highest timestamp, and the size of
+    /// its previous append.
     ///
     /// # Errors
     /// Why the append is refused.
@@ -128,6 +133,10 @@ impl Streams {
         if let Some(highest_ms) = append.highest_ms {
             StreamHead::set_highest_timestamp(&mut meta, highest_ms);
         }
+        if level >= TRIMMED_END_LEVEL {
+            StreamHead::set_previous_count(&mut meta, stream.newest_count);
+        }
+        append.is_counted = StreamHead::previous_count(&meta).is_some();
         meta.extend_from_slice(append.meta);
         Ok(group.with_first_meta(&meta, group.header().fence))
     }
@@ -142,6 +151,7 @@ impl Streams {
         let size = AppendSize { count: append.count, bytes: append.bytes, first_record_bytes: append.first_bytes };
         let mut after = row.appended(&append.head, size, at, now_ms);
         after.highest_ms = append.highest_ms;
+        after.newest_count = if append.is_counted { append.count } else { 0 };
         let after = Arc::new(after);
         self.summary.replace(id, Some(row), Some(&after));
         *row = Arc::clone(&after);
