@@ -11,9 +11,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Failure, LeaderView, Request, Response};
 use graven_net::tls::TlsIdentity;
-use graven_protocol::feed::Start;
 use graven_protocol::stream_retention::StreamRetention;
-use graven_protocol::streams::StreamSource;
+use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 use graven_replica::View;
@@ -33,10 +32,12 @@ pub use super::last_answer::LastAnswer;
 use super::metrics::Stat;
 pub use super::open::load_tls;
 pub use super::refused::client_error;
+pub use super::service::positions::ReadPosition;
 pub use super::service::status_fields::KAFKA_ADDRESS;
 pub use super::service::streams::feed::{ClientFeed, StreamFeed};
 pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
+use super::service::subscriptions::Expired;
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
@@ -202,7 +203,7 @@ impl NodeHandle {
     /// The offset of the first record of the log that was appended at or after `time_ms`.
     pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<u64, Failure>> {
         Box::pin(async move {
-            subscriptions::start_offset(&self.context.log, &self.context.storage, &Start::Time(time_ms), false).await
+            subscriptions::start_offset(&self.context, StreamStart::Time(time_ms), Expired::AreTrimmed).await
         })
     }
 

@@ -214,8 +214,13 @@ impl RecordId {
         if timestamp == Some(self.timestamp) {
             return Ok(());
         }
+        Err(self.gone())
+    }
+
+    /// The failure for a reader that resumes after this record in a source that never had it.
+    pub(crate) fn gone(self) -> Failure {
         let message = format!("the record {self} no longer exists: its stream was dropped or restored since");
-        Err(Failure::refused(ErrorCode::Conflict, message))
+        Failure::refused(ErrorCode::Conflict, message)
     }
 }
 

@@ -30,6 +30,7 @@ pub mod locks;
 mod members;
 pub mod operation;
 pub mod partitioner;
+pub mod positions;
 pub mod reason;
 pub mod receipts;
 pub mod record_fields;

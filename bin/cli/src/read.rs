@@ -290,9 +290,6 @@ async fn follow(
     }
 
     let Some(plan) = plan(args, source.offsets.clone())? else { return Ok(()) };
-    if let Some(trimmed) = plan.trimmed {
-        printer.trimmed(trimmed.start, trimmed.end, global)?;
-    }
     if let From::Time(time) = args.from {
         printer.from_time = time;
     }
@@ -311,10 +308,10 @@ async fn follow(
     }
     let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
     options.check_tombstones = source.can_check_compaction();
-    options.moving_end = options.check_tombstones && !args.follow && args.until.is_none() && args.count.is_none();
+    options.moving_end = options.check_tombstones && !args.follow && args.until.is_none();
     let fixed_end = plan.until.filter(|_| !options.moving_end);
 
-    let mut subscription = source.subscribe(options, offsets, global).await?;
+    let mut subscription = source.subscribe(options, offsets, global).await.map_err(advise_skipping)?;
     printer.next = subscription.from();
     if let Some(tombstones_end) = subscription.tombstones_end() {
         check_compacted_start(args, printer.next, tombstones_end, global)?;
@@ -337,6 +334,16 @@ async fn follow(
     // reading up to the current end of the log.
     let end = Source::find(client, args, global).await?.offsets.end;
     stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
+}
+
+/// Adds the next step to a node's refusal of a start that was trimmed.
+fn advise_skipping(mut failure: Failure) -> Failure {
+    if let Failure::Error(error) = &mut failure
+        && error.code == ErrorCode::Trimmed
+    {
+        error.message.push_str("; give --skip-trimmed to read the rest");
+    }
+    failure
 }
 
 /// Fails if the cluster has no node `name`.
@@ -412,13 +419,10 @@ const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 struct Plan {
     start: Start,
     until: Option<u64>,
-    /// The part of the requested offset range that was already trimmed, and is skipped because of
-    /// `--skip-trimmed`.
-    trimmed: Option<Range<u64>>,
 }
 
 /// Resolves `--from` and `--until` against `known`, the offsets that exist. Returns `None` if there
-/// is nothing to read.
+/// is nothing to read. The node decides whether the start was trimmed.
 fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let Range { start: first, end: next } = known;
     let offset = match args.from {
@@ -431,11 +435,6 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
                 "offset {offset} is beyond the end of the log; the next record gets {next}, start there or below"
             );
             return Err(Failure::new(ErrorCode::OutOfRange, message).with("next_offset", next));
-        }
-        From::Offset(offset) if offset < first && !args.skip_trimmed => {
-            let message =
-                format!("offset {offset} was trimmed, the first record is {first}; start there or give --skip-trimmed");
-            return Err(Failure::new(ErrorCode::Trimmed, message).with("first_offset", first));
         }
         From::Offset(offset) => offset,
         From::Time(_) => first,
@@ -452,16 +451,14 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
         return Ok(None);
     }
 
-    let begin = offset.max(first);
-    let trimmed = (offset < begin).then(|| offset..until.map_or(begin, |until| until.min(begin)));
     let start = match args.from {
         From::Time(time) => Start::Time(time),
         // Start at the beginning rather than at the first record's offset, because a trim may
         // remove that record before the subscription begins.
         From::Start => Start::Beginning,
-        _ => Start::Offset(begin),
+        _ => Start::Offset(offset),
     };
-    Ok(Some(Plan { start, until, trimmed }))
+    Ok(Some(Plan { start, until }))
 }
 
 /// Detects a read that reconnects without progress. The subscription alone would retry forever,
@@ -535,7 +532,7 @@ async fn stream(
             Some(Ok(Item::Trimmed { to, .. })) if to <= printer.next => {}
             Some(Ok(Item::Trimmed { from, to })) => {
                 printer.check_may_skip(from, to)?;
-                printer.trimmed(from, to, global)?;
+                printer.trimmed(from, until.map_or(to, |until| until.min(to)), global)?;
                 printer.next = to;
             }
             Some(Ok(Item::StreamTrimmed { stream, to })) => printer.stream_trimmed(&stream, to, global)?,

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use graven_frame::Frame;
 use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
-use graven_node::handle::{Admitted, ClientFeed, NodeHandle};
+use graven_node::handle::{Admitted, ClientFeed, NodeHandle, ReadPosition};
 use graven_node::range::{From, Until, parse_from, parse_until};
 use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{Preview, RecordId};
-use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::positions::ReadSource;
 use graven_protocol::streams::StreamStart;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -42,6 +42,8 @@ struct Range {
     is_live: bool,
     /// Whether a read that resumes before a removed tombstone is refused.
     is_strict: bool,
+    /// Whether a read that begins before the first record reports the loss and goes on.
+    skips_trimmed: bool,
     /// The position that a reconnecting client has sent. If it is set, `from` is derived from it.
     resumed: Option<Position>,
     source: Source,
@@ -67,6 +69,7 @@ impl Range {
         let preview = query.preview()?;
         let is_live = is_live.unwrap_or(false);
         let is_strict = query.parsed("strict", flag)?.unwrap_or(false);
+        let skips_trimmed = query.parsed("skip_trimmed", flag)?.unwrap_or(false);
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
 
@@ -86,6 +89,7 @@ impl Range {
             preview,
             is_live,
             is_strict,
+            skips_trimmed,
             resumed,
             source,
         })
@@ -99,7 +103,23 @@ impl Range {
             Some(Until::Time(_)) | None => (!self.is_live).then_some(next),
         };
         let until_ms = if let Some(Until::Time(ms)) = self.until { Some(ms) } else { None };
-        Limits { until, until_ms, left: self.count.unwrap_or(u64::MAX), tells_gaps }
+        Limits { until, until_ms, is_at_end: false, left: self.count.unwrap_or(u64::MAX), tells_gaps }
+    }
+
+    /// Where the read begins. `next` is the end of the source.
+    fn position(&self, node: &NodeHandle, next: u64) -> ReadPosition {
+        if let Some(id) = self.after {
+            return ReadPosition::After(id);
+        }
+
+        // The end of the log is confirmed already, which saves a second round trip to the leader.
+        ReadPosition::At(match (&self.source, self.from) {
+            (Source::Log, From::End) => StreamStart::Offset(next),
+            (Source::Log, From::Last(count)) => {
+                StreamStart::Offset(next.saturating_sub(count).max(node.log_first_offset()))
+            }
+            (_, from) => from.in_stream(),
+        })
     }
 }
 
@@ -107,27 +127,28 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let node = &by.node;
     let range = Range::of(parts)?;
     let Found { stream, set, next } = range.source.find(by).await?;
-    if let (Some(position), Some(stream)) = (range.resumed, &stream) {
-        position.check(by, stream).await?;
+    if let Some(position) = range.resumed {
+        if let Some(stream) = &stream {
+            position.check(by, stream).await?;
+        }
         check_not_beyond(position.next, next)?;
-    }
-    if let Some(id) = range.after {
-        let stream = stream.as_ref().map(|stream| stream.id);
-        if id.offset < next { check_id(by, stream, id).await? } else { id.check(None)? }
     }
 
     let tells_gaps = range.from != From::Start;
     let mut limits = range.limits(next, tells_gaps);
     let source_id = set.as_ref().and_then(|set| source_id(by, set));
     let streams = stream.clone().map(|stream| Streams::One(Box::new(stream))).or(set.clone().map(Streams::Set));
-    let (from, feed) = match (&stream, set) {
-        (Some(stream), _) => stream_feed(by, &range, stream.id, limits.until).await?,
-        (None, Some(set)) => set_feed(by, &range, set, limits.until, next).await?,
-        (None, None) => {
-            let from = first_offset(node, &range, next).await?;
-            (from, ClientFeed::Log(Box::new(node.log_feed(from, limits.until))))
-        }
+    let source = match (&stream, set) {
+        (Some(stream), _) => ReadSource::Stream(stream.id),
+        (None, Some(set)) => ReadSource::Set(set),
+        (None, None) => ReadSource::Log,
     };
+
+    // A reconnecting browser would give up after an error, so it gets an event about its losses.
+    let resume = range.resumed.is_some();
+    let request =
+        SubscribeRequest { start: Start::Beginning, until: limits.until, skip_trimmed: range.skips_trimmed, resume };
+    let Opened { from, feed } = by.read(&source, range.position(node, next), &request).await?;
 
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
     let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;
@@ -151,7 +172,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
 
     let may_have_gaps = removed.is_some();
     // Compaction may be turned on during the read, so plain streams get a moving end too.
-    let has_open_end = range.until.is_none() && range.count.is_none();
+    let has_open_end = range.until.is_none();
     let replay =
         streams.filter(|_| has_open_end).map(|streams| Replay { by: by.clone(), streams, end: next, moves: 0 });
 
@@ -183,105 +204,6 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     Ok(with_warning(response, warning))
 }
 
-/// Checks that the offset in the record id `id` still holds the same record. The offset refers to
-/// `stream` if that is set, and otherwise to the whole log. The check succeeds for a trimmed
-/// record, because the client has already read it.
-async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
-    let offset = id.offset;
-    let request =
-        SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: true, resume: false };
-    let mut feed = match stream {
-        Some(id) => {
-            ClientFeed::Stream(Box::new(by.read_stream((id, StreamStart::Offset(offset)), &request).await?.feed))
-        }
-        None => ClientFeed::Log(Box::new(by.node.log_feed(offset, request.until))),
-    };
-
-    loop {
-        match feed.next(1).await {
-            FeedItem::Frames(frames) => {
-                if let Some(frame) = frames.iter().find(|frame| frame.next_offset() > offset) {
-                    return id.check(Some(frame.header().timestamp_ms));
-                }
-            }
-            FeedItem::Trimmed { .. } => return check_skipped(by, stream, id).await,
-            FeedItem::End(failure) => return Err(failure),
-            FeedItem::Done => return id.check(None),
-            _ => {}
-        }
-    }
-}
-
-/// Validates the id at which a reader resumes, when the id's record is trimmed or compacted. Fails
-/// if a record at or before the id's offset has a later timestamp than the id. That happens when a
-/// restore from a backup has reused offsets, and the reader would miss the new records.
-async fn check_skipped(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
-    let newer_ms = id.timestamp().saturating_add(1);
-    let until = Some(id.offset + 1);
-    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: true, resume: false };
-    let mut feed = match stream {
-        Some(stream) => ClientFeed::Stream(Box::new(
-            by.read_stream((stream, From::Time(newer_ms).in_stream()), &request).await?.feed,
-        )),
-        None => ClientFeed::Log(Box::new(by.node.log_feed(by.node.offset_at(newer_ms).await?, until))),
-    };
-
-    let is_skipped = |frame: &Frame| frame.header().base_offset <= id.offset && frame.header().timestamp_ms >= newer_ms;
-    loop {
-        match feed.next(1).await {
-            FeedItem::Frames(frames) if frames.iter().any(is_skipped) => return id.check(None),
-            FeedItem::End(failure) if failure.code != ErrorCode::Closed => return Err(failure),
-            FeedItem::End(_) | FeedItem::Done => return Ok(()),
-            _ => {}
-        }
-    }
-}
-
-/// Opens stream `id` for reading. Returns the offset at which the read starts, and a feed of the
-/// records.
-async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
-    let start = range.from.in_stream();
-    let resume = range.resumed.is_some();
-    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume };
-    let Opened { from, feed } = by.read_stream((id, start), &request).await?;
-    Ok((from, ClientFeed::Stream(Box::new(feed))))
-}
-
-/// Like [`stream_feed`], for a set of streams. `next` is the end of the log.
-async fn set_feed(
-    by: &Admitted,
-    range: &Range,
-    set: StreamSet,
-    until: Option<u64>,
-    next: u64,
-) -> Result<(u64, ClientFeed), Failure> {
-    if let Some(position) = range.resumed {
-        check_not_beyond(position.next, next)?;
-    }
-    let request =
-        SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumed.is_some() };
-    let Opened { from, feed } = by.read_set((set, range.from.in_stream()), &request).await?;
-    Ok((from, ClientFeed::Set(Box::new(feed))))
-}
-
-/// The offset at which a read of the log starts. `next` is the end of the log.
-async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64, Failure> {
-    let first = node.log_first_offset();
-    match range.from {
-        From::Start => Ok(first),
-        From::End => Ok(next),
-        From::Last(count) => Ok(next.saturating_sub(count).max(first)),
-        From::Time(ms) => node.offset_at(ms).await,
-        // A trimmed offset is an error, except for a reconnecting browser, which would give up
-        // after an error. The browser gets an event about the trimmed range instead.
-        From::Offset(offset) if offset < first && range.resumed.is_none() => {
-            let message = format!("offset {offset} was trimmed; the first record is at {first}");
-            Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first))
-        }
-        From::Offset(offset) => check_not_beyond(offset, next).map(|()| offset),
-    }
-}
-
 /// Fails if a read would start after `next`, the end of the log or stream.
 fn check_not_beyond(offset: u64, next: u64) -> Result<(), Failure> {
     if offset <= next {
@@ -297,6 +219,8 @@ struct Limits {
     until: Option<u64>,
     /// The read ends before the first record with this timestamp or a later one.
     until_ms: Option<u64>,
+    /// Whether the read has reached `until` or `until_ms`.
+    is_at_end: bool,
     left: u64,
     /// Whether the response reports gaps in the log. Such gaps appear where streams have trimmed
     /// their records.
@@ -311,10 +235,10 @@ impl Limits {
     /// Returns whether a record is within the read's limits, and if so, counts the record against
     /// the limits. The first record outside the limits ends the read.
     fn take(&mut self, offset: u64, timestamp_ms: u64) -> bool {
-        let is_within = self.left > 0
-            && self.until.is_none_or(|until| offset < until)
-            && self.until_ms.is_none_or(|until| timestamp_ms < until);
-        self.left = if is_within { self.left - 1 } else { 0 };
+        self.is_at_end |=
+            self.until.is_some_and(|until| offset >= until) || self.until_ms.is_some_and(|until| timestamp_ms >= until);
+        let is_within = self.left > 0 && !self.is_at_end;
+        self.left -= u64::from(is_within);
         is_within
     }
 }
@@ -449,13 +373,16 @@ impl ChunkSource for RangeBody {
         let mut out = Vec::new();
         while out.is_empty() {
             if self.limits.left == 0 {
+                return None;
+            }
+            if self.limits.is_at_end {
                 let replay = self.replay.as_mut()?;
                 self.position.next = replay.end;
                 self.feed = match replay.extend().await {
                     Ok(feed) => feed?,
                     Err(failure) => return Some(Err(BodyError(failure.message))),
                 };
-                self.limits = Limits { until: Some(replay.end), left: u64::MAX, ..self.limits };
+                self.limits = Limits { until: Some(replay.end), is_at_end: false, ..self.limits };
             }
 
             let item = self.feed.next(READ_BYTES).await;
@@ -464,7 +391,7 @@ impl ChunkSource for RangeBody {
                 && next_offset > self.position.next
             {
                 // The feed has skipped records of other streams. Send the new position in a
-                // heartbeat, so that the reader does not resume at a trimmed offset.
+                // heartbeat, so that a reconnection need not search from the old one.
                 self.position.next = next_offset;
                 self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
             }
@@ -520,7 +447,7 @@ impl ChunkSource for RangeBody {
                     }
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
-                FeedItem::Done => self.limits.left = 0,
+                FeedItem::Done => self.limits.is_at_end = true,
                 FeedItem::End(failure) if failure.code == ErrorCode::Closed => return None,
                 // Abort the response body with an error, so that the client does not mistake it for
                 // a complete response.

@@ -33,7 +33,8 @@ use crate::context::{CallHandler, NodeContext, ReplicatedLog};
 use crate::errors::StartError;
 use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
 use crate::refused::client_error;
-use crate::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
+use crate::service::positions::lost_in_log;
+use crate::service::subscriptions::{Expired, MISSING_OFFSET, NodeFeed, start_in_log, start_offset};
 use crate::start::NodeThreads;
 use crate::threads::spawn;
 
@@ -220,7 +221,13 @@ const LOCAL_READ_BYTES: usize = 256 << 10;
 
 impl LocalStream {
     async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
-        let from = with_leader(&context.log, || start_offset(&context.log, &context.storage, &start, false)).await?;
+        let resolve = || async {
+            let from = start_offset(context, start_in_log(&start)?, Expired::AreTrimmed).await?;
+            let lost = if matches!(start, Start::Offset(_)) { lost_in_log(context, from) } else { None };
+            lost.map_or(Ok(from), Err)
+        };
+        let from = with_leader(&context.log, resolve).await?;
+
         let is_beginning = matches!(start, Start::Beginning);
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
         Ok(LocalStream {

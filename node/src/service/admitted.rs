@@ -13,6 +13,7 @@ use graven_net::server::{
 };
 use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::positions::ReadSource;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{Producer, StreamInfo, StreamStart};
 use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
@@ -21,7 +22,8 @@ use graven_protocol::{Action, operation, role_needed};
 use graven_replica::Replica;
 
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
-use super::streams::feed::StreamFeed;
+use super::positions::{self, ReadPosition};
+use super::streams::feed::{ClientFeed, StreamFeed};
 use super::streams::set_feed::SetFeed;
 use super::{forward, keys, operations, requests, streams, work};
 use crate::ask::{check_level, look, read_index, until_led};
@@ -225,6 +227,17 @@ impl Admitted {
         })
     }
 
+    /// Opens a subscription to `source`, if `position` can be resumed there. Ignores the start in
+    /// `request`.
+    pub fn read<'a>(
+        &'a self,
+        source: &'a ReadSource,
+        position: ReadPosition,
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<ClientFeed>, Failure>> {
+        positions::open(&self.node.context, &self.caller, source, position, request)
+    }
+
     /// Opens a subscription to one stream. `from.0` is the stream's id, and `from.1` is the start
     /// position.
     pub fn read_stream<'a>(
@@ -233,7 +246,12 @@ impl Admitted {
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
         let (id, start) = from;
-        Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, id, start, request).await })
+        Box::pin(async move {
+            match self.read(&ReadSource::Stream(id), ReadPosition::At(start), request).await? {
+                Opened { from, feed: ClientFeed::Stream(feed) } => Ok(Opened { from, feed: *feed }),
+                _ => unreachable!("a stream has the feed of a stream"),
+            }
+        })
     }
 
     /// Opens a subscription to a set of streams (a topic or a name prefix), starting at a position
@@ -244,7 +262,12 @@ impl Admitted {
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
         let (set, start) = from;
-        streams::set_feed::open(&self.node.context, &self.caller, set, start, request)
+        Box::pin(async move {
+            match self.read(&ReadSource::Set(set), ReadPosition::At(start), request).await? {
+                Opened { from, feed: ClientFeed::Set(feed) } => Ok(Opened { from, feed: *feed }),
+                _ => unreachable!("a set has the feed of a set"),
+            }
+        })
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.

@@ -30,6 +30,7 @@ mod leader;
 pub(crate) mod locks;
 mod members;
 mod operations;
+pub(crate) mod positions;
 mod receipts;
 mod requests;
 mod rights;
@@ -62,7 +63,7 @@ use graven_net::peer::ForwardedStream;
 use graven_net::server::{
     AppendReply, BackupRequest, Busy, Caller, ErrorCode, Failure, GetRequest, KeyPage, KeyRange, KeyReply, KeyWrite,
     LeaderView, Opened, OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server,
-    ServerConfig, Service, SnapshotSink, Start, SubscribeRequest,
+    ServerConfig, Service, SnapshotSink, SubscribeRequest,
 };
 use graven_raft::Role;
 pub use leader::{Again, LEADER_WAIT};
@@ -199,19 +200,9 @@ impl Service for NodeService {
     }
 
     async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
-        let resumes = request.resume;
-        let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
-            let Opened { from, feed } = streams::feed::open(&self.context, &caller, id, start, &request).await?;
-            (from, ClientFeed::Stream(Box::new(feed)))
-        } else if let Start::Set { set, start } = request.start.clone() {
-            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, set, start, &request).await?;
-            (from, ClientFeed::Set(Box::new(feed)))
-        } else {
-            caller.check_unrestricted("read the whole log")?;
-            let Opened { from, feed } = subscriptions::open(&self.context, request).await?;
-            (from, ClientFeed::Log(Box::new(feed)))
-        };
-        Ok(Opened { from, feed: self.lag.guard(feed, resumes) })
+        let (source, position) = positions::of_start(&request.start)?;
+        let Opened { from, feed } = positions::open(&self.context, &caller, &source, position, &request).await?;
+        Ok(Opened { from, feed: self.lag.guard(feed, request.resume) })
     }
 
     fn has_deleted_files_in_use(&self) -> bool {

@@ -39,6 +39,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<topics::ChangeTopic>(),
     entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
+    entry::<graven_protocol::positions::CheckPosition>(),
     entry::<receipts::FindEvidence>(),
     entry::<receipts::IssueReceipt>(),
     entry::<receipts::StoreAuthorities>(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_protocol::streams::StreamStart;
 use graven_replica::View;
 use graven_replica::archive::remote::ObjectFault;
 use graven_replica::archive::{RecordReadError, RecordReader};
@@ -84,58 +85,82 @@ fn read(
     Ok(Found { frames, broken, cursor })
 }
 
-pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) -> Result<Opened<NodeFeed>, Failure> {
-    let from =
-        start_offset(&context.log, &context.storage, &request.start, request.skip_trimmed || request.resume).await?;
-
-    // An offset beyond this node's log end is not yet an error, because this node may be lagging.
-    let next_offset = context.log.view.borrow().next_offset;
-    if from > next_offset && !request.resume {
-        // Asks the leader for the true end of the log. On a partitioned node this fails, and the
-        // client tries another node.
-        let next_offset = read_index(&context.log).await?.max(next_offset);
-        check_within_log(from, next_offset)?;
-    }
+pub(super) async fn open(
+    context: &NodeContext,
+    start: StreamStart,
+    request: &SubscribeRequest,
+) -> Result<Opened<NodeFeed>, Failure> {
+    let from = start_offset(context, start, Expired::AreTrimmed).await?;
+    check_not_beyond(context, from, request).await?;
 
     let feed = NodeFeed::new(&context.log, &context.storage, from, request.until);
     Ok(Opened { from, feed })
 }
 
-/// Resolves `start` to a log offset. An offset that was already trimmed is an error, unless
-/// `below_first` is set.
-pub(crate) async fn start_offset(
-    log: &ReplicatedLog,
-    storage: &Storage,
-    start: &Start,
-    below_first: bool,
-) -> Result<u64, Failure> {
+/// Fails if a new subscription begins at a log offset beyond the end of the log.
+pub(super) async fn check_not_beyond(
+    context: &NodeContext,
+    from: u64,
+    request: &SubscribeRequest,
+) -> Result<(), Failure> {
+    // An offset beyond this node's log end is not yet an error, because this node may be lagging.
+    let next_offset = context.log.view.borrow().next_offset;
+    if from <= next_offset || request.resume {
+        return Ok(());
+    }
+
+    // Asks the leader for the true end of the log. On a partitioned node this fails, and the
+    // client tries another node.
+    check_within_log(from, read_index(&context.log).await?.max(next_offset))
+}
+
+/// How a reader sees the offsets that the log's retention has expired around kept records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Expired {
+    /// A reader of the whole log finds them trimmed.
+    AreTrimmed,
+    /// A reader of streams gets the records that its streams keep there.
+    MayBeKept,
+}
+
+/// The start of a subscription to the whole log, without the kinds that only other readers have.
+pub(crate) fn start_in_log(start: &Start) -> Result<StreamStart, Failure> {
+    match *start {
+        Start::Beginning => Ok(StreamStart::Beginning),
+        Start::End => Ok(StreamStart::End),
+        Start::Offset(offset) => Ok(StreamStart::Offset(offset)),
+        Start::Last(count) => Ok(StreamStart::Last(count)),
+        Start::Time(ms) => Ok(StreamStart::Time(ms)),
+        _ => Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
+    }
+}
+
+/// Resolves `start` to a log offset. An explicit offset is returned as it is, even if it was
+/// trimmed.
+pub(crate) async fn start_offset(context: &NodeContext, start: StreamStart, expired: Expired) -> Result<u64, Failure> {
+    let NodeContext { log, storage, .. } = context;
     let end = match start {
-        Start::End | Start::Last(_) => read_index(log).await?,
+        StreamStart::End | StreamStart::Last(_) => read_index(log).await?,
         _ => 0,
     };
 
-    let view = storage.space.unexpired(*log.view.borrow());
-    let from = match start {
-        Start::Beginning => view.first_offset,
-        Start::End => end,
-        Start::Last(count) => end.saturating_sub(*count).max(view.first_offset),
-        Start::Offset(offset) => *offset,
-        Start::Time(ms) => {
+    let view = match expired {
+        Expired::AreTrimmed => storage.space.unexpired(*log.view.borrow()),
+        Expired::MayBeKept => *log.view.borrow(),
+    };
+    Ok(match start {
+        StreamStart::Beginning => view.first_offset,
+        StreamStart::End => end,
+        StreamStart::Last(count) => end.saturating_sub(count).max(view.first_offset),
+        StreamStart::Offset(offset) => offset,
+        StreamStart::Time(ms) => {
             let reader = storage.records.clone();
-            let ms = *ms;
             let find = move || Waiter::Opening.run(|| reader.offset_of_time(ms, view.readable_index));
             let found = with_permit(&storage.disk_reads.old, find);
             let found = found.await?.map_err(|cause| read_failure(&storage.damage_reports, &cause))?;
             found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
         }
-        _ => return Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
-    };
-
-    if from < view.first_offset && !below_first {
-        let message = format!("offset {from} was trimmed; the first record is at {}", view.first_offset);
-        return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", view.first_offset));
-    }
-    Ok(from)
+    })
 }
 
 /// The key of the failure detail that gives the offset of a record which this node lacks, but

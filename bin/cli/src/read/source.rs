@@ -6,7 +6,9 @@ use std::time::Duration;
 use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
 use graven_node::render::RecordId;
 use graven_protocol::archive::{DescribeCompacted, DescribeLocalCompacted};
+use graven_protocol::positions::{CheckPosition, ReadSource};
 use graven_protocol::stream_retention::DescribeLocalStream;
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use graven_protocol::topics::partition_name;
 
@@ -49,7 +51,7 @@ impl<'a> Source<'a> {
 
         let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
         let node = bounds.node;
-        let mut offsets = bounds.first_offset..bounds.next_offset;
+        let mut offsets = log_offsets(args, bounds.first_offset..bounds.next_offset);
         let mut stream = None;
         if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
             let unknown =
@@ -88,7 +90,7 @@ impl<'a> Source<'a> {
         }
         if args.stream.is_none() {
             let bounds = client.bounds(Consistency::Linearizable, source.node.as_deref()).await?;
-            source.offsets = bounds.first_offset..bounds.next_offset;
+            source.offsets = log_offsets(args, bounds.first_offset..bounds.next_offset);
             source.knows_first = !args.is_set();
         }
         Ok(source)
@@ -145,9 +147,30 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Checks that the record at the offset in `id` is still the record that `id` identifies. A
-    /// trimmed record is not an error, because the reader has already seen that record.
+    /// Asks a node whether the record `id` belongs to this source, even if it is trimmed by now.
     pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
+        let source = match (&self.stream, &self.args.prefix) {
+            (Some((topic, id)), _) if self.args.is_set() => {
+                ReadSource::Set(StreamSet::Topic { name: topic.name().to_owned(), id: *id, offsets: Vec::new() })
+            }
+            (Some((_, id)), _) => ReadSource::Stream(*id),
+            (None, Some(prefix)) => ReadSource::Set(StreamSet::Prefix(prefix.clone())),
+            (None, None) => ReadSource::Log,
+        };
+
+        let check = CheckPosition { source, offset: id.offset, timestamp_ms: id.timestamp() };
+        let checked = match &self.node {
+            Some(node) => self.client.run_at(node, &check).await,
+            None => self.client.run(&check).await,
+        };
+        match checked {
+            Err(error) if error.code() == ErrorCode::Usage => self.check_id_at_older_node(id, global).await,
+            checked => Ok(checked?),
+        }
+    }
+
+    /// Compares `id` with the source's records, for a node that does not know [`CheckPosition`].
+    async fn check_id_at_older_node(&self, id: RecordId, global: &Global) -> CliResult {
         if id.offset >= self.offsets.end {
             return Ok(id.check(None)?);
         }
@@ -186,6 +209,12 @@ impl<'a> Source<'a> {
         }
         Ok(())
     }
+}
+
+/// The log offsets at which the source may have records, if readers of the whole log find `bounds`.
+/// Streams may keep records where the log has expired.
+fn log_offsets(args: &Read, bounds: Range<u64>) -> Range<u64> {
+    if args.is_set() { 0..bounds.end } else { bounds }
 }
 
 /// The name of the stream that stores a topic's partition. If there is no leader, the partition

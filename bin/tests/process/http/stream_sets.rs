@@ -5,7 +5,7 @@ use graven_net::protocol::topics::ChangeTopic;
 use serde_json::{Value, json};
 
 use super::{Follower, curl, has_curl};
-use crate::common::{Dev, PATIENCE, connect};
+use crate::common::{Dev, PATIENCE, connect, wait_for};
 
 /// The fields of each line, as an array.
 fn fields(lines: &str, names: &[&str]) -> Vec<Value> {
@@ -73,6 +73,86 @@ async fn the_command_and_http_read_a_topic_and_a_prefix_alike() {
     grow(&client, 4).await;
     client.stream("t/3").append(["e"]).await.expect("appended");
     assert_eq!([(); 2].map(|()| with_cursor(&[]).expect(0).text()), ["e\n", ""]);
+}
+
+/// The position of each record of the topic `t`, for `--after`.
+fn positions(dev: &Dev) -> Vec<String> {
+    let lines = dev.run(&["read", "--topic=t", "--format=json"]).expect(0).text();
+    fields(&lines, &["log_offset", "timestamp"]).iter().map(|parts| format!("{}-{}", parts[0], parts[1])).collect()
+}
+
+/// The texts of `t` after a position, or the code of the refusal. The command and HTTP must agree.
+fn resume(dev: &Dev, position: &str) -> Result<String, String> {
+    let response = curl(&[&dev.url(1, &format!("/v1/log?topic=t&after={position}"))]);
+    let command = dev.run(&["--json", "read", "--topic=t", "--after", position]);
+    if response.status != 200 {
+        assert_eq!(command.expect(4).error()["code"], response.code());
+        return Err(response.code());
+    }
+
+    assert_eq!(command.expect(0).text().trim(), response.body.trim());
+    Ok(fields(&response.body, &["text"]).iter().filter_map(|text| text[0].as_str()).collect())
+}
+
+/// Appends several segments to another stream, and drops it.
+fn leave_dead_records(dev: &Dev) {
+    let line = format!("{}\n", "x".repeat(100_000));
+    for _ in 0..8 {
+        dev.run_with(&["append", "--stream=other"], line.repeat(8).as_bytes()).expect(0);
+    }
+    dev.run(&["stream", "drop", "other"]).expect(0);
+}
+
+#[test]
+fn a_topic_resumes_after_deleted_records_exactly_if_its_reader_has_read_them() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &["wal.segment_bytes=1M"]);
+    for batch in ["a\nb\nc\n", "d\ne\n"] {
+        dev.run_with(&["append", "--stream=t", "--batch=3"], batch.as_bytes()).expect(0);
+    }
+    let positions = positions(&dev);
+    leave_dead_records(&dev);
+
+    dev.run(&["trim", "--before=69"]).expect(0);
+    let first_segment = dev.dir.join("n1/data/0000000000000001.seg");
+    wait_for("the deletion of the records", || (!first_segment.exists()).then_some(()));
+
+    let trimmed = Err("trimmed".to_owned());
+    assert_eq!([resume(&dev, &positions[3]), resume(&dev, &positions[4])], [trimmed.clone(), Ok(String::new())]);
+    dev.run_with(&["append", "--stream=t"], b"f\n").expect(0);
+    assert_eq!([resume(&dev, &positions[3]), resume(&dev, &positions[4])], [trimmed, Ok("f".to_owned())]);
+
+    let skipped = curl(&[&dev.url(1, &format!("/v1/log?topic=t&skip_trimmed=true&after={}", positions[3]))]);
+    assert_eq!(fields(&skipped.expect(200).body, &["text"]), [json!({"partition": 0, "to": 5}), json!(["f"])]);
+
+    dev.run(&["stream", "drop", "t"]).expect(0);
+    dev.run_with(&["append", "--stream=t"], b"new\n").expect(0);
+    assert_eq!(resume(&dev, &positions[4]), Err("conflict".to_owned()));
+}
+
+#[test]
+fn compaction_after_a_trim_is_no_loss_and_its_gaps_are_not_counted() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "t", "--compact"]).expect(0);
+    let put = |key: &str, text: &str| dev.run_with(&["append", "--topic=t", "--key", key], text.as_bytes()).expect(0);
+    let kept_bytes = || curl(&[&dev.url(1, "/v1/streams/t")]).expect(200).json()["kept_bytes"].clone();
+    for (key, text) in [("x", "a"), ("y", "b"), ("z", "c"), ("w", "d"), ("z", "e"), ("z", "f")] {
+        put(key, text);
+    }
+    let positions = positions(&dev);
+
+    let untrimmed_bytes = kept_bytes();
+    dev.run(&["stream", "trim", "t", "--before=2"]).expect(0);
+    wait_for("the leader to read the trimmed records", || (kept_bytes() != untrimmed_bytes).then_some(()));
+    dev.run(&["archive", "now"]).expect(0);
+
+    assert_eq!(resume(&dev, &positions[0]), Err("trimmed".to_owned()));
+    assert_eq!([resume(&dev, &positions[1]), resume(&dev, &positions[2])], [Ok("df".to_owned()), Ok("df".to_owned())]);
 }
 
 /// The next record with its stream, or the next error.

@@ -67,6 +67,8 @@ pub struct StreamFeed {
     view: watch::Receiver<View>,
     followed: Following,
     cursor: StreamCursor,
+    /// The first offset at or after the subscription's start that was not trimmed when it began.
+    pub(crate) begins: u64,
     until: Option<u64>,
     /// The offset at which the subscriber was last told `CaughtUp`, so that the notice is sent only
     /// once per offset.
@@ -87,6 +89,7 @@ struct FinishedRead {
     step: Result<StreamStep, RecordReadError>,
 }
 
+/// Opens a subscription to the stream `id`, whatever its reader has lost.
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
     caller: &Caller,
@@ -118,10 +121,6 @@ pub(crate) async fn open(
     let found = with_permit(&context.storage.disk_reads.old, find).await?;
     let (cursor, begins) = found.map_err(|error| unread(&context.storage, &error))?;
     let from = cursor.next_offset();
-    if from < begins && !request.skip_trimmed && !request.resume {
-        let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
-        return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
-    }
 
     let feed = StreamFeed {
         archive: ArchiveWatch::new(context),
@@ -129,6 +128,7 @@ pub(crate) async fn open(
         view: context.log.view.clone(),
         followed,
         cursor,
+        begins,
         until: request.until,
         caught_up_at: None,
         reading: None,

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
-use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
 use graven_replica::Replica;
-use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor};
+use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor, may_have_had_record};
 use graven_replica::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,9 +23,9 @@ use crate::budget::Charge;
 use crate::context::NodeContext;
 use crate::context::stream_changes::{Change, ChangeReader};
 use crate::disk_calls::{Waiter, stopping};
-use crate::service::feeds::{PROGRESS_EVERY, Reading, check_within_log};
+use crate::service::feeds::{PROGRESS_EVERY, Reading, check_not_diverged};
 use crate::service::rights::streams_of;
-use crate::service::subscriptions::start_offset;
+use crate::service::subscriptions::{Expired, check_not_beyond, start_offset};
 
 /// Number of streams that a stream listing fetches in one call to the protocol thread.
 const PAGE_STREAMS: usize = 2048;
@@ -42,6 +42,8 @@ const FREE_STREAMS: usize = 16;
 pub struct SetFeed {
     context: Arc<NodeContext>,
     members: Arc<Members>,
+    /// The trimmed records that count as lost when the subscription begins.
+    misses: Misses,
     reads: StreamReads,
     changes: ChangeReader,
     /// A log offset. `cursor` knows about every append to the subscribed streams before this
@@ -59,8 +61,7 @@ pub struct SetFeed {
     until: u64,
     /// Whether the subscriber was told `CaughtUp` since its last record.
     has_sent_caught_up: bool,
-    /// The name of the stream to which the last [`FeedItem::Trimmed`] referred; `None` if that item
-    /// reported a trim of the whole log.
+    /// The name of the stream to which the last [`FeedItem::Trimmed`] referred.
     trimmed: Option<String>,
     charge: Option<Charge>,
     archive: ArchiveWatch,
@@ -152,8 +153,8 @@ fn topic_gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
 }
 
-/// Opens a subscription to the streams in `set`, beginning at `start`. An offset in `start` is a
-/// log offset.
+/// Opens a subscription to the streams in `set`, whatever its reader has lost. An offset in `start`
+/// is a log offset.
 pub(crate) fn open<'a>(
     context: &'a Arc<NodeContext>,
     caller: &'a Caller,
@@ -172,8 +173,9 @@ pub(crate) fn open<'a>(
         }
 
         let members = Arc::new(Members { set, caller: caller.clone() });
-        let is_strict = !request.skip_trimmed && !request.resume;
-        let mut from = resolve(context, start, request).await?;
+        let in_log = if matches!(start, StreamStart::Last(_)) { StreamStart::End } else { start };
+        let mut from = start_offset(context, in_log, Expired::MayBeKept).await?;
+        check_not_beyond(context, from, request).await?;
 
         let mut changes = context.streams.changes.reader();
         let (horizon, _) = changes.read(|_| false);
@@ -194,6 +196,7 @@ pub(crate) fn open<'a>(
         let mut feed = SetFeed {
             context: Arc::clone(context),
             members,
+            misses,
             reads,
             changes,
             horizon,
@@ -209,16 +212,13 @@ pub(crate) fn open<'a>(
         };
         feed.cursor.update(streams, horizon);
         feed.charge()?;
-        if is_strict && misses != Misses::Nothing {
-            feed.refuse_losses().await?;
-        }
         Ok(Opened { from, feed })
     })
 }
 
 /// Finds the log offset at which the last N records of the subscribed streams begin. The search
 /// runs in steps, so that a long search shares the disk with other reads and can be cancelled.
-async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
+pub(crate) async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
     loop {
         let step = move |reads: &StreamReads| (Waiter::Opening.run(|| search.step(&mut reads.entries())), search);
         let found;
@@ -229,32 +229,32 @@ async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, 
     }
 }
 
-/// Resolves `start` to a log offset. For a start given as the last N records, returns the end of
-/// the log.
-async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeRequest) -> Result<u64, Failure> {
-    let start = match start {
-        StreamStart::Beginning => Start::Beginning,
-        StreamStart::End | StreamStart::Last(_) => Start::End,
-        StreamStart::Offset(offset) => Start::Offset(offset),
-        StreamStart::Time(ms) => Start::Time(ms),
-    };
-    let from = start_offset(&context.log, &context.storage, &start, request.skip_trimmed || request.resume).await?;
-    if from > context.log.view.borrow().next_offset && !request.resume {
-        let next_offset = read_index(&context.log).await?;
-        check_within_log(from, next_offset)?;
-    }
-    Ok(from)
-}
-
 impl SetFeed {
-    /// Fails if any subscribed stream has already trimmed records that the subscriber asked for.
-    async fn refuse_losses(&mut self) -> Result<(), Failure> {
+    /// The first stream that has already trimmed records that the subscriber asked for. The feed
+    /// still reports that loss.
+    pub(crate) async fn first_loss(&mut self) -> Result<Option<Loss>, Failure> {
+        if self.misses == Misses::Nothing {
+            return Ok(None);
+        }
         self.begin_read(None);
         self.end_read().await?;
-        let Some(Loss { stream, to }) = self.cursor.take_loss() else { return Ok(()) };
-        let message =
-            format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
-        Err(Failure::refused(ErrorCode::Trimmed, message).with("stream", stream.as_str()).with("first_offset", to))
+        Ok(self.cursor.first_loss().cloned())
+    }
+
+    /// Whether the set may have had a record at `log_offset` that is gone by now. That is always so
+    /// for a prefix, which does not remember its dropped streams.
+    pub(crate) async fn may_have_had(&self, log_offset: u64) -> Result<bool, Failure> {
+        if matches!(self.members.set, StreamSet::Prefix(_)) {
+            return Ok(true);
+        }
+
+        let horizon = self.context.log.view.borrow().next_offset;
+        let partitions = self.members.list(&self.context, Misses::Nothing).await?;
+        let streams: Vec<_> = partitions.into_iter().map(|joined| joined.stream).collect();
+        let search = move |reads: &StreamReads| {
+            Waiter::Opening.run(|| may_have_had_record(&mut reads.entries(), &streams, log_offset, horizon))
+        };
+        self.reads.spawn(log_offset, search).result().await?.map_err(|error| self.reads.failure(&error))
     }
 
     /// Charges this subscription's streams with unread records to the node's limit on such streams.
@@ -438,14 +438,7 @@ impl SetFeed {
 
             self.reads.view.mark_unchanged();
             let from = self.delivered;
-            let first_offset = self.reads.first_offset()?;
-            if from < first_offset {
-                self.cursor = SetCursor::new(first_offset);
-                self.delivered = first_offset;
-                self.trimmed = None;
-                self.list_again().await?;
-                return Ok(FeedItem::Trimmed { from, to: first_offset });
-            }
+            check_not_diverged(&self.reads.view.borrow())?;
 
             self.refresh().await?;
             if from < self.horizon {

@@ -1,0 +1,214 @@
+//! Opens reads, and decides what their readers have lost.
+//!
+//! Native clients, commands and HTTP send a position, and [`judge`] alone decides whether it can be
+//! resumed. Only the records of the source count. A position whose own record is gone is valid as
+//! long as no later record of the source is gone.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_frame::Header;
+use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
+use graven_protocol::positions::{CheckPosition, ReadSource};
+use graven_protocol::streams::StreamStart;
+use graven_replica::streams::set::Loss;
+
+use super::execute::Execute;
+use super::streams::feed::{self, ClientFeed};
+use super::streams::set_feed;
+use super::subscriptions;
+use crate::context::NodeContext;
+use crate::refused::Refused;
+use crate::render::RecordId;
+
+/// Where a read begins.
+#[derive(Debug, Clone, Copy)]
+pub enum ReadPosition {
+    /// At an offset, a time or an end of the source.
+    At(StreamStart),
+    /// After this record, which must belong to the source.
+    After(RecordId),
+}
+
+impl ReadPosition {
+    fn start(self) -> StreamStart {
+        match self {
+            ReadPosition::At(start) => start,
+            ReadPosition::After(id) => StreamStart::Offset(id.offset.saturating_add(1)),
+        }
+    }
+}
+
+/// What a position is worth in its source.
+enum Verdict {
+    /// The source has all its records from the position on, except those replaced by compaction.
+    Whole,
+    /// Records at or after the position were trimmed. The failure tells which.
+    Lost(Failure),
+    /// This record is of another source with the same name, or of another history of the log.
+    Foreign(RecordId),
+}
+
+/// Opens a read of `source` at `position`. Ignores the start in `request`. If the request skips
+/// trimmed records or resumes, the feed reports losses as its first items.
+///
+/// # Errors
+/// `trimmed` or `conflict` as [`judge`] decides; `out_of_range`; `not_found`; `forbidden`.
+pub(crate) fn open<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    source: &'a ReadSource,
+    position: ReadPosition,
+    request: &'a SubscribeRequest,
+) -> BoxFuture<'a, Result<Opened<ClientFeed>, Failure>> {
+    Box::pin(async move {
+        let read = Read { context, caller, source };
+        let mut opened = match (read.open(position.start(), request).await, position) {
+            (Err(failure), ReadPosition::After(id)) if failure.code == ErrorCode::OutOfRange => return Err(id.gone()),
+            (opened, _) => opened?,
+        };
+
+        let may_skip = request.skip_trimmed || request.resume;
+        if may_skip && matches!(position, ReadPosition::At(_)) {
+            return Ok(opened);
+        }
+        match judge(&read, position, &mut opened).await? {
+            Verdict::Foreign(id) => Err(id.gone()),
+            Verdict::Lost(failure) if !may_skip => Err(failure),
+            Verdict::Lost(_) | Verdict::Whole => Ok(opened),
+        }
+    })
+}
+
+/// Decides whether a read that was `opened` at `position` continues where its reader stopped.
+async fn judge(read: &Read<'_>, position: ReadPosition, opened: &mut Opened<ClientFeed>) -> Result<Verdict, Failure> {
+    if let ReadPosition::After(id) = position
+        && !read.has_had(id, &opened.feed).await?
+    {
+        return Ok(Verdict::Foreign(id));
+    }
+
+    let from = opened.from;
+    let lost = match &mut opened.feed {
+        ClientFeed::Log(_) if matches!(position.start(), StreamStart::Offset(_)) => lost_in_log(read.context, from),
+        ClientFeed::Log(_) => None,
+        ClientFeed::Stream(feed) => (from < feed.begins).then(|| {
+            let message = format!("offset {from} was trimmed; the first record of the stream is at {}", feed.begins);
+            trimmed(message, feed.begins)
+        }),
+        ClientFeed::Set(feed) => feed.first_loss().await?.map(|Loss { stream, to }| {
+            let message =
+                format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
+            trimmed(message, to).with("stream", stream.as_str())
+        }),
+    };
+    Ok(lost.map_or(Verdict::Whole, Verdict::Lost))
+}
+
+/// The failure for a reader of the whole log, if the record at `from` is trimmed or has expired.
+pub(crate) fn lost_in_log(context: &NodeContext, from: u64) -> Option<Failure> {
+    let first = context.storage.space.unexpired(*context.log.view.borrow()).first_offset;
+    (from < first).then(|| trimmed(format!("offset {from} was trimmed; the first record is at {first}"), first))
+}
+
+fn trimmed(message: String, first_offset: u64) -> Failure {
+    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first_offset)
+}
+
+/// A caller's access to one source.
+struct Read<'a> {
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    source: &'a ReadSource,
+}
+
+impl Read<'_> {
+    /// Opens a feed, whatever its reader has lost.
+    async fn open(&self, start: StreamStart, request: &SubscribeRequest) -> Result<Opened<ClientFeed>, Failure> {
+        let Read { context, caller, source } = *self;
+        match source {
+            ReadSource::Log => {
+                caller.check_unrestricted("read the whole log")?;
+                let Opened { from, feed } = subscriptions::open(context, start, request).await?;
+                Ok(Opened { from, feed: ClientFeed::Log(Box::new(feed)) })
+            }
+            ReadSource::Stream(id) => {
+                let Opened { from, feed } = feed::open(context, caller, *id, start, request).await?;
+                Ok(Opened { from, feed: ClientFeed::Stream(Box::new(feed)) })
+            }
+            ReadSource::Set(set) => {
+                let Opened { from, feed } = set_feed::open(context, caller, set.clone(), start, request).await?;
+                Ok(Opened { from, feed: ClientFeed::Set(Box::new(feed)) })
+            }
+        }
+    }
+
+    /// Whether the record `id` is, or may have been, one of the source. `feed` reads that source.
+    async fn has_had(&self, id: RecordId, feed: &ClientFeed) -> Result<bool, Failure> {
+        let has_offset = |entry: &Header| (entry.base_offset..entry.next_offset()).contains(&id.offset);
+        if let Some(entry) = self.find(StreamStart::Offset(id.offset), id.offset, has_offset).await? {
+            return Ok(entry.timestamp_ms == id.timestamp());
+        }
+
+        // The record is gone. After a restore, newer records may have its offset or lower ones, and
+        // the reader would skip them.
+        let newer_ms = id.timestamp().saturating_add(1);
+        let is_newer = |entry: &Header| entry.base_offset <= id.offset && entry.timestamp_ms >= newer_ms;
+        if self.find(StreamStart::Time(newer_ms), id.offset, is_newer).await?.is_some() {
+            return Ok(false);
+        }
+
+        match feed {
+            ClientFeed::Set(feed) => feed.may_have_had(id.offset).await,
+            ClientFeed::Log(_) | ClientFeed::Stream(_) => Ok(true),
+        }
+    }
+
+    /// The header of the first frame from `start` on that satisfies `is_wanted`. The search ends
+    /// after the offset `last`.
+    async fn find(
+        &self,
+        start: StreamStart,
+        last: u64,
+        is_wanted: impl Fn(&Header) -> bool,
+    ) -> Result<Option<Header>, Failure> {
+        let mut feed = self.open(start, &skipping_until(last)).await?.feed;
+        loop {
+            match feed.next(1).await {
+                FeedItem::Frames(frames) => {
+                    if let Some(found) = frames.iter().map(|frame| *frame.header()).find(&is_wanted) {
+                        return Ok(Some(found));
+                    }
+                }
+                FeedItem::End(failure) if failure.code != ErrorCode::Closed => return Err(failure),
+                FeedItem::End(_) | FeedItem::Done => return Ok(None),
+                FeedItem::Trimmed { .. } | FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
+            }
+        }
+    }
+}
+
+/// A request that skips trimmed records, and ends after the offset `last`.
+fn skipping_until(last: u64) -> SubscribeRequest {
+    SubscribeRequest { start: Start::Beginning, until: Some(last.saturating_add(1)), skip_trimmed: true, resume: false }
+}
+
+impl Execute for CheckPosition {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        let position = ReadPosition::After(RecordId { offset: self.offset, timestamp: self.timestamp_ms });
+        open(context, caller, &self.source, position, &skipping_until(self.offset)).await?;
+        Ok(())
+    }
+}
+
+/// Splits the start of a native subscription into its source and its position.
+pub(super) fn of_start(start: &Start) -> Result<(ReadSource, ReadPosition), Failure> {
+    let (source, start) = match start {
+        Start::Stream { id, start, .. } => (ReadSource::Stream(*id), *start),
+        Start::Set { set, start } => (ReadSource::Set(set.clone()), *start),
+        start => (ReadSource::Log, subscriptions::start_in_log(start)?),
+    };
+    Ok((source, ReadPosition::At(start)))
+}
