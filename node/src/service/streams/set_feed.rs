@@ -177,7 +177,7 @@ pub(crate) fn open<'a>(
         let mut from = start_offset(context, in_log, Expired::MayBeKept).await?;
         check_not_beyond(context, from, request).await?;
 
-        let mut changes = context.streams.changes.reader();
+        let mut changes = context.streams.changes.reader(&members.set);
         let (horizon, _) = changes.read(|_| false);
         let streams = match members.list(context, misses).await {
             // This node may not know the topic yet.
@@ -450,6 +450,9 @@ impl SetFeed {
             } else if !self.has_sent_caught_up {
                 self.has_sent_caught_up = true;
                 return Ok(FeedItem::CaughtUp { next_offset: from });
+            } else if self.until == u64::MAX {
+                // The next progress item moves the subscriber past the records of other streams.
+                let _ = timeout_at(deadline, self.changes.changed()).await;
             } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
                 changed.map_err(|_| stopping())?;
             }
