@@ -144,6 +144,14 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         (None, None) => ReadSource::Log,
     };
 
+    if let Some(streams) = &streams {
+        match range.from {
+            From::Start => by.wait_for_compacted_files(streams.question(), 0).await?,
+            From::Offset(offset) => by.wait_for_compacted_files(streams.question(), offset).await?,
+            From::End | From::Last(_) | From::Time(_) => {}
+        }
+    }
+
     // A reconnecting browser would give up after an error, so it gets an event about its losses.
     let resume = range.resumed.is_some();
     let request =

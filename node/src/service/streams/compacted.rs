@@ -2,9 +2,10 @@
 //! state that never existed.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use graven_net::server::{Caller, Failure};
+use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
 use graven_protocol::archive::{
     Compacted, DescribeCompacted, DescribeLocalCompacted, DescribeTombstones, RemovedTombstones,
@@ -41,7 +42,7 @@ impl Execute for DescribeTombstones {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<RemovedTombstones, Refused> {
-        Ok(describe(&context.log, caller, self.0).await?.unwrap_or_default().tombstones())
+        Ok(describe(&context.log, caller, self.0).await?.unwrap_or_default().tombstones(files_as_of(context)))
     }
 }
 
@@ -56,9 +57,53 @@ impl Admitted {
     /// The tombstones of `source` that are missing from the files that this node reads.
     pub fn removed_tombstones(&self, source: DescribeCompacted) -> BoxFuture<'_, Result<RemovedTombstones, Failure>> {
         Box::pin(async move {
-            Ok(describe(&self.node.context.log, &self.caller, source).await?.unwrap_or_default().tombstones())
+            let context = &self.node.context;
+            let progress = describe(&context.log, &self.caller, source).await?.unwrap_or_default();
+            Ok(progress.tombstones(files_as_of(context)))
         })
     }
+
+    /// Waits while this node still reads archive files with tombstones of `source`, at or after the
+    /// offset `from`, that the cluster has removed. A read of these files would fail as soon as the
+    /// node has fetched their replacements.
+    ///
+    /// # Errors
+    /// `unavailable` if that takes long, so that the client asks another node.
+    pub fn wait_for_compacted_files(&self, source: DescribeCompacted, from: u64) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let context = &self.node.context;
+            let listed_as_of = look(&context.log, |replica| replica.archive().as_of).await?;
+            if files_as_of(context) >= listed_as_of {
+                return Ok(());
+            }
+
+            let progress = describe(&context.log, &self.caller, source).await?.unwrap_or_default();
+            if progress.compacted.tombstones_end <= from || progress.tombstones_as_of > listed_as_of {
+                return Ok(());
+            }
+
+            let deadline = Instant::now() + FILES_WAIT;
+            while files_as_of(context) < progress.tombstones_as_of {
+                if Instant::now() >= deadline {
+                    let message = "this node is still fetching the compacted records; read from another node";
+                    return Err(Failure::refused(ErrorCode::Unavailable, message));
+                }
+                tokio::time::sleep(FILES_POLL).await;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// How long a read waits for compacted files: less than the three seconds after which the clients
+/// for Python and JavaScript leave a silent node.
+const FILES_WAIT: Duration = Duration::from_secs(2);
+const FILES_POLL: Duration = Duration::from_millis(20);
+
+/// The version of the archive files that this node reads. It lags behind the node's tables until
+/// the node has fetched the newer files.
+fn files_as_of(context: &NodeContext) -> u64 {
+    context.storage.records.list().as_of
 }
 
 /// What compaction has removed from one or more streams.
@@ -76,8 +121,12 @@ impl Progress {
         }
     }
 
-    fn tombstones(self) -> RemovedTombstones {
-        RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of }
+    /// The removed tombstones, for a reader of the archive files of the version `files_as_of`.
+    ///
+    /// Older files still have the values that those tombstones delete. So the version must grow
+    /// when the node changes to the newer files, or a reader that reconnects would keep the values.
+    fn tombstones(self, files_as_of: u64) -> RemovedTombstones {
+        RemovedTombstones { end: self.compacted.tombstones_end, version: self.tombstones_as_of.min(files_as_of) }
     }
 }
 
@@ -120,13 +169,13 @@ pub(super) struct ArchiveWatch {
 
 impl ArchiveWatch {
     pub(super) fn new(context: &NodeContext) -> ArchiveWatch {
-        ArchiveWatch { as_of: context.storage.records.list().as_of }
+        ArchiveWatch { as_of: files_as_of(context) }
     }
 
     /// The archive's previous `as_of`, if it has changed since the last call. Tombstones with a
     /// higher `tombstones_as_of` were removed meanwhile.
     pub(super) fn take_change(&mut self, context: &NodeContext) -> Option<u64> {
-        let before = std::mem::replace(&mut self.as_of, context.storage.records.list().as_of);
+        let before = std::mem::replace(&mut self.as_of, files_as_of(context));
         (before != self.as_of).then_some(before)
     }
 }
