@@ -153,6 +153,7 @@ fn compaction_after_a_trim_is_no_loss_and_its_gaps_are_not_counted() {
 
     assert_eq!(resume(&dev, &positions[0]), Err("trimmed".to_owned()));
     assert_eq!([resume(&dev, &positions[1]), resume(&dev, &positions[2])], [Ok("df".to_owned()), Ok("df".to_owned())]);
+    assert_eq!(dev.run(&["read", "--topic=t", "--cursor=new", "--from=-2"]).expect(0).text(), "d\nf\n");
 }
 
 /// The next record with its stream, or the next error.

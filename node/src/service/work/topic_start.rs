@@ -6,16 +6,19 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{ErrorCode, Failure};
 use graven_protocol::streams::StreamStart;
 use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::set::{Joined, LastRecords, Misses};
 use graven_replica::streams::table::Stream;
 
 use crate::context::NodeContext;
 use crate::disk_calls::with_permit;
 use crate::service::streams::feed::unread;
+use crate::service::streams::reads::StreamReads;
+use crate::service::streams::set_feed::find_last;
 
 /// Resolves `start` to an offset in each of the `partitions`. An offset in `start` is a log offset,
 /// and "the last N records" counts over all partitions in log order.
 pub(super) fn resolve<'a>(
-    context: &'a NodeContext,
+    context: &'a Arc<NodeContext>,
     partitions: &'a [Arc<Stream>],
     start: StreamStart,
 ) -> BoxFuture<'a, Result<Vec<u64>, Failure>> {
@@ -27,6 +30,13 @@ pub(super) fn resolve<'a>(
                 Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", log_end))
             }
             StreamStart::End | StreamStart::Last(0) => Ok(ends(partitions)),
+            StreamStart::Last(count) if partitions.iter().any(|stream| stream.may_have_gaps()) => {
+                // Differences of offsets would count the gaps that compaction has left.
+                let join = |stream| Joined { stream: Arc::clone(stream), floor: 0, misses: Misses::Nothing };
+                let search = LastRecords::new(partitions.iter().map(join).collect(), count, log_end);
+                let from = find_last(&StreamReads::new(context), search).await?;
+                resolve(context, partitions, StreamStart::Offset(from)).await
+            }
             StreamStart::Last(count) => last(context, partitions, count).await,
             start => {
                 let mut offsets = Vec::new();
@@ -45,7 +55,7 @@ fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
 
 /// Uses binary search to find the log offset at which the last `count` records of the partitions
 /// begin.
-async fn last(context: &NodeContext, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
+async fn last(context: &Arc<NodeContext>, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
     let mut low = 0;
     let mut high = context.log.view.borrow().next_offset;
     let mut at_low = resolve(context, partitions, StreamStart::Beginning).await?;
